@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 MAX_FRAGMENTS = 256
 
@@ -94,6 +94,16 @@ class PeerConfig:
     """Show the page in the home network, too, to browsers that have its secret link"""
     stay: bool = False
     """Stay when the run is complete, so that others can fetch this peer's part of the model"""
+    compile: bool = False
+    """Compile the blocks of the model with torch.compile"""
+    expected_peers: int | None = None
+    """Peers that a new run's rounds are chosen for; only with `model`. Default: 4"""
+    expected_upload: int | None = None
+    """Bytes per second of the slowest upload among them; only with `model`. Default: 10 Mbit/s"""
+
+    def without_model(self) -> PeerConfig:
+        """Without the options that a new run file is made from."""
+        return replace(self, model=None, lora=False, chat=False, expected_peers=None, expected_upload=None)
 
     @property
     def page_port(self) -> int | None:

@@ -46,6 +46,8 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
         "model": ("MODEL", "or: a folder or hub id of a model that the new swarm trains on the text of --data"),
         "lora": ("", "with --model: train small adapters, which takes less memory and traffic"),
         "chat": ("", "with --model: the text is conversations, of which only the answers are learnt"),
+        "expected_peers": ("N", "with --model: choose the run's rounds for so many computers (default: 4)"),
+        "expected_upload": ("RATE", "with --model: and for this upload of the slowest one (default: 10mbit)"),
         "check": ("", "with --new-swarm: say what the run would read, learn and need, and start nothing"),
         "initial_peers": (_MADDR, "join a run through these peers; all else comes from the swarm"),
         "ticket": ("WORD", "your invitation, for runs that need one; the home folder remembers it"),
@@ -63,6 +65,7 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
         "fragments": ("A:B", "which fragments of the model to hold: those from A to before B, counted from 0, or auto"),
         "weights": ("KIND", "fp32, bf16 (3 bytes a weight, and half the gradients), or auto: fp32 where that fits"),
         "optimizer_bits": ("BITS", "of AdamW's moments: 32, 8, or auto: 32 where that fits"),
+        "compile": ("", "faster steps after a slow first one, by torch.compile; needs a C++ compiler"),
         "max_memory": ("SIZE", "how much memory to take at most, such as 6GB (default: what is free)"),
         "base": ("DIR", "your copy of the frozen model that a run's adapters are for, or swarm: get it from peers"),
         "data": (
@@ -96,6 +99,7 @@ _CHOICES = {
 _READ: dict[str, Callable[[str], Any]] = {
     "join_timeout_s": float, "until_tokens": parse_count, "threads": parse_count, "max_memory": parse_bytes,
     "spare_disk": parse_bytes, "max_upload": parse_rate, "max_temperature": parse_count,
+    "expected_peers": parse_count, "expected_upload": parse_rate,
 }  # fmt: skip
 
 
@@ -379,7 +383,7 @@ def _check(config: PeerConfig, sources: dict[str, str]) -> None:
         "data", "needs --model or --run", why="the demo run does not read your text",
         do="--model MODEL names the model that learns it, a folder or hub id",
     )  # fmt: skip
-    for key in ("lora", "chat"):
+    for key in ("lora", "chat", "expected_peers", "expected_upload"):
         why = "a run file has its own settings for that" if config.run else "it says how a model is trained"
         need(config.model is not None or not getattr(config, key), key, "is only for --model", why=why)
     need(
@@ -410,11 +414,13 @@ def _check(config: PeerConfig, sources: dict[str, str]) -> None:
     enough = config.max_memory is None or config.max_memory >= MIN_MEMORY_BYTES
     got = "" if config.max_memory is None else f"got {format_bytes(config.max_memory)}; the program itself needs that"
     need(enough, "max_memory", f"must be {format_bytes(MIN_MEMORY_BYTES)} or more", why=got)
-    need(
-        config.max_upload is None or config.max_upload >= MIN_UPLOAD_BYTES_PER_S, "max_upload",
-        f"must be {format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
-        why="with less, nobody could take over the model's state from this peer", do="leave it out for no limit",
-    )
+    for key, do in (("max_upload", "leave it out for no limit"), ("expected_upload", "write it as 10mbit or 1MB")):
+        need(
+            getattr(config, key) is None or getattr(config, key) >= MIN_UPLOAD_BYTES_PER_S, key,
+            f"must be {format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
+            why="with less, nobody could take over the model's state from this peer", do=do,
+        )
+    need(config.expected_peers is None or 0 < config.expected_peers <= 10_000, "expected_peers", "must be 1 to 10000")
     need(0 < config.join_timeout_s <= 86_400, "join_timeout_s", "must be over 0 and at most 86400 seconds")
     hottest = config.max_temperature
     need(hottest is None or 40 <= hottest <= 120, "max_temperature", "must be 40 to 120 degrees Celsius")

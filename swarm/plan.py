@@ -85,6 +85,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
     costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
+    planner = dataclasses.replace(planner, least_in_flight=options.microbatches)
     needs = [fewest_machines(planner, machine) for machine, _ in machines]
     described_machines = [
         {
@@ -307,6 +308,10 @@ def make_parser() -> argparse.ArgumentParser:
         f"peer without a GPU, such as 16GB (default: {' '.join(DEFAULT_MEMORY)})",
     )
     add("--replicas", type=int, metavar="N", help="peers that hold each fragment (4, or as many as there are lines)")
+    add(
+        "--microbatches", type=int, choices=(1, 2, 4, 8, 16, 32), default=1, metavar="N",
+        help="that each stage has room for at once: 1 takes the fewest machines, and with 4 they wait less (1)",
+    )
     add(
         "--line", action="append", metavar="UP/DOWN/RTT",
         help="a machine's line, such as 20/100/30ms: Mbit/s up and down, and the round-trip time to another peer. "

@@ -126,9 +126,7 @@ def describe_exit(code: int) -> str:
 def resume_config(config: PeerConfig) -> PeerConfig:
     """For the next start of the same peer: it resumes the run in its home folder, through the peers that it has met."""
     data = None if config.model is not None else config.data  # the run has its text's place in its own settings
-    return dataclasses.replace(
-        config, new_swarm=False, run=None, initial_peers=[], model=None, lora=False, chat=False, data=data
-    )
+    return dataclasses.replace(config.without_model(), new_swarm=False, run=None, initial_peers=[], data=data)
 
 
 def _fork(config: PeerConfig, live: PeerMain, ready: mmap.mmap) -> int:

@@ -2,7 +2,7 @@
 
 Peak rates are from data sheets; utilisation and watts are assumptions, which options of `swarm.plan` replace. The bf16
 rates are dense, on tensor cores, accumulated in fp32. For GeForce cards of the 30 and 40 series that is twice the fp32
-rate (NVIDIA's white papers of GA102 and AD102). Peers with fp32 weights compute at the fp32 rate.
+rate (NVIDIA's white papers of GA102 and AD102). Peers of exact runs compute at the fp32 rate.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class HardwareSpec:
     utilisation: float = UTILISATION
 
     def flop_per_s(self, *, halved: bool) -> float:
-        """The rate that training reaches. `halved`: with bfloat16 weights."""
+        """The rate that training reaches. `halved`: with products in bfloat16."""
         return self.utilisation * (self.bf16_flops if halved else self.fp32_flops)
 
 

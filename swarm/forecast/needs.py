@@ -104,6 +104,7 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
             planner, main_bytes=machine.main_bytes, gpu_bytes=machine.gpu_bytes,
             work=replace(planner.work, on_gpu=on_gpu),
         ), PeerConfig(), device=torch.device("cuda" if on_gpu else "cpu"), problem=lambda device, *, halved, bits: "",
+        fast_bf16=on_gpu,
     )
     num_fragments = len(planner.sizes)
     everything = selector.best((0, num_fragments), "alone")
@@ -114,7 +115,7 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     too_large: list[int] = []
     while first < num_fragments:
         end = first
-        while end < num_fragments and roomiest.max_in_flight(range(first, end + 1)):
+        while end < num_fragments and roomiest.max_in_flight(range(first, end + 1)) >= planner.least_in_flight:
             end += 1
         if end == first:
             too_large.append(first)
@@ -122,7 +123,10 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
         else:
             holding_plans.append(selector.best((first, end), "the longest stage that fits"))
         first = end
-    table = roomiest.plan_span((too_large[0], too_large[0] + 1), "").memory_plan.table() if too_large else ""
+    table = ""
+    if too_large:
+        plan = roomiest.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
+        table = plan.memory_plan.table()
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
 
 

@@ -158,7 +158,7 @@ def forecast_stage(costs: Costs, place: HoldingPlan, computer: HardwareSpec) -> 
     flop += sum(costs.step_flop[first:end]) / costs.step_tokens
     on, back = end < len(costs.round_bytes), first > 0
     return StageForecast(
-        place.fragment_span, computer.flop_per_s(halved=settings.uses_bf16) / flop,
+        place.fragment_span, computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
         TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on), max(1, place.max_in_flight),
     )

@@ -42,6 +42,8 @@ SPARE_BYTES = 9
 round as it came and decoded, and the average"""
 MUON_BYTES = 24
 """for each value of the matrix that Muon works on: gradient, momentum, two states of an iteration and their squares"""
+GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
+"""values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
 FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
 
 
@@ -100,7 +102,7 @@ class Workload:
     optimizer_bits: int = 32
     """bits of AdamW's two moments: 32, or 8 with bitsandbytes. Muon needs half of it, but is counted as AdamW"""
     muon_values: int = 0
-    """size of the largest matrix that Muon trains; 0: there is none"""
+    """size of the largest matrix, or stack of small ones, that Muon works on; 0: there is none"""
     uses_bf16: bool = False
     """weights in bfloat16 with 8 further bits, gradients and activations in bfloat16"""
     retention: Retention = FULL_RETENTION
@@ -113,6 +115,12 @@ class Workload:
     """rows hold several texts, and each row has its own attention mask"""
     spare_values: int = 0
     """parameters of the largest fragment that this peer may keep a spare copy of; 0: it keeps none"""
+    autocast: bool = False
+    """each graph keeps a copy of the weights in bfloat16"""
+    keeps_parts: bool = False
+    """the graphs of all slices of a microbatch are kept"""
+    loss_tokens: int = 0
+    """tokens that have logits at the same time; 0: all of a forward"""
 
     @property
     def value_bytes(self) -> int:
@@ -178,6 +186,7 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     # a graph keeps the weights that it was built on, and these change while microbatches are in flight: by inner steps,
     # or, with one microbatch in flight, by rounds of one or two fragments
     old = 2 * size.largest_fragment if k == 1 else n * -(-k // work.microbatches_per_step)
+    stride = min(GPU_STRIDE_VALUES, size.largest_fragment) if gpu and (eight or work.uses_bf16) else 0
     many = f"{k} x {work.microbatch_sequences} x {work.sequence_length} tokens"
     kept, again = activations(size, work)
     program_bytes = PROGRAM_BYTES + (EIGHT_BIT_BYTES if eight else 0) + (CUDA_BYTES if gpu else 0)
@@ -186,10 +195,13 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem(
             f"weights ({format_count(n)} parameters" + (", bfloat16 and 8 further bits)" if work.uses_bf16 else ")"),
             n * (BF16_BYTES + EXTRA_BITS_BYTES if work.uses_bf16 else FP32_BYTES), gpu),
+        MemoryItem("weights in bfloat16", (k + bool(work.batch_sequences)) * n * BF16_BYTES * work.autocast, gpu),
         MemoryItem("frozen base", size.base_bytes + size.base_values * value, gpu),
         MemoryItem("values of a frozen matrix", size.largest_matrix * value, gpu, shared=True),
         MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
+        # no block is computed during a step
+        MemoryItem("a stride of AdamW", max(0, stride * STRIDE_BYTES - again), gpu, shared=True),
         MemoryItem("a matrix that Muon works on", work.muon_values * MUON_BYTES, gpu, shared=True),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), kept, gpu),
         MemoryItem("a block that is computed again", again, gpu, shared=True),
@@ -242,7 +254,7 @@ def activations(size: StageSize, work: Workload) -> tuple[int, int]:
     a_block = VALUES_PER_HIDDEN * a_token + scores * FP32_BYTES
     left = INPUTS_PER_BLOCK * a_token if work.recompute else a_block
     # in the last stage the backward follows the forward at once, so there is only one set of logits
-    logits = FP32_BYTES * at_once * length * VALUES_PER_LOGIT * size.logits
+    logits = FP32_BYTES * min(at_once * length, work.loss_tokens or at_once * length) * VALUES_PER_LOGIT * size.logits
     entered = k * sequences * length * a_token if sequences > at_once else 0
     again = at_once * length * a_block if work.recompute else 0
     return graphs * length * size.num_blocks * left + entered + logits, again
@@ -253,8 +265,8 @@ def _graphs(work: Workload) -> tuple[int, int]:
     k, sequences = work.microbatches_in_flight, work.microbatch_sequences
     largest = max(sequences if k else 0, work.batch_sequences)
     at_once = min(work.forward_sequences or largest, largest)
-    # a microbatch that is computed in slices keeps its inputs, and the graph of one slice at a time
-    in_pieces = sequences > at_once
+    # a microbatch that is computed in slices keeps its inputs, and the graph of one slice at a time, or those of all
+    in_pieces = sequences > at_once and not work.keeps_parts
     return at_once, min(work.batch_sequences, at_once) + (k * sequences if not in_pieces else min(k, 1) * at_once)
 
 

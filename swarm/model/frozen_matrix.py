@@ -11,15 +11,19 @@ the codes, and not a decoded copy for each layer.
 
 from __future__ import annotations
 
+import functools
 from typing import Any, NamedTuple
 
 import torch
 from torch.nn import functional
 
+from swarm.model.autocast import product_dtype
+from swarm.model.split_bf16 import value_ranges
+
 WEIGHTS_PER_SCALE = 64
 """weights that share a scale"""
 WEIGHTS_AT_ONCE = 2**22
-"""weights that are converted at a time: a multiple of `WEIGHTS_PER_SCALE`"""
+"""weights that are encoded at a time: a multiple of `WEIGHTS_PER_SCALE`"""
 NF4 = (
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
@@ -67,17 +71,16 @@ def values_of(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
     numel = matrix.shape[0] * matrix.shape[1]
     found = torch.empty(2 * len(matrix.values), dtype=dtype, device=matrix.values.device)
     pairs = _pairs(found.device)
-    for start in range(0, len(found), WEIGHTS_AT_ONCE):
-        end = min(start + WEIGHTS_AT_ONCE, len(found))
-        part = pairs.index_select(0, matrix.values[start // 2:end // 2].to(torch.int32)).view(-1, WEIGHTS_PER_SCALE)
-        part.mul_(matrix.scales[start // WEIGHTS_PER_SCALE:end // WEIGHTS_PER_SCALE, None])
-        found[start:end].view(-1, WEIGHTS_PER_SCALE).copy_(part)
+    for start, end in value_ranges(found):
+        levels = pairs.index_select(0, matrix.values[start // 2:end // 2].to(torch.int32)).view(torch.float32)
+        scales = matrix.scales[start // WEIGHTS_PER_SCALE:end // WEIGHTS_PER_SCALE, None]
+        torch.mul(levels.view(-1, WEIGHTS_PER_SCALE), scales, out=found[start:end].view(-1, WEIGHTS_PER_SCALE))
     return found[:numel].view(matrix.shape)
 
 
 def linear(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> torch.Tensor:
-    """[..., columns] -> [..., rows] in the inputs' type, as `functional.linear`; a gradient for `inputs` only."""
-    found = _Linear.apply(inputs, matrix, bias)  # type: ignore[no-untyped-call]
+    """[..., columns] -> [..., rows], as `functional.linear`; a gradient for `inputs` only."""
+    found = _Linear.apply(inputs.to(product_dtype(inputs)), matrix, bias)  # type: ignore[no-untyped-call]
     assert isinstance(found, torch.Tensor)
     return found
 
@@ -108,7 +111,8 @@ def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     return codes[0::2] | (codes[1::2] << 4), scales
 
 
+@functools.cache
 def _pairs(device: torch.device) -> torch.Tensor:
-    """The two values that each byte stands for: fp32 [256, 2]."""
+    """The two values that each byte stands for, in fp32, as one int64 [256], since those are looked up faster."""
     levels = torch.tensor(NF4, device=device)
-    return torch.stack([levels.repeat(16), levels.repeat_interleave(16)], dim=1)
+    return torch.stack([levels.repeat(16), levels.repeat_interleave(16)], dim=1).view(torch.int64).view(-1)

@@ -11,6 +11,7 @@ have others by then.
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -21,35 +22,48 @@ from transformers import PreTrainedModel
 
 from swarm.model.fragments import find_blocks
 
+BlockForward = Callable[..., Any]
+"""(block, its arguments) -> its result"""
 
-def recompute_blocks(model: PreTrainedModel) -> None:
+
+def plain_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    """The block's own forward, without its hooks."""
+    return type(block).forward(block, *args, **kwargs)
+
+
+def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forward) -> None:
     """Use recomputation for all blocks that this model, or a stage's model, holds. A second call changes nothing."""
+    train_blocks_with(model, functools.partial(_checkpointed, forward))
+
+
+def train_blocks_with(model: PreTrainedModel, forward: BlockForward) -> None:
+    """Compute the blocks with `forward` whenever they learn."""
     prefix, _ = find_blocks(model)
     blocks: Any = model.get_submodule(prefix)
     for block in blocks:
         if "forward" not in vars(block) and any(True for _ in block.parameters()):  # others are placeholders
-            block.forward = functools.partial(_forward, block)
+            block.forward = functools.partial(_when_learning, forward, block)
 
 
-def _forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    once: Any = type(block).forward
-    if not (block.training and torch.is_grad_enabled()):
-        return once(block, *args, **kwargs)
-    seen = dict(block.named_parameters())
+def _when_learning(forward: BlockForward, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    return (forward if block.training and torch.is_grad_enabled() else plain_forward)(block, *args, **kwargs)
+
+
+def _checkpointed(forward: BlockForward, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+    seen: dict[str, torch.Tensor] = {f"block.{name}": tensor for name, tensor in block.named_parameters()}
 
     def again(*inputs: Any, **more: Any) -> Any:
-        return functional_call(_Plain(block), {f"block.{name}": tensor for name, tensor in seen.items()}, inputs, more)
+        return functional_call(_Unhooked(block, forward), seen, inputs, more)
 
     return checkpoint(again, *args, use_reentrant=False, **kwargs)
 
 
-class _Plain(nn.Module):
-    """Calls a block's own forward without its hooks, which have run already."""
+class _Unhooked(nn.Module):
+    """Computes a block without its hooks, which have run already."""
 
-    def __init__(self, block: nn.Module) -> None:
+    def __init__(self, block: nn.Module, forward: BlockForward) -> None:
         super().__init__()
-        self.block = block
+        self.block, self._forward = block, forward
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        once: Any = type(self.block).forward
-        return once(self.block, *args, **kwargs)
+        return self._forward(self.block, *args, **kwargs)

@@ -16,6 +16,7 @@ from transformers import AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
 
 from swarm.config import RunConfig
 from swarm.model.architecture import INVALID, architecture, invalid_config_error
+from swarm.model.gelu import use_fast_gelu
 from swarm.model.lora import adapt
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types
@@ -49,7 +50,8 @@ def skeleton_from_config(config: PreTrainedConfig) -> Skeleton:
 
 
 def ready_to_train(model: PreTrainedModel) -> None:
-    """Set fp32, train mode, and no cache."""
+    """Set fp32, train mode, no cache, and the faster GELU."""
+    use_fast_gelu(model)
     nn.Module.to(model, dtype=torch.float32)
     model.config.use_cache = False  # a cache of keys and values is memory that training never reads
     model.train()

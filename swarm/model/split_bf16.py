@@ -22,9 +22,9 @@ from collections.abc import Iterable, Iterator
 
 import torch
 
-VALUES_AT_ONCE = 2**18
-"""values that are converted at a time: the temporary tensors fit the processor's cache, and need no place in the memory
-plan"""
+VALUES_AT_ONCE, GPU_VALUES_AT_ONCE = 2**18, 2**22
+"""values that are converted at a time. On a CPU the temporary tensors fit into the cache; on a GPU a kernel must take
+longer than its launch"""
 
 
 def split_parameters(parameters: Iterable[torch.nn.Parameter]) -> None:
@@ -79,7 +79,7 @@ def read_all_fp32(parameter: torch.Tensor, out: torch.Tensor) -> None:
     if low_bits_of(parameter) is None:
         out.copy_(parameter.detach().reshape(-1))
         return
-    for start, end in value_ranges(parameter.numel()):
+    for start, end in value_ranges(parameter):
         out[start:end].copy_(read_fp32(parameter, start, end))
 
 
@@ -89,7 +89,7 @@ def write_all_fp32(parameter: torch.Tensor, values: torch.Tensor) -> None:
         parameter.detach().copy_(values.view(parameter.shape))
         return
     flat = values.reshape(-1)
-    for start, end in value_ranges(parameter.numel()):
+    for start, end in value_ranges(parameter):
         write_fp32(parameter, start, flat[start:end].to(parameter.device))
 
 
@@ -99,14 +99,15 @@ def add_fp32(parameter: torch.Tensor, change: torch.Tensor) -> None:
         parameter.detach().add_(change.view(parameter.shape).to(parameter.device, parameter.dtype))
         return
     flat = change.reshape(-1)
-    for start, end in value_ranges(parameter.numel()):
+    for start, end in value_ranges(parameter):
         write_fp32(parameter, start, read_fp32(parameter, start, end).add_(flat[start:end].to(parameter.device)))
 
 
-def value_ranges(numel: int) -> Iterator[tuple[int, int]]:
-    """(start, end) of consecutive parts of at most `VALUES_AT_ONCE` values."""
-    for start in range(0, numel, VALUES_AT_ONCE):
-        yield start, min(start + VALUES_AT_ONCE, numel)
+def value_ranges(values: torch.Tensor) -> Iterator[tuple[int, int]]:
+    """(start, end) of consecutive parts of the flattened tensor, as long as suits its device."""
+    numel, stride = values.numel(), VALUES_AT_ONCE if values.is_cpu else GPU_VALUES_AT_ONCE
+    for start in range(0, numel, stride):
+        yield start, min(start + stride, numel)
 
 
 def _random_bytes(count: int, generator: torch.Generator) -> torch.Tensor:

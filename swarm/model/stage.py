@@ -23,6 +23,7 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from swarm.errors import ConfigError
+from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
 from swarm.model.fragments import find_blocks, runs_after
 from swarm.model.segment_attention import takes_positions
 
@@ -60,9 +61,11 @@ class Stage(nn.Module):
     def forward(
         self, values: torch.Tensor, *, start: int | None = None, end: int | None = None,
         attention_mask: torch.Tensor | None = None, position_ids: torch.Tensor | None = None,
+        targets: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """`values`: token ids [batch, length] if `start` is 0, otherwise hidden states [batch, length, hidden]. Returns
-        logits [batch, length, vocabulary] if `end` is the end of the model, otherwise hidden states.
+        logits [batch, length, vocabulary] if `end` is the end of the model, otherwise hidden states. With `targets`
+        [batch, length], the last stage returns their mean loss instead.
 
         `start`, `end`: compute only blocks [start, end) of those that the stage holds (default: all). Modules are
         replaced during the call, so there can be only one call at a time.
@@ -81,8 +84,11 @@ class Stage(nn.Module):
         is_last = end == self.num_blocks
         whole: Any = self.model if is_last else self.model.base_model
         with _swapped(self._left_out(start, end)):
+            if targets is not None and has_chunked_loss(whole):
+                return chunked_loss(whole, targets, **inputs, use_cache=False)
             found = whole(**inputs, use_cache=False, return_dict=True)
-        return _first(found.logits if is_last else found[0])
+        outputs = _first(found.logits if is_last else found[0])
+        return outputs if targets is None else self.mean_loss(outputs, targets)
 
     def mean_loss(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Mean loss of predicting each next token, in nats, as transformers computes it from `labels`.

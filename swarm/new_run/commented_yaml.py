@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 
-from swarm.config import RunConfig
+from swarm.config import RunConfig, TrainConfig
 from swarm.data.text_size import TextSize
 
 COMMENT_COLUMN = 40
@@ -67,6 +67,7 @@ def _text(run: RunConfig) -> list[SettingLine]:
 def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
     train = run.train
     passes = f"{train.total_tokens / max(1, size.tokens):.2g} times your text"
+    betas: SettingLine = ("  betas", train.betas, "AdamW's memory; peers need a long one for rare tokens")
     return [
         ("train", None, ""),
         ("  sequence_length", train.sequence_length, "tokens that the model sees at once; more needs more memory"),
@@ -74,6 +75,7 @@ def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
         ("  learning_rate", train.learning_rate, "if the loss jumps, a third of it; if it hardly falls, three times"),
         ("  warmup_tokens", train.warmup_tokens, "over which the learning rate rises from 0"),
         ("  total_tokens", train.total_tokens, f"of all peers together: {passes}. The run ends there"),
+        *([] if train.betas == TrainConfig.betas else [betas]),
     ]
 
 

@@ -1,9 +1,10 @@
-"""Settings that suit a model and the amount of text, for people who do not want to choose them."""
+"""Settings that suit a model, the amount of text and the peers, for people who do not want to choose them."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 
 from swarm.averaging.state.outer_step import momentum_of
 from swarm.config import (
@@ -33,11 +34,16 @@ FINE_STEPS, LARGEST_STEP_TOKENS = 800, 8192
 """inner steps of all peers in a short run, such as 200 at each of four, and tokens in one step of a long one"""
 FEWEST_STEPS = 300
 """of all peers together; with fewer, a model learns nothing. A tiny text is gone over more often"""
-ROUND_STEPS, FEWEST_ROUNDS = 80, 20
-"""inner steps of all peers between two rounds, such as 20 at each of four, and rounds in a short run"""
+ROUND_STEPS, FEWEST_ROUNDS = 20, 20
+"""inner steps of each peer between two rounds, and rounds in a short run"""
+ROUND_BITS, LONGEST_UPLOAD_S = (4, 2, 1), 60
+"""Rounds have the most of these bits with which a peer sends its share in so long. On a full line, frequent rough
+rounds are worth more than rare exact ones"""
+PEER_BETAS = (0.9, 0.998)
+"""Each peer sees a rare token less often than one process would, so its second moments must remember for longer"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
-UPLOAD_BYTES_PER_S, UPLOAD_SHARE = 1_250_000, 0.2
-"""of a home connection, and how much of the time rounds may fill it"""
+UPLOAD_SHARE = 0.2
+"""how much of the time rounds that are opened by the clock may fill a connection"""
 SMALL_MODEL_LEARNING_RATE, LEARNING_RATE, LARGE_MODEL = 5e-5, 2e-5, 1_000_000_000
 """learning rates that change all weights, and the parameters from which a model counts as large"""
 LORA_LEARNING_RATES = 10
@@ -49,7 +55,19 @@ CHATS_PER_SEQUENCE = 3
 """of the longest, at least: less of a row is padding, and friends may have longer ones"""
 
 
-def choose_settings(text: ChosenText, model: str, *, lora: bool, chat: bool) -> tuple[RunConfig, TextSize]:
+@dataclass(frozen=True)
+class ExpectedSwarm:
+    peers: int
+    upload_bytes_per_s: int
+    """of the slowest one"""
+
+
+USUAL_SWARM = ExpectedSwarm(4, 1_250_000)
+
+
+def choose_settings(
+    text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM
+) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. Raises ConfigError for a model or text that
     cannot be used."""
     run = with_found_formats(RunConfig(
@@ -64,22 +82,34 @@ def choose_settings(text: ChosenText, model: str, *, lora: bool, chat: bool) -> 
     parameters = sum(parameter.numel() for parameter in whole.parameters())
     rate = LEARNING_RATE if parameters >= LARGE_MODEL else SMALL_MODEL_LEARNING_RATE
     most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
-    train = choose_steps(size.tokens, most=most, least=CHATS_PER_SEQUENCE * size.longest if run.sources else 0)
+    least = CHATS_PER_SEQUENCE * size.longest if run.sources else 0
+    train = choose_steps(size.tokens, most=most, least=least, peers=expected.peers)
     if lora:
         is_short = train.total_tokens < FINE_STEPS * train.sequence_length
         rate *= LORA_LEARNING_RATES * (SHORT_RUN_RATES if is_short else 1)
     run = replace(
         run, fragments=choose_fragments(config.get_text_config().num_hidden_layers, parameters),
-        train=replace(train, learning_rate=rate),
+        train=replace(train, learning_rate=rate, betas=PEER_BETAS),
     )
-    return replace(run, averaging=choose_rounds(run.train, round_bytes=sum(costs_of(run).round_bytes))), size
+    round_bytes = {bits: _round_bytes(run, bits) for bits in ROUND_BITS}
+    return replace(run, averaging=choose_rounds(run.train, round_bytes=round_bytes, expected=expected)), size
+
+
+def with_first_settings(run: RunConfig) -> RunConfig:
+    """A chosen run as older home folders have it: with 4 bits on any line, and the default betas."""
+    averaging = choose_rounds(run.train, round_bytes={4: _round_bytes(run, 4)})
+    return replace(run, train=replace(run.train, betas=TrainConfig.betas), averaging=averaging)
+
+
+def _round_bytes(run: RunConfig, bits: int) -> int:
+    return sum(costs_of(replace(run, averaging=AveragingConfig(bits=bits))).round_bytes)
 
 
 def choose_fragments(layers: int, parameters: int) -> int:
     return min(layers, max(FEWEST_FRAGMENTS, math.ceil(parameters / FRAGMENT_PARAMETERS)))
 
 
-def choose_steps(tokens: int, *, most: int, least: int = 0) -> TrainConfig:
+def choose_steps(tokens: int, *, most: int, least: int = 0, peers: int = USUAL_SWARM.peers) -> TrainConfig:
     """Sequences, steps and the length of a run over so many tokens of text. `most`: tokens in a sequence; `least`: what
     a sequence should have room for, because a conversation is better not cut."""
     length = most
@@ -87,19 +117,25 @@ def choose_steps(tokens: int, *, most: int, least: int = 0) -> TrainConfig:
     while length > SHORTEST_SEQUENCE and length // 2 >= least and tokens < fewest * length:
         length //= 2
     total = rounded(max(TEXT_PASSES * tokens, FEWEST_STEPS * length))
-    batch = max(1, min(total // FINE_STEPS, LARGEST_STEP_TOKENS) // length)
+    steps = FINE_STEPS * max(peers, USUAL_SWARM.peers) // USUAL_SWARM.peers
+    batch = max(1, min(total // steps, LARGEST_STEP_TOKENS) // length)
     return TrainConfig(
         sequence_length=length, batch_sequences=batch, total_tokens=total, warmup_tokens=rounded(total * 0.03)
     )
 
 
-def choose_rounds(train: TrainConfig, *, round_bytes: int) -> AveragingConfig:
-    """`round_bytes`: what a peer contributes to a round of the whole model. It sends about as much again, of the
-    results."""
+def choose_rounds(
+    train: TrainConfig, *, round_bytes: Mapping[int, int], expected: ExpectedSwarm = USUAL_SWARM
+) -> AveragingConfig:
+    """`round_bytes`: bits -> what a peer contributes to a round of the whole model. It sends about as much again, of
+    the results."""
     step = train.sequence_length * train.batch_sequences
-    tokens = max(step, min(ROUND_STEPS * step, train.total_tokens // FEWEST_ROUNDS))
-    seconds = 2 * round_bytes / UPLOAD_BYTES_PER_S / UPLOAD_SHARE
+    tokens = max(step, min(ROUND_STEPS * expected.peers * step, train.total_tokens // FEWEST_ROUNDS))
+    upload_s = {bits: 2 * size / expected.upload_bytes_per_s for bits, size in round_bytes.items()}
+    bits = max((bits for bits in upload_s if upload_s[bits] <= LONGEST_UPLOAD_S), default=min(upload_s))
+    seconds = upload_s[bits] / UPLOAD_SHARE
     return AveragingConfig(
+        bits=bits,
         tokens_per_round=rounded(tokens), max_round_s=float(min(3600, max(60, 60 * math.ceil(seconds / 60)))),
         outer_momentum=momentum_of(train.total_tokens / tokens),  # or weights from a folder would pass for random ones
     )

@@ -7,7 +7,8 @@ microbatches in flight, and nothing is recomputed.
 
 Where memory runs out, fewer sequences are computed at once from then on (oom_splitter.py). In this case only the inputs
 are kept. Each part is computed forward once more in its backward, so that only one part's graph exists at a time. The
-gradients are the same, except that dropout draws new masks.
+gradients are the same, except that dropout draws new masks. Graphs of recomputed blocks (model/recompute.py) are small,
+so those of all parts are kept while they fit.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from torch.func import functional_call
 
 from swarm.data.batch import count_row_targets
 from swarm.errors import PeerRefused
+from swarm.model.autocast import bf16_autocast
 from swarm.model.fragments import FragmentSpec
 from swarm.model.segment_attention import Segments, attention_inputs, targets_of
 from swarm.model.stage import Stage
@@ -55,8 +57,8 @@ class _Graph:
     """None: each sequence is one causal segment"""
     weights: _Weights
     tokens: int
-    outputs: torch.Tensor | None = None
-    """the stage's outputs with their autograd graph; None: they are computed again, part by part"""
+    parts: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
+    """(inputs, outputs with their autograd graph) of each part; empty: they are computed again"""
 
     @property
     def begins(self) -> bool:
@@ -91,10 +93,12 @@ class StageCompute:
 
     def __init__(
         self, stage: Stage, fragments: dict[int, FragmentSpec], parameters: Mapping[str, torch.nn.Parameter], *,
-        oom_splitter: OomSplitter | None = None,
+        oom_splitter: OomSplitter | None = None, autocast: bool = False, keeps_parts: bool = False,
     ) -> None:
         """`fragments`: all that this peer holds, by index; `parameters`: their working weights, by name in the whole
-        model. Both may change between two calls."""
+        model. Both may change between two calls. `autocast`: compute in bfloat16. `keeps_parts`: there is room for the
+        graphs of all parts of a microbatch."""
+        self._autocast, self._keeps_parts = autocast, keeps_parts
         self._stage, self.fragments, self._parameters = stage, fragments, parameters
         self._weights: _Weights | None = None
         self._aliased: list[_Weights] = []
@@ -125,11 +129,11 @@ class StageCompute:
         graph = self._graph(start, end, inputs, None, segments, tokens=tokens)
 
         def compute(at_once: int) -> torch.Tensor:
-            graph.outputs, parts = None, sequence_slices(len(inputs), at_once)
-            if keep and len(parts) == 1:
-                graph.inputs = _leaf(graph.inputs, graph)
-                graph.outputs = self._run(graph, parts[0], graph.inputs, learns=True)
-                return graph.outputs.detach().to(torch.float32)
+            graph.parts, parts = [], sequence_slices(len(inputs), at_once)
+            if keep and (len(parts) == 1 or self._keeps_parts):
+                with self._giving_up_parts(graph, len(parts)):
+                    graph.parts = [self._learn(graph, span) for span in parts]
+                    return torch.cat([outputs.detach() for _, outputs in graph.parts]).to(torch.float32)
             outputs = (self._run(graph, span, graph.inputs[span], learns=keep, grad=False) for span in parts)
             return torch.cat([part.to(torch.float32) for part in outputs])
 
@@ -234,14 +238,17 @@ class StageCompute:
             gradient = gradient.to(self.device)
 
         def compute(at_once: int) -> _BackwardResult:
-            # the graph can be used once only: after a failure the outputs are computed again
-            result, (outputs, graph.outputs) = _BackwardResult(), (graph.outputs, None)
-            if outputs is not None and at_once == len(graph.inputs):
-                self._add(result, graph, graph.inputs, outputs, gradient)
-                return result
-            for span in sequence_slices(len(graph.inputs), at_once):
-                inputs = _leaf(graph.inputs[span], graph)
-                outputs = self._run(graph, span, inputs, learns=True)
+            spans = sequence_slices(len(graph.inputs), at_once)
+            if graph.parts and len(graph.parts[0][0]) == at_once:
+                with self._giving_up_parts(graph, len(spans)):
+                    return through(spans)
+            graph.parts = []
+            return through(spans)
+
+        def through(spans: list[slice]) -> _BackwardResult:
+            result = _BackwardResult()
+            for span in spans:
+                inputs, outputs = graph.parts.pop(0) if graph.parts else self._learn(graph, span)
                 if gradient is None:
                     of_all = graph.share(span)
                     self._add(result, graph, inputs, outputs, torch.tensor(of_all, device=self.device))
@@ -256,6 +263,23 @@ class StageCompute:
             graph.weights.users -= 1
         self.gradients.add_pending(key, result.gradients, tokens=graph.tokens, targets=graph.num_targets())
         return result
+
+    @contextmanager
+    def _giving_up_parts(self, graph: _Graph, num_parts: int) -> Iterator[None]:
+        """Where memory runs out with the graphs of several parts, go on after the block, and keep no such graphs again.
+        """
+        try:
+            yield
+        except torch.OutOfMemoryError:
+            graph.parts = []
+            if num_parts == 1:
+                raise
+            self._keeps_parts = False
+
+    def _learn(self, graph: _Graph, span: slice) -> tuple[torch.Tensor, torch.Tensor]:
+        """(inputs, outputs with their autograd graph) of these sequences."""
+        inputs = _leaf(graph.inputs[span], graph)
+        return inputs, self._run(graph, span, inputs, learns=True)
 
     def _add(
         self, result: _BackwardResult, graph: _Graph, inputs: torch.Tensor, outputs: torch.Tensor,
@@ -287,11 +311,11 @@ class StageCompute:
         inside = {f"model.{name}": leaf for name, leaf in graph.weights.leaves.items()}
         if graph.segments is not None:
             how |= attention_inputs(graph.segments[span], dtype=self._dtype, device=self.device)
-        with torch.set_grad_enabled(grad), _dropout(stage, learns):
+        if graph.targets is not None and graph.num_targets(span):
+            how["targets"] = graph.targets[span]
+        with torch.set_grad_enabled(grad), _dropout(stage, learns), bf16_autocast(self.device, self._autocast):
             outputs: torch.Tensor = functional_call(stage, inside, (inputs,), how)
-            if graph.targets is None:
-                return outputs
-            return stage.mean_loss(outputs, graph.targets[span]) if graph.num_targets(span) else outputs.sum() * 0.0
+            return outputs if graph.targets is None or "targets" in how else outputs.sum() * 0.0
 
     def _to_device(self, values: torch.Tensor) -> torch.Tensor:
         """The values on the stage's device; hidden states also in the type of its weights."""

@@ -59,7 +59,7 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
             assert peer["in_flight"] >= 1
     assert len(large["peers"]) <= 4 and len(twelve["peers"]) <= 8 and not twelve["too_large"]
     assert small["too_large"] == [0, 27] and len(small["peers"]) == 26, "embedding and head are a block each"
-    assert 27 in eight["too_large"] and "frozen base" not in eight["short_of"]
+    assert eight["too_large"] == [27] and "frozen base" not in eight["short_of"]
     # GPT-JT: 633 TB with data parallelism, 12.7 TB as it was trained; ours is below both
     assert found["published"] == {"ddp_bytes": 633e12, "bytes": 12.7e12}
     assert found["ddp_bytes"] == pytest.approx(27_008 * 4 * GPT_J * 0.75, rel=0.01)
@@ -280,3 +280,10 @@ def test_sync_runs_have_no_rounds_to_hide(tmp_path: Path, capsys: pytest.Capture
     assert "a `sync` run waits for every round" in capsys.readouterr().err
     assert plan.main(["--run", file, "--memory", "2GB"]) == 0
     assert "with 2 bits" not in capsys.readouterr().out
+
+
+def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys):
+    [machine] = planned("--run", run_file(tmp_path), "--memory", "24GB+56GB", "--microbatches", "4", capsys=capsys)[
+        "machines"
+    ]
+    assert len(machine["peers"]) > 4 and min(peer["in_flight"] for peer in machine["peers"]) >= 4

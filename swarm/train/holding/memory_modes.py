@@ -15,9 +15,10 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
 from swarm.model import split_bf16
+from swarm.model.autocast import has_fast_bf16
 from swarm.model.lora import cast_frozen_parameters, is_adapted
 from swarm.model.model_builder import CausalModel
-from swarm.model.recompute import recompute_blocks
+from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
 from swarm.train.optim.moments import eight_bit_problem
 
 
@@ -33,6 +34,12 @@ class MemoryMode:
     """sequences in one forward; 0: all of a microbatch"""
     base: str | None = None
     """folder of the frozen base model, in runs that train adapters"""
+    autocast: bool = False
+    """fp32 weights are multiplied in bfloat16 (swarm/model/autocast.py)"""
+    keeps_parts: bool = False
+    """with `forward_sequences`: the graphs of all parts of a microbatch are kept, which saves a forward"""
+    block_forward: BlockForward = plain_forward
+    """a `BlockCompiler`, where the owner asks for it"""
 
     def prepare_model(self, model: CausalModel) -> None:
         """Convert the weights. The model must be on its device, and its initial state must have been copied."""
@@ -40,17 +47,20 @@ class MemoryMode:
             split_bf16.split_parameters(parameter for parameter in model.parameters() if parameter.requires_grad)
             if is_adapted(model):
                 cast_frozen_parameters(model, torch.bfloat16)
-        self.apply_recompute(model)
+        self.prepare_blocks(model)
 
-    def apply_recompute(self, model: CausalModel) -> None:
+    def prepare_blocks(self, model: CausalModel) -> None:
         """For a model that is joined from prepared parameters, which needs no conversion."""
         if self.recompute:
-            recompute_blocks(model)
+            recompute_blocks(model, self.block_forward)
+        elif self.block_forward is not plain_forward:
+            train_blocks_with(model, self.block_forward)
 
     @property
     def description(self) -> str:
         weights = "bfloat16 weights with 8 further bits" if self.uses_bf16 else "fp32 weights"
         how = "".join([
+            ", products in bfloat16" if self.autocast else "",
             ", blocks computed twice" if self.recompute else "",
             f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
             if self.forward_sequences else "",
@@ -60,14 +70,14 @@ class MemoryMode:
 
 def memory_modes(
     run: RunConfig, config: PeerConfig, device: torch.device, *, round_bytes: int,
-    problem: Callable[..., str] | None = None,
+    problem: Callable[..., str] | None = None, fast_bf16: bool | None = None,
 ) -> Iterator[MemoryMode]:
     """The modes that this machine can use, from the best to the one that takes the least memory. Raises ConfigError
     where `config` asks for one that it cannot use.
 
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
     `problem(device, halved=, bits=)`: why a device cannot compute so, or ""; by default it is tried, which takes time,
-    and so only when the iteration gets there."""
+    and so only when the iteration gets there. `fast_bf16`: whether it gains by bfloat16; by default it is asked."""
     sync, problem = run.averaging.mode == "sync", problem or _problem
     exact = sync or (run.model.lora is not None and run.model.lora.base == "fp32")
     if exact and config.weights == "bf16":
@@ -75,19 +85,19 @@ def memory_modes(
         raise ConfigError(
             "--weights bf16 is not for this run", why=f"{kind}: weights are fp32 there", do="leave it out"
         )
-    possible = []
+    casts = not exact and config.weights == "auto" and (has_fast_bf16(device) if fast_bf16 is None else fast_bf16)
+    possible: list[MemoryMode] = []
     for halved, bits in _precisions(config, sync=sync, exact=exact):
         trouble = problem(device, halved=halved, bits=bits)
         if trouble and (str(bits) == config.optimizer_bits or (halved and config.weights == "bf16")):
             asked = f"--weights {config.weights} --optimizer-bits {config.optimizer_bits}"
             raise ConfigError(f"{asked} cannot be used here", why=trouble, do="leave them out")
         if not trouble:
-            possible.append((halved, bits))
-            yield from _kept(
-                MemoryMode(halved, bits, base=config.base), run, round_bytes=round_bytes, levels=RETENTION_LEVELS
-            )
-    for at_once in (0, 1):  # modes that cost speed come after those that cost a little precision
-        least = MemoryMode(*possible[-1], recompute=True, forward_sequences=at_once, base=config.base)
+            possible.append(MemoryMode(halved, bits, base=config.base, autocast=casts and not halved))
+            yield from _kept(possible[-1], run, round_bytes=round_bytes, levels=RETENTION_LEVELS)
+    # modes that cost speed come after those that cost a little precision
+    for at_once, keeps_parts in ((0, False), (1, True), (1, False)):
+        least = replace(possible[-1], recompute=True, forward_sequences=at_once, keeps_parts=keeps_parts)
         yield from _kept(least, run, round_bytes=round_bytes, levels=RETENTION_LEVELS[1:])
 
 

@@ -7,6 +7,8 @@ from swarm.config import RunConfig
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
 """microbatches that a peer has memory for at once, at most"""
+GPU_IN_FLIGHT = 4
+"""what a stage on a GPU should have memory for: with fewer, it waits for gradients that are on the line"""
 
 
 def microbatch_sequences(run: RunConfig) -> int:

@@ -3,7 +3,8 @@ fragments as fit, at the place where the swarm needs them most (pipeline/placeme
 
 The plan counts all that training and averaging keep in memory. Where a stage is too large, the peer first plans for
 fewer microbatches at once, down to one, then for a mode that takes less memory (memory_modes.py), and last for fewer
-fragments.
+fragments. A GPU rather gives up those two than its room for four microbatches, but it takes fewer fragments only where
+others hold the whole model.
 """
 
 from __future__ import annotations
@@ -22,16 +23,19 @@ from swarm.errors import SwarmError
 from swarm.host.device import available_bytes
 from swarm.host.memory import MemoryPlan, StageSize, Workload, check_fits, plan_memory
 from swarm.host.retention import MINIMAL_RETENTION
+from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.fragments import FragmentSpec, block_of_each, cut
 from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
 from swarm.model.model_builder import CausalModel
+from swarm.model.recompute import BlockForward
 from swarm.model.skeleton import build_skeleton
 from swarm.network.records import Status
 from swarm.pipeline.placement import choose_stage
 from swarm.pipeline.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
-from swarm.train.holding.microbatches import MAX_IN_FLIGHT, microbatch_sequences
+from swarm.train.holding.microbatches import GPU_IN_FLIGHT, MAX_IN_FLIGHT, microbatch_sequences
+from swarm.train.optim.muon import largest_stack
 
 
 @dataclass(frozen=True)
@@ -47,6 +51,10 @@ class HoldingPlan:
     """for stages that the peer may move to later"""
     spares_fit: bool = True
     """False: there is no memory left for spare copies of other fragments. They never make a stage smaller"""
+
+    def computed_by(self, forward: BlockForward) -> HoldingPlan:
+        mode = replace(self.planner.memory_mode, block_forward=forward)
+        return replace(self, planner=replace(self.planner, memory_mode=mode))
 
 
 def plan_holding(
@@ -76,9 +84,13 @@ def plan_holding(
             why="not even one fragment of it:\n" + planner.plan_span((0, 1), "").memory_plan.table(),
             do="use a machine with more memory, allow more (--max-memory), or cut the model into more fragments",
         )
+    is_covered = {index for status in statuses.values() for index in status.held()} >= set(range(run.fragments))
+    if base.work.on_gpu and is_covered and replace(planner, least_in_flight=GPU_IN_FLIGHT).longest():
+        modes = MemoryModeSelector(replace(base, least_in_flight=GPU_IN_FLIGHT), config, device=device)
+        planner = modes.roomiest()
     me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, planner.room_bytes(), peer_snapshot.median_speed(run, statuses))
     first, end = choose_stage(peer_snapshot.snapshot_of_peers(run, statuses, planner.fragments()), me)
-    while end - first > 1 and not planner.max_in_flight(range(first, end)):
+    while end - first > 1 and planner.max_in_flight(range(first, end)) < planner.least_in_flight:
         end -= 1
     plan = modes.best((first, end), "as many as fit, where the swarm needs them most")
     check_fits(plan.memory_plan)
@@ -90,14 +102,14 @@ class MemoryModeSelector:
 
     def __init__(
         self, planner: MemoryPlanner, config: PeerConfig, *, device: torch.device,
-        problem: Callable[..., str] | None = None,
+        problem: Callable[..., str] | None = None, fast_bf16: bool | None = None,
     ) -> None:
-        """`planner`: its own memory mode does not matter. `problem`: as in `memory_modes`."""
+        """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
         run, self._planner = planner.run, planner
         largest = max(size.num_parameters for size in planner.sizes)
         bits = most_bits(run)
         round_bytes = largest * (3 * bits + max(8, bits)) // 32  # a quarter is 8-bit
-        self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem)
+        self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
         self._known: list[MemoryPlanner] = []
 
     def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
@@ -105,7 +117,9 @@ class MemoryModeSelector:
 
         For the whole model, modes in which the peer can also compute microbatches of others come first."""
         is_whole = part == (0, len(self._planner.sizes))
-        for least in (1, 0) if is_whole else (1,):
+        wanted = (GPU_IN_FLIGHT, GPU_IN_FLIGHT // 2, 1) if self._planner.work.on_gpu else (1,)
+        of_stage = [max(least, self._planner.least_in_flight) for least in wanted]
+        for least in (1, 0) if is_whole else of_stage:
             for planner in self._all():
                 plan = planner.plan_span(part, why, least=least)
                 if plan.memory_plan.fits:
@@ -142,11 +156,13 @@ class MemoryPlanner:
     memory_mode: MemoryMode
     spares: bool = True
     """may this peer keep copies of fragments that it does not hold?"""
+    least_in_flight: int = 1
+    """microbatches that a stage of its own choice has room for"""
 
     def plan_span(self, part: tuple[int, int], why: str, *, least: int = 1) -> HoldingPlan:
         """For the fragments [first, end) of `part`, with as many microbatches at once as fit, but at least `least`.
         `why` goes into the description."""
-        in_flight = self.max_in_flight(range(*part)) or least
+        in_flight = max(self.max_in_flight(range(*part)), least)
         plan = self._plan(range(*part), in_flight)
         is_whole = part == (0, len(self.sizes))
         which = "the whole model" if is_whole else f"fragments {part[0]}:{part[1]} of {len(self.sizes)}"
@@ -184,10 +200,10 @@ class MemoryPlanner:
         return max((end - first for first, end in self.fitting()), default=0)
 
     def fitting(self) -> Iterator[tuple[int, int]]:
-        """All stages [first, end) that fit with one microbatch at a time."""
+        """All stages [first, end) that fit with `least_in_flight` microbatches."""
         for first in range(len(self.sizes)):
             for end in range(first + 1, len(self.sizes) + 1):
-                if not self._plan(range(first, end), 1).fits:
+                if not self._plan(range(first, end), self.least_in_flight).fits:
                     break
                 yield first, end
 
@@ -202,7 +218,8 @@ class MemoryPlanner:
         work = replace(
             self.work, microbatches_in_flight=in_flight, uses_bf16=mode.uses_bf16, retention=mode.retention,
             optimizer_bits=mode.optimizer_bits, recompute=mode.recompute, forward_sequences=mode.forward_sequences,
-            batch_sequences=self.run.train.batch_sequences if is_whole else 0,
+            batch_sequences=self.run.train.batch_sequences if is_whole else 0, autocast=mode.autocast,
+            keeps_parts=mode.keeps_parts,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
         )
         size = sum(sizes[1:], start=sizes[0])
@@ -213,15 +230,14 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     """In the best memory mode. Builds only the model's skeleton: names and shapes, no weights."""
     whole = build_skeleton(run)
     text_config, fragments = whole.config.get_text_config(), cut(whole, run.fragments)
-    hidden = (
-        math.prod(tensor.shape) for fragment in fragments for tensor in fragment.tensors if tensor.is_hidden_matrix
-    )
+    hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
     work = Workload(
         hidden_size=text_config.hidden_size, num_heads=text_config.num_attention_heads,
         sequence_length=run.train.sequence_length, microbatch_sequences=microbatch_sequences(run),
         microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=most_bits(run),
         buffers=outer_step.num_buffers(run), is_sync=run.averaging.mode == "sync", on_gpu=on_gpu, masked=run.is_mixture,
-        muon_values=max(hidden, default=0) if run.train.optimizer == "muon" else 0,
+        muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
+        loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
     )
     return MemoryPlanner(_sizes(whole, fragments), work, run, main_bytes, gpu_bytes, MemoryMode())
 

@@ -49,8 +49,7 @@ def set_up_training(
 
     async def serve(optimizers: OptimizerSet) -> PipelineService:
         return await start_pipeline_service(
-            run, held, optimizers, averager, network, boundary, in_flight=plan.max_in_flight,
-            max_sequences=mode.forward_sequences or None,
+            run, held, optimizers, averager, network, boundary, in_flight=plan.max_in_flight, mode=mode
         )
 
     mode = plan.planner.memory_mode
@@ -58,7 +57,7 @@ def set_up_training(
         serving: PipelineService
         inner = InnerOptimizer(
             held.model, held.fragments, run, between=lambda: serving.run_pending_work(), warn=warn,
-            optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences,
+            optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences, autocast=mode.autocast,
         )
         serving = network.run(serve(inner))
         whole = WholeModelTrainer(run, inner, text.open(), serving, averager, network, on_step=on_step)

@@ -246,7 +246,7 @@ class Mover:
         stream = await context.load_stream() if begins else None  # before serving, since opening it can fail
         fragments = [self._fragments[index] for index in range(*stage)]
         joined = await asyncio.to_thread(join_fragments, context.run, fragments)
-        context.planner.memory_mode.apply_recompute(joined.model)
+        context.planner.memory_mode.prepare_blocks(joined.model)
         await context.averager.context.at_boundary(lambda: context.serving.compute.replace_stage(joined))
         self._announce_serving(stage)
         if stream is not None:

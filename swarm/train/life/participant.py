@@ -34,6 +34,7 @@ from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes, choose_device
 from swarm.host.home import Home
+from swarm.model.block_compiler import BlockCompiler
 from swarm.model.received_base import is_received
 from swarm.network import join
 from swarm.network.keys import Keypair, friendly_name
@@ -180,6 +181,10 @@ class Participant:
         held_blocks = [block for one in held.all_fragments[slice(*plan.fragment_span)] for block in range(*one.blocks)]
         most = f"{format_layers(held_blocks)}, at most {format_bytes(plan.memory_plan.main_bytes)} when busiest"
         self._check("memory", f"{plan.description}; {most}\n{plan.memory_plan.table()}", began)
+        if self.config.compile:
+            cache = self.home.path / "cache" / "compiled"
+            plan = plan.computed_by(BlockCompiler(cache=cache, warn=lambda text: self.bus.emit(Warning(text))))
+            self._check("compile", "blocks are compiled in the first step, which can take minutes", time.monotonic())
         held.model.to(device)  # type: ignore[arg-type]
         plan.planner.memory_mode.prepare_model(held.model)
         return plan, held

@@ -29,6 +29,7 @@ from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
+from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps
@@ -64,10 +65,10 @@ class PipelineService:
 
 async def start_pipeline_service(
     run: RunConfig, held: HeldModel, inner: OptimizerSet, averager: Averager, network: Network, boundary: Boundary, *,
-    in_flight: int, max_sequences: int | None = None,
+    in_flight: int, mode: MemoryMode,
 ) -> PipelineService:
     """On the network's thread. From now on other peers may send microbatches. `in_flight`: how many fit into memory at
-    once; `max_sequences`: of a microbatch, in one forward."""
+    once."""
     def warn(text: str) -> None:
         averager.context.emit(Warning(text))
 
@@ -75,7 +76,8 @@ async def start_pipeline_service(
     work = WorkQueue()
     compute = StageCompute(
         held.stage, {f.index: f for f in held.fragments}, inner.parameters,
-        oom_splitter=OomSplitter(max_sequences=max_sequences, warn=warn),
+        oom_splitter=OomSplitter(max_sequences=mode.forward_sequences or None, warn=warn), autocast=mode.autocast,
+        keeps_parts=mode.keeps_parts,
     )
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint, network.directory)

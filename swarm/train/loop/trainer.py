@@ -109,7 +109,10 @@ class Trainer(ABC):
             self._work_for_others()
 
     def _run_thread(self) -> None:
-        lower_thread_priority()
+        if self._serving.compute.device.type == "cpu":
+            lower_thread_priority()
+        else:  # a GPU stands still whenever this thread waits, for the processor or for Python's lock
+            sys.setswitchinterval(SWITCH_S)
         try:
             self._train()
             self._serving.steps.step_rest()

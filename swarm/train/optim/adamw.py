@@ -7,10 +7,10 @@ for itself, since no other peer sees the state of its inner optimizer.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
+from torch.optim.adamw import adamw as functional_adamw
 
 from swarm.config import TrainConfig
 from swarm.model import split_bf16
@@ -30,7 +30,7 @@ def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch
     ]
     return torch.optim.AdamW(
         [group for group in groups if group["params"]],
-        lr=train.learning_rate, betas=train.betas, eps=EPS, fused=parameters[0].device.type in ("cpu", "cuda"),
+        lr=train.learning_rate, betas=train.betas, eps=EPS, fused=_can_fuse(parameters[0]),
     )
 
 
@@ -61,29 +61,22 @@ class StridedAdamW:
                 continue
             if index not in self._moments:
                 self._moments[index] = moments_of(parameter, self._bits)
-            change = self._change(learning_rate, decay=self._decay if parameter.dim() >= 2 else 0.0)
+            decay = self._decay if parameter.dim() >= 2 else 0.0
             flat, moments = gradient.reshape(-1), self._moments[index]
-            for start, end in split_bf16.value_ranges(parameter.numel()):
+            for start, end in split_bf16.value_ranges(parameter):
                 weights, (first, second) = split_bf16.read_fp32(parameter, start, end), moments.read(start, end)
-                change(weights, flat[start:end].to(torch.float32) * scale, first, second)
+                functional_adamw(
+                    [weights], [flat[start:end].to(torch.float32) * scale], [first], [second], [],
+                    [weights.new_full((), self._steps - 1)], fused=_can_fuse(weights), amsgrad=False, maximize=False,
+                    beta1=self._betas[0], beta2=self._betas[1], lr=learning_rate, weight_decay=decay, eps=EPS,
+                )
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
                 moments.write(start, first, second)
 
-    def _change(self, learning_rate: float, *, decay: float) -> Callable[..., None]:
-        beta1, beta2 = self._betas
-        length = learning_rate / (1 - beta1**self._steps)
-        root = math.sqrt(1 - beta2**self._steps)
 
-        def change(
-            weights: torch.Tensor, gradient: torch.Tensor, first: torch.Tensor, second: torch.Tensor
-        ) -> None:
-            """All fp32 [count]. Changes `weights` and the moments in place."""
-            first.lerp_(gradient, 1 - beta1)
-            second.mul_(beta2).addcmul_(gradient, gradient, value=1 - beta2)
-            weights.mul_(1 - learning_rate * decay)
-            weights.addcdiv_(first, second.sqrt().div_(root).add_(EPS), value=-length)
-
-        return change
+def _can_fuse(values: torch.Tensor) -> bool:
+    """Whether torch has one kernel for the whole step on their device."""
+    return values.device.type != "mps"
 
 
 def ramp(number: int) -> float:

@@ -53,13 +53,23 @@ class FragmentOptimizer:
         for parameter, values in zip(self._parameters, gradients, strict=True):
             parameter.grad = values
 
-    def clip(self) -> float:
-        """Clip the gradient to the run's norm. Returns the norm before; it is not finite where the gradient is not."""
-        if self._exact:
-            return float(torch.nn.utils.clip_grad_norm_(self._parameters, self._clip_norm))
-        found = [torch.linalg.vector_norm(g, dtype=torch.float32) for g in self._gradients() if g is not None]
-        norm = float(torch.linalg.vector_norm(torch.stack(found))) if found else 0.0
-        self._scale = min(1.0, self._clip_norm / (norm + 1e-6))  # applied in the step, which saves one rounding
+    def norm(self) -> torch.Tensor:
+        """The norm of the gradient, on its device, without waiting for that."""
+        found = [gradient for gradient in self._gradients() if gradient is not None]
+        if not self._exact:  # a norm in bfloat16 would be rough
+            found = [torch.linalg.vector_norm(gradient, dtype=torch.float32) for gradient in found]
+        return torch.nn.utils.get_total_norm(found).to(self._parameters[0].device)
+
+    def clip(self, norm: float | None = None) -> float:
+        """Clip the gradient to the run's norm. Returns its `norm` before, which is computed unless it is given; it is
+        not finite where the gradient is not."""
+        norm = float(self.norm()) if norm is None else norm
+        scale = min(1.0, self._clip_norm / (norm + 1e-6))
+        if not self._exact:
+            self._scale = scale  # applied in the step, which saves one rounding
+        elif scale < 1:
+            on_device = self._parameters[0].new_full((), norm)
+            torch.nn.utils.clip_grads_with_norm_(self._parameters, self._clip_norm, on_device)
         return norm
 
     def step(self, learning_rate: float) -> None:

@@ -8,8 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+import torch
+
 from swarm.config import RunConfig
 from swarm.data.batch import Batch
+from swarm.model.autocast import bf16_autocast
+from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
 from swarm.model.segment_attention import model_inputs, targets_of
@@ -21,12 +25,14 @@ class InnerOptimizer(OptimizerSet):
     def __init__(
         self, model: CausalModel, fragments: Sequence[FragmentSpec], run: RunConfig, *,
         between: Callable[[], None] = lambda: None, warn: Callable[[str], None] = lambda text: None,
-        optimizer_bits: int = 32, at_once: int = 0,
+        optimizer_bits: int = 32, at_once: int = 0, autocast: bool = False,
     ) -> None:
         """`fragments`: all of `model`. `between` is called before each microbatch; `warn` gets what a person should
-        know. `at_once`: sequences of a microbatch, at most; 0: the whole batch."""
+        know. `at_once`: sequences of a microbatch, at most; 0: the whole batch. `autocast`: compute in bfloat16."""
         super().__init__(run, warn=warn, bits=optimizer_bits)
-        self._model, self._between = model, between
+        self._model, self._between, self._autocast = model, between, autocast
+        # a wrapper around the model, as of data parallelism, must see each forward
+        self._is_chunked = isinstance(model, CausalModel) and has_chunked_loss(model)
         parameters = dict(model.named_parameters())
         for fragment in fragments:
             self.add(fragment, parameters)
@@ -39,15 +45,22 @@ class InnerOptimizer(OptimizerSet):
 
     def _forward_backward(self, batch: Batch, at_once: int) -> float:
         self.zero_grad()
-        total = 0.0
+        total = torch.zeros((), device=self._model.device)
         for microbatch in batch.split(at_once):
             self._between()
             share = microbatch.num_targets / max(1, batch.num_targets)
             if not share:
                 continue
-            tokens = microbatch.tokens.to(self._model.device)
-            targets, inputs = targets_of(tokens, microbatch.segments), model_inputs(self._model, microbatch.segments)
-            loss = self._model(input_ids=tokens, labels=targets, **inputs).loss * share
-            loss.backward()
-            total += float(loss.detach())
-        return total
+            loss = self._loss(microbatch) * share
+            torch.autograd.backward(loss)
+            total += loss.detach()
+        return float(total)
+
+    def _loss(self, microbatch: Batch) -> torch.Tensor:
+        tokens = microbatch.tokens.to(self._model.device)
+        targets, inputs = targets_of(tokens, microbatch.segments), model_inputs(self._model, microbatch.segments)
+        with bf16_autocast(tokens.device, self._autocast):
+            if self._is_chunked:
+                return chunked_loss(self._model, targets, input_ids=tokens, **inputs)
+            loss: torch.Tensor = self._model(input_ids=tokens, labels=targets, **inputs).loss
+        return loss

@@ -7,7 +7,7 @@ averaging rarely; the small models of these benchmarks do not show it.
 
 Steps are as long as AdamW's (https://arxiv.org/abs/2502.16982, section 2.2), so that one learning rate does for all
 parameters. Short runs can use a higher one: the demo is best with 0.008, and with AdamW with 0.003. A step takes as
-much arithmetic as training on four to five tokens for each unit of the model's width, which is little for inner steps
+much arithmetic as training on three to five tokens for each unit of the model's width, which is little for inner steps
 of many thousand tokens.
 """
 
@@ -28,6 +28,8 @@ RMS = 0.2
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """of the Newton-Schulz iteration"""
 ITERATIONS = 5
+STACK_VALUES = 2**22
+"""matrices of one shape are computed together, up to so many values"""
 
 
 class Muon:
@@ -43,40 +45,87 @@ class Muon:
     @torch.no_grad()
     def step(self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0) -> None:
         """One step with these gradients, of any floating type, times `scale`. Parameters without one stay."""
-        for parameter, momentum, gradient in zip(self._parameters, self._momenta, gradients, strict=True):
-            if gradient is None:
-                continue
-            now = gradient.to(torch.float32) * scale
+        by_shape: dict[torch.Size, list[tuple[int, torch.Tensor]]] = {}
+        for index, gradient in enumerate(gradients):
+            if gradient is not None:
+                by_shape.setdefault(gradient.shape, []).append((index, gradient))
+        for shape, alike in by_shape.items():
+            count = _stack_height(shape)
+            for first in range(0, len(alike), count):
+                self._step_stack(dict(alike[first:first + count]), learning_rate, scale)
+
+    def _step_stack(self, gradients: dict[int, torch.Tensor], learning_rate: float, scale: float) -> None:
+        """`gradients`: of one shape, by the number of their parameter."""
+        stack = torch.stack(list(gradients.values())).to(torch.float32).mul_(scale)
+        for index, now in zip(gradients, stack, strict=True):
+            momentum = self._momenta[index]
             momentum.lerp_(now.to(momentum.dtype), 1 - MOMENTUM)
             now.lerp_(momentum.to(torch.float32), MOMENTUM)
-            size = now.norm()
-            # no full step for a momentum of nearly zero, as in a matrix whose gradients have stopped
-            change = orthogonal(now).mul_(size / (size + EPS)).reshape(-1)
-            length = learning_rate * RMS * math.sqrt(max(parameter.shape))
-            for start, end in split_bf16.value_ranges(parameter.numel()):
+        sizes = torch.linalg.matrix_norm(stack, keepdim=True)
+        # no full step for a momentum of nearly zero, as in a matrix whose gradients have stopped
+        changes = orthogonal(stack).mul_(sizes / (sizes + EPS)).flatten(1)
+        length = learning_rate * RMS * math.sqrt(max(stack.shape[1:]))
+        for index, change in zip(gradients, changes, strict=True):
+            parameter = self._parameters[index]
+            for start, end in split_bf16.value_ranges(parameter):
                 weights = split_bf16.read_fp32(parameter, start, end)
                 weights.mul_(1 - learning_rate * self._decay).add_(change[start:end], alpha=-length)
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
 
 
+def largest_stack(shapes: Sequence[tuple[int, ...]]) -> int:
+    """Values that a step of these matrices works on at once."""
+    return max((math.prod(shape) * min(shapes.count(shape), _stack_height(shape)) for shape in shapes), default=0)
+
+
+def _stack_height(shape: Sequence[int]) -> int:
+    return max(1, STACK_VALUES // math.prod(shape))
+
+
 def step_flop(rows: int, columns: int) -> float:
-    """Floating-point operations of a step of one matrix: three products in each iteration."""
+    """Floating-point operations of a step of one matrix, at most: three products in each iteration."""
     small, large = sorted((rows, columns))
     return ITERATIONS * (4.0 * small * small * large + 2.0 * small**3)
 
 
-def orthogonal(matrix: torch.Tensor) -> torch.Tensor:
-    """An approximation of the matrix with the same singular vectors, and all singular values 1 (here they are between
-    0.7 and 1.2), by Newton-Schulz iterations with Jordan's coefficients. fp32 [rows, columns]."""
-    linear, cubic, quintic = COEFFICIENTS
-    wide = matrix if matrix.shape[0] <= matrix.shape[1] else matrix.T
+def orthogonal(matrices: torch.Tensor) -> torch.Tensor:
+    """Approximations of the matrices with the same singular vectors, and all singular values 1 (here they are between
+    0.7 and 1.2), by Newton-Schulz iterations with Jordan's coefficients. fp32 [..., rows, columns]."""
+    rows, columns = matrices.shape[-2:]
+    values = matrices.reshape(-1, rows, columns)
     # divided first, since squares of tiny values would be zero
-    values = wide / wide.abs().max().clamp(min=torch.finfo(torch.float32).tiny)
-    # a GPU multiplies bfloat16 many times faster, and the result is rough anyway; most CPUs do not
-    values = (values / values.norm().clamp(min=1)).to(torch.bfloat16 if matrix.is_cuda else torch.float32)
+    values = values / values.abs().amax((1, 2), keepdim=True).clamp(min=torch.finfo(torch.float32).tiny)
+    values /= torch.linalg.matrix_norm(values, keepdim=True).clamp(min=1)
+    wide = values if rows <= columns else values.mT
+    if matrices.is_cuda:  # a GPU multiplies bfloat16 many times faster, and the result is rough anyway
+        wide = _iterate(wide.to(torch.bfloat16)).to(torch.float32)
+    else:
+        wide = _iterate_on_gram(wide) if wide.shape[2] >= 2 * wide.shape[1] else _iterate(wide)
+    return (wide if rows <= columns else wide.mT).reshape(matrices.shape)
+
+
+def _iterate(wide: torch.Tensor) -> torch.Tensor:
+    linear, cubic, quintic = COEFFICIENTS
     for _ in range(ITERATIONS):
-        square = values @ values.T
-        factor = torch.addmm(square, square, square, beta=cubic, alpha=quintic)
-        values = torch.addmm(values, factor, values, beta=linear)
-    result: torch.Tensor = values if wide is matrix else values.T
-    return result.to(torch.float32)
+        gram = wide @ wide.mT
+        wide = torch.baddbmm(wide, torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
+    return wide
+
+
+def _iterate_on_gram(wide: torch.Tensor) -> torch.Tensor:
+    """The same with two products of the wide matrix in place of ten: each iteration multiplies it by a polynomial of
+    its Gram matrix, so the small factors can be multiplied first. Rounding errors grow too much for bfloat16."""
+    linear, cubic, quintic = COEFFICIENTS
+
+    def polynomial(gram: torch.Tensor) -> torch.Tensor:
+        found = torch.baddbmm(gram, gram, gram, beta=cubic, alpha=quintic)
+        found.diagonal(dim1=1, dim2=2).add_(linear)
+        return found
+
+    gram = wide @ wide.mT
+    product = factor = polynomial(gram)
+    for _ in range(ITERATIONS - 1):
+        gram = factor @ gram @ factor.mT
+        factor = polynomial(gram)
+        product = factor @ product
+    return product @ wide

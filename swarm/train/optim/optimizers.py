@@ -74,8 +74,10 @@ class OptimizerSet:
 
     def clip(self, indices: Sequence[int] | None = None) -> bool:
         """Clip the gradient of each fragment, or of these ones. False: one is not finite."""
-        chosen = self._optimizers if indices is None else indices
-        norms = [self._optimizers[index].clip() for index in chosen]
+        chosen = [self._optimizers[index] for index in (self._optimizers if indices is None else indices)]
+        norms = torch.stack([one.norm() for one in chosen]).tolist() if chosen else []  # one wait for a GPU
+        for optimizer, norm in zip(chosen, norms, strict=True):
+            optimizer.clip(norm)
         finite = all(math.isfinite(norm) for norm in norms)
         if not finite:
             self._warn("a gradient was not finite: left that step out")

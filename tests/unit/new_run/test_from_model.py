@@ -10,9 +10,10 @@ from swarm.config import PeerConfig, TrainConfig, load_run
 from swarm.data.readable_samples import parts_of_first
 from swarm.events import Check
 from swarm.host.home import Home
+from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.new_run.preview import preview_run
-from swarm.new_run.settings import choose_fragments, choose_rounds, choose_steps
+from swarm.new_run.settings import ExpectedSwarm, choose_fragments, choose_rounds, choose_steps, with_first_settings
 from tests.unit.asking.support import TEXT, adapted
 
 
@@ -74,11 +75,35 @@ def test_steps_and_rounds_fit_the_amount_of_text() -> None:
     large = choose_steps(30_000_000, most=1024)
     assert (large.sequence_length, large.batch_sequences, large.total_tokens) == (1024, 8, 90_000_000)
     assert choose_steps(400, most=512, least=100).sequence_length == 128, "a chat stays whole"
-    rounds = choose_rounds(large, round_bytes=1_000_000)
+    rounds = choose_rounds(large, round_bytes={4: 1_000_000})
     assert rounds.tokens_per_round == 660_000 and rounds.max_round_s == 60
-    assert choose_rounds(large, round_bytes=67_000_000).max_round_s == 540, "a home connection needs the time"
+    assert choose_rounds(large, round_bytes={4: 67_000_000}).max_round_s == 540, "a home connection needs the time"
 
 
 def test_a_large_model_has_more_fragments_and_a_small_one_not_more_than_layers() -> None:
     sizes = {(2, 10**6): 2, (30, 135 * 10**6): 4, (28, 6 * 10**9): 28}
     assert {size: choose_fragments(*size) for size in sizes} == sizes
+
+
+@pytest.mark.parametrize("upload, bits", [(12_500_000, 4), (1_250_000, 2), (750_000, 1), (50_000, 1)])
+def test_a_thinner_line_gets_fewer_bits(upload, bits):
+    sizes = {4: 67_000_000, 2: 34_000_000, 1: 22_000_000}
+    assert choose_rounds(TrainConfig(), round_bytes=sizes, expected=ExpectedSwarm(4, upload)).bits == bits
+
+
+def test_each_of_more_peers_gets_as_many_steps():
+    assert [choose_steps(2_200_000, most=1024, peers=peers).batch_sequences for peers in (1, 4, 16)] == [8, 8, 2]
+    train = TrainConfig(sequence_length=100, batch_sequences=1, total_tokens=10**8)
+    assert choose_rounds(train, round_bytes={4: 1}, expected=ExpectedSwarm(16, 10**6)).tokens_per_round == 32_000
+
+
+def test_a_run_that_an_older_version_chose_is_resumed_unless_another_is_asked_for(asked):
+    run, size = run_from_model(asked)
+    with Home.open(asked.home) as home:
+        file = home.path / "run-files" / "letters.yaml"
+        file.parent.mkdir()
+        file.write_text(commented_yaml(with_first_settings(run), size, file=str(file)))
+        assert "betas" not in file.read_text() and run.train.betas == (0.9, 0.998)
+        assert write_run_file(asked, home, print).run == str(file)
+        other = write_run_file(PeerConfig(**{**vars(asked), "expected_peers": 1}), home, print)
+        assert load_run(other.run).averaging.tokens_per_round == 2_600 and other.expected_peers is None

@@ -157,9 +157,9 @@ def test_logits_are_of_the_last_positions_and_keep_nothing() -> None:
 class Noisy(Toy):
     """With dropout of what comes in."""
 
-    def forward(self, values: torch.Tensor, *, start: int, end: int) -> torch.Tensor:
+    def forward(self, values: torch.Tensor, *, start: int, end: int, targets=None) -> torch.Tensor:
         entered = torch.nn.functional.dropout(values, 0.5, self.training) if start else values
-        return super().forward(entered, start=start, end=end)
+        return super().forward(entered, start=start, end=end, targets=targets)
 
 
 @pytest.mark.parametrize("training", [True, False])

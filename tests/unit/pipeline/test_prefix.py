@@ -113,7 +113,7 @@ class Looking(Toy):
 
     def forward(
         self, values: torch.Tensor, *, start: int, end: int, attention_mask: torch.Tensor | None = None,
-        position_ids: torch.Tensor | None = None,
+        position_ids: torch.Tensor | None = None, targets=None,
     ) -> torch.Tensor:
         length = values.shape[1]
         mask = segment_mask((((0, length),),)) if attention_mask is None else attention_mask
@@ -122,6 +122,8 @@ class Looking(Toy):
         hidden = self.model.embedding(values) if start == 0 else values
         for block in self.model.blocks[start:end]:
             hidden = hidden + torch.tanh(block(looks @ hidden) + 0.1 * places[:, :, None])
+        if targets is not None:
+            return self.mean_loss(self.model.head(hidden), targets)
         return self.model.head(hidden) if end == len(self.model.blocks) else hidden
 
 

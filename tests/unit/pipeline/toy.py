@@ -28,10 +28,12 @@ class Toy(nn.Module):
             for parameter in self.parameters():
                 parameter.copy_(0.5 * torch.randn(parameter.shape, generator=dice))
 
-    def forward(self, values: torch.Tensor, *, start: int, end: int) -> torch.Tensor:
+    def forward(self, values: torch.Tensor, *, start: int, end: int, targets=None) -> torch.Tensor:
         hidden = self.model.embedding(values) if start == 0 else values
         for block in self.model.blocks[start:end]:
             hidden = hidden + torch.tanh(block(hidden))
+        if targets is not None:
+            return self.mean_loss(self.model.head(hidden), targets)
         return self.model.head(hidden) if end == len(self.model.blocks) else hidden
 
     def held(self) -> Iterable[tuple[str, nn.Parameter]]:

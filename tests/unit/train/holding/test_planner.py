@@ -252,7 +252,8 @@ def test_what_costs_time_comes_after_what_costs_precision() -> None:
     ways = list(memory_modes(run_with(), PeerConfig(), CPU, round_bytes=0, problem=lambda device, *, halved, bits: ""))
     first = next(index for index, way in enumerate(ways) if way.recompute)
     assert all(way.recompute for way in ways[first:]) and ways[first - 1].uses_bf16
-    assert [way.forward_sequences for way in ways[first:]] == [0, 0, 1, 1]
+    assert [way.forward_sequences for way in ways[first:]] == [0, 0, 1, 1, 1, 1]
+    assert [way.keeps_parts for way in ways[-4:]] == [True, True, False, False]
     assert {(way.uses_bf16, way.optimizer_bits) for way in ways[first:]} == {(True, 8)}
     assert "blocks computed twice, 1 sequence at once" in ways[-1].description and "twice" not in ways[0].description
 
@@ -298,3 +299,24 @@ def test_an_fp32_base_is_computed_with_in_fp32() -> None:
         next(memory_modes(lora_run("fp32"), PeerConfig(weights="bf16"), CPU, round_bytes=0))
     assert "frozen base is fp32" in caught.value.why
     assert next(memory_modes(lora_run(), PeerConfig(base="/there"), CPU, round_bytes=0)).base == "/there"
+
+
+@pytest.mark.parametrize("weights, averaging, fast, autocast", [
+    ("auto", AveragingConfig(), True, True), ("auto", AveragingConfig(), False, False),
+    ("fp32", AveragingConfig(), True, False), ("auto", AveragingConfig(mode="sync", bits=32), True, False),
+])
+def test_products_are_in_bfloat16_where_it_is_faster_and_nothing_must_be_exact(weights, averaging, fast, autocast):
+    run = dataclasses.replace(run_with(), averaging=averaging)
+    mode = next(memory_modes(run, PeerConfig(weights=weights), CPU, round_bytes=0, fast_bf16=fast))
+    assert mode.autocast == autocast == ("products in bfloat16" in mode.description)
+
+
+def test_a_gpu_keeps_room_for_four_microbatches_once_others_hold_the_model(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (80 * MB, 80 * MB))
+    config = PeerConfig(weights="fp32", optimizer_bits="32")
+    needed, free = (
+        plan_holding(run_with(), config, device=torch.device("cuda"), statuses={"other": holding(0, end)}, peer_id="me")
+        for end in (2, 6)
+    )
+    assert needed.max_in_flight < 4 <= free.max_in_flight
+    assert len(range(*needed.fragment_span)) > len(range(*free.fragment_span)) == free.planner.longest()

@@ -116,3 +116,12 @@ def test_only_matrices_within_blocks_have_it_and_only_where_the_run_says_so() ->
         length = 0.01 / RAMP_STEPS
         assert other.diagonal()[1:].sub(length).abs().max() < 0.3 * length, "AdamW steps are of one length"
         assert (one.diagonal()[1:].sub(length).abs().max() < 0.3 * length) == (kind == "adamw")
+
+
+@pytest.mark.parametrize("rank", [1, 8, 64])
+def test_a_stack_of_wide_matrices_gets_what_each_would_get_as_a_square_one(rank):
+    torch.manual_seed(0)
+    stack = torch.randn(3, 64, rank) @ torch.randn(3, rank, 256) * torch.tensor([1e-9, 1, 1e6])[:, None, None]
+    for matrix, found in zip(stack, orthogonal(stack), strict=True):
+        square = orthogonal(torch.cat([matrix, torch.zeros(192, 256)]))[:64]
+        assert (found - square).norm() < 0.01 * square.norm()

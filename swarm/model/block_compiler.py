@@ -1,0 +1,46 @@
+"""torch.compile for the blocks of a model, which fuses their many small operations.
+
+Blocks are compiled, not the model, since they are all alike: one compilation serves them all, in any stage. It happens
+in the first step of each shape, and needs a C++ compiler, or Triton for a GPU.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from swarm.errors import one_line
+from swarm.model.recompute import plain_forward
+
+
+class BlockCompiler:
+    """A `BlockForward` that is compiled, or plain from the moment that compiling fails."""
+
+    def __init__(self, *, warn: Callable[[str], None], cache: Path | None = None) -> None:
+        """`cache`: the folder for all code that this process compiles. Default: torch's own."""
+        if cache is not None:
+            os.environ.update(TORCHINDUCTOR_CACHE_DIR=str(cache), TRITON_CACHE_DIR=str(cache / "triton"))
+        os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")  # or a process for each core is started
+        self._warn = warn
+        self._compiled: Callable[..., Any] | None = None
+        self._has_failed = False
+
+    def __call__(self, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if self._has_failed:
+            return plain_forward(block, *args, **kwargs)
+        try:
+            self._compiled = self._compiled or torch.compile(plain_forward, dynamic=False)
+            return self._compiled(block, *args, **kwargs)
+        except torch.OutOfMemoryError:
+            raise
+        except (RuntimeError, OSError, ImportError) as error:
+            found = plain_forward(block, *args, **kwargs)  # raises where the fault is not the compiler's
+            self._has_failed = True
+            why = one_line(getattr(error, "inner_exception", error))
+            self._warn(f"the model cannot be compiled here, and is trained without that: {why}")
+            return found

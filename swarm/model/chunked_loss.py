@@ -1,0 +1,81 @@
+"""The training loss of a model with a large vocabulary, without the logits of a whole microbatch.
+
+Logits are computed for targets only, a chunk at a time, and each chunk's gradients at once, so nothing is computed
+twice. That needs a model whose logits are a linear layer of its last hidden states. Others, which scale or cap their
+logits or add a loss of their own, compute the loss themselves.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch.nn import functional
+
+from swarm.model.autocast import product_dtype
+from swarm.model.segment_attention import IGNORED
+
+LINEAR_HEADS = frozenset({
+    "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
+    "qwen2", "qwen3", "smollm3", "stablelm", "starcoder2",
+})
+"""families for which the tests show that this is their own loss"""
+LARGE_VOCABULARY = 1024
+CHUNK_TARGETS = 512
+"""enough for matrix products at full speed"""
+
+
+def has_chunked_loss(model: Any) -> bool:
+    return model.config.model_type in LINEAR_HEADS and model.config.vocab_size >= LARGE_VOCABULARY
+
+
+def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
+    """Mean loss of predicting each next token, in nats; 0 without targets. `targets`: token ids or IGNORED [batch,
+    length], on the model's device. `inputs` are for its forward."""
+    following = functional.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
+    rows = (following != IGNORED).nonzero()[:, 0]  # this waits for a GPU, so it comes before the forward
+    hidden, head = model.base_model(**inputs)[0].flatten(0, 1), model.get_output_embeddings()
+    loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
+        hidden.index_select(0, rows), head.weight, head.bias, following[rows], torch.is_grad_enabled()
+    )
+    return loss / max(1, len(rows))
+
+
+class _HeadLoss(torch.autograd.Function):
+    """The sum of the losses of `ids` [targets], from `hidden` [targets, width]."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, ids: torch.Tensor, learns: bool
+    ) -> torch.Tensor:
+        ctx.gradients = of_hidden, of_weight, of_bias = [
+            torch.zeros_like(tensor) if learns and is_needed and tensor is not None else None
+            for tensor, is_needed in zip((hidden, weight, bias), ctx.needs_input_grad[:3], strict=True)
+        ]
+        dtype = product_dtype(hidden)
+        hidden, weight, total = hidden.to(dtype), weight.to(dtype), torch.zeros((), device=hidden.device)
+        for start in range(0, len(ids), CHUNK_TARGETS):
+            span = slice(start, start + CHUNK_TARGETS)
+            log_chances = functional.linear(hidden[span], weight, bias).log_softmax(1, dtype=torch.float32)
+            right = log_chances.gather(1, ids[span, None])
+            total -= right.sum()
+            of_logits = log_chances.exp_().scatter_(1, ids[span, None], right.expm1()).to(dtype)
+            if of_hidden is not None:
+                of_hidden[span] = of_logits @ weight
+            if of_weight is not None:
+                _add_product(of_weight, of_logits.T, hidden[span])
+            if of_bias is not None:
+                of_bias += of_logits.sum(0)
+        return total
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        found, ctx.gradients = ctx.gradients, None
+        return *(None if values is None else values.mul_(gradients[0]) for values in found), None, None
+
+
+def _add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:
+    if total.dtype == left.dtype:
+        total.addmm_(left, right)  # without a temporary tensor as large as the head
+    else:
+        total.add_(left @ right)

@@ -1,0 +1,45 @@
+"""The loss in chunks is the model's own, with the same gradients."""
+
+import pytest
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from swarm.model import chunked_loss as module
+from swarm.model.chunked_loss import LINEAR_HEADS, chunked_loss, has_chunked_loss
+from swarm.model.segment_attention import IGNORED
+
+OWN_SIZES = {
+    "gptj": {"rotary_dim": 4}, "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16}, "gemma": {"head_dim": 16},
+}
+IDS = torch.randint(1024, (2, 9), generator=torch.Generator().manual_seed(0))
+
+
+def small(family):
+    torch.manual_seed(0)
+    return AutoModelForCausalLM.from_config(AutoConfig.for_model(
+        family, vocab_size=1024, hidden_size=32, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2,
+        intermediate_size=32, pad_token_id=0, bos_token_id=0, eos_token_id=0, initializer_range=0.3,
+        **OWN_SIZES.get(family, {}),
+    )).eval()
+
+
+@pytest.mark.parametrize("family", sorted(LINEAR_HEADS))
+def test_loss_and_gradients_are_those_of_transformers(family, monkeypatch):
+    monkeypatch.setattr(module, "CHUNK_TARGETS", 5)
+    model, targets = small(family), IDS.clone()
+    targets[0, :4] = IGNORED
+    losses = chunked_loss(model, targets, input_ids=IDS), model(input_ids=IDS, labels=targets).loss
+    assert has_chunked_loss(model)
+    torch.testing.assert_close(*losses)
+    torch.testing.assert_close(*(torch.autograd.grad(0.3 * loss, list(model.parameters())) for loss in losses))
+
+
+def test_a_model_that_caps_its_logits_keeps_its_own_loss():
+    assert not has_chunked_loss(small("gemma2"))
+
+
+def test_without_targets_loss_and_gradients_are_zero():
+    model = small("llama")
+    loss = chunked_loss(model, torch.full_like(IDS, IGNORED), input_ids=IDS)
+    loss.backward()
+    assert loss.item() == 0 and not any(parameter.grad.any() for parameter in model.parameters())
