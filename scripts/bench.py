@@ -2,6 +2,8 @@
 """Benchmarks: each prints a table and writes a JSON file with figures, spread, machine and commit.
 
     scripts/bench.py loss       held-out loss by bits on the wire (about 20 minutes)
+    scripts/bench.py yardstick  loss and right answers of a list of ideas for averaging, beside one process (hours)
+    scripts/bench.py step       tokens a second of an inner step, beside a plain loop or an older commit (minutes)
     scripts/bench.py wan        tokens per second over WAN links, against the same peers with networking off
     scripts/bench.py traffic    bytes a token, against data parallelism in bf16, and the loss that it costs
     scripts/bench.py round      seconds of a round, against what the lines allow
@@ -51,9 +53,11 @@ from benches import (
     placement,
     poison,
     recipe,
+    step,
     text,
     traffic,
     wan,
+    yardstick,
 )
 from benches import round as rounds
 
@@ -63,7 +67,7 @@ BENCHES = {
     bench.NAME: bench
     for bench in (
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
-        overlap, crowd, many, large, text, finetune, first_minutes,
+        overlap, crowd, many, large, text, finetune, first_minutes, yardstick, step,
     )
 }
 

@@ -103,12 +103,12 @@ INSTRUCTIONS: dict[str, tuple[str, Callable[[random.Random], Pair]]] = {
 def write(folder: Path, *, seed: int = SEED, examples: int = EXAMPLES, text_bytes: int = TEXT_BYTES) -> None:
     """All of it below `folder`; what is there is replaced. `examples`: of each task."""
     for name, make in P3.items():
-        rows = [dict(zip(("inputs", "targets"), pair, strict=True)) for pair in _pairs(name, make, seed, examples)]
+        rows = [{"inputs": given, "targets": answer} for given, answer in different_pairs(name, make, seed, examples)]
         _write_lines(folder / "p3" / f"{name}.jsonl", rows)
     instructions = folder / "natural-instructions"
     _write(instructions / "splits/default/train_tasks.txt", "".join(f"{name}\n" for name in INSTRUCTIONS).encode())
     for name, (definition, make) in INSTRUCTIONS.items():
-        pairs = _pairs(name, make, seed, examples)
+        pairs = different_pairs(name, make, seed, examples)
         instances = [
             {"id": f"{name}-{index}", "input": given, "output": [answer]} for index, (given, answer) in enumerate(pairs)
         ]
@@ -117,7 +117,7 @@ def write(folder: Path, *, seed: int = SEED, examples: int = EXAMPLES, text_byte
             "Definition": [definition], "Positive Examples": positives, "Negative Examples": [], "Instances": instances,
         }
         _write(instructions / "tasks" / f"{name}.json", json.dumps(task, indent=1).encode())
-    sums = _pairs("sums", sum_of_three, seed, examples)
+    sums = different_pairs("sums", sum_of_three, seed, examples)
     _write_lines(folder / "cot" / "sums.jsonl", [{"inputs": f"Q: {q}", "targets": answer} for q, answer in sums[24:]])
     shots = [f"Q: {question}\nA: {answer}." for question, answer in sums[:24]]  # no row of the other file
     subjects = {f"sums {n}": "\n\n".join(shots[n * 3 : n * 3 + 3]) for n in range(8)}
@@ -126,7 +126,7 @@ def write(folder: Path, *, seed: int = SEED, examples: int = EXAMPLES, text_byte
     _write_tokenizer(folder / "tokenizer", seed, examples)
 
 
-def _pairs(name: str, make: Callable[[random.Random], Pair], seed: int, number: int) -> list[Pair]:
+def different_pairs(name: str, make: Callable[[random.Random], Pair], seed: int, number: int) -> list[Pair]:
     """Different ones, so that what is held out is nowhere in what is trained on; fewer where there are no more."""
     dice = random.Random(f"{seed}/{name}")
     found = dict.fromkeys(make(dice) for _ in range(20 * number))
@@ -159,7 +159,7 @@ def _write_tokenizer(folder: Path, seed: int, examples: int) -> None:
     texts = [
         f"{definition}\nPossible labels:\n{given}\n{word} {answer}"
         for name, (definition, make) in tasks.items()
-        for number, (given, answer) in enumerate(_pairs(name, make, seed, examples))
+        for number, (given, answer) in enumerate(different_pairs(name, make, seed, examples))
         for word in (ANSWER_WORDS[number % len(ANSWER_WORDS)], "Q:")
     ]
 

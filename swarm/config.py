@@ -90,7 +90,7 @@ class TrainConfig:
 class AveragingConfig:
     """How the peers' work becomes one model: in rounds, one fragment at a time.
 
-    Defaults of the outer step are chosen in averaging/state/outer_settings.py; averaging/reduce/robust.py says how
+    Defaults of the outer step are chosen in averaging/state/outer_step.py; averaging/reduce/robust.py says how
     contributions are compared."""
 
     mode: str = "local"
@@ -126,9 +126,12 @@ class AveragingConfig:
     robust: bool = True
     """Compare contributions with each other, so that a few bad ones cannot spoil the average. `false`: a plain mean,
     for people who trust each other's computers"""
+    error_feedback: float = 1.0
+    """Share of a contribution's quantisation error that is added to the next one. With 1 bit from random weights, 0.5
+    learns more, since the error is soon out of date"""
 
 
-LATER_AVERAGING = ("first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust")
+LATER_AVERAGING = ("first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback")
 """settings added after the first runs had begun: see `canonical_json`"""
 
 
@@ -381,3 +384,4 @@ def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None
     need(not first or averaging.mode == "local", "averaging.first_round_tokens is for runs with mode local")
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
     need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
+    need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback is a share, 0 to 1")

@@ -25,6 +25,8 @@ from swarm.codec import compress, quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig
 from swarm.data.concatenated_stream import ConcatenatedStream
+from swarm.model.block_compiler import BlockCompiler
+from swarm.model.recompute import train_blocks_with
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 from swarm.train.optim.inner import InnerOptimizer
 
@@ -72,7 +74,8 @@ class Simulation:
     def _peer(self, held: HeldModel, name: str) -> Peer:
         parameters = dict(held.model.named_parameters())
         ledgers = [
-            Ledger(state, Drift(held.layouts[index], parameters)) for index, state in held.states.items()
+            Ledger(state, Drift(held.layouts[index], parameters), error_feedback=self.run.averaging.error_feedback)
+            for index, state in held.states.items()
         ]
         return Peer(name, held, inner_optimizer(held, self.run, compiled=self._compiled), ledgers, {})
 
@@ -163,7 +166,7 @@ def started(run: RunConfig, start: Weights | None, before: int, device: torch.de
 
 def inner_optimizer(held: HeldModel, run: RunConfig, *, compiled: bool) -> InnerOptimizer:
     if compiled:
-        held.model.compile(dynamic=False)
+        train_blocks_with(held.model, BlockCompiler(warn=print))
     return InnerOptimizer(held.model, held.fragments, run)
 
 
@@ -190,14 +193,14 @@ def average(
     for number, (name, holder) in enumerate(zip(names, holders, strict=True)):
         contribution = holder.ledgers[index].contribute(opening, state.version + 1)
         counts[name] = contribution.tokens
-        said = []
+        offered, said = contribution.with_feedback(), []
         for part, (start, end, owner) in enumerate(parts):
-            values = contribution.offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
+            values = offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
             data, values_said = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
             sent += len(data) * (owner != number)
             decoded[part][name] = values_said
             said.append(values_said)
-        error = QuantisedVector.of(contribution.offered - torch.cat(said))
+        error = QuantisedVector.of(offered - torch.cat(said))
         holder.ledgers[index].mark_sent(opening, _never_decoded, error)
     warm = contributor_history.warmth(state.contributor_history, counts, run)
     results = []

@@ -28,6 +28,9 @@ import yaml
 
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.errors import ConfigError, SwarmError
+from swarm.forecast.measured import measure_hardware
+from swarm.forecast.needs import costs_of
+from swarm.host.device import choose_device
 from swarm.testing.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.holding.planner import plan_holding
 from swarm.units import format_bytes, parse_bytes
@@ -77,7 +80,14 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     return {
         "limit_bytes": limit, "whole": whole_plan(run, limit), "steps": options.steps, "peers": peers,
         "tokens_a_step": options.sequence, "device": options.device,
+        "planned_tokens_per_s": planned_speed(run, options),
     }  # fmt: skip
+
+
+def planned_speed(run: RunConfig, options: argparse.Namespace) -> float:
+    """Tokens a second of the slowest stage, as `--check` estimates it from a matrix product on one thread."""
+    costs, rate = costs_of(run), measure_hardware(choose_device(options.device, 1)[0]).flop_per_s(halved=False)
+    return rate / costs.passes / max(sum(costs.forward_flop[slice(*part)]) for part in parts_of(options, run.fragments))
 
 
 def document(options: argparse.Namespace) -> dict[str, Any]:
@@ -224,4 +234,5 @@ def table(result: dict[str, Any]) -> str:
             f"| {format_bytes(peer['gpu_plan'])} | {format_bytes(peer['gpu_peak_bytes'])} | {peer['tokens']} "
             f"| {peer['rounds']} |"
         )
-    return "\n".join([*lines, "", f"{result['peers'][0]['tokens_per_s']:g} tokens/s after the first step"])
+    planned = f", {result['planned_tokens_per_s']:.3g} planned" if "planned_tokens_per_s" in result else ""
+    return "\n".join([*lines, "", f"{result['peers'][0]['tokens_per_s']:g} tokens/s after the first step{planned}"])

@@ -73,7 +73,7 @@ class PoisonedLedger:
     def contribute(self, opening_id: str, version: int) -> OfferedContribution:
         contribution = self._ledger.contribute(opening_id, version)
         others = self._honest(self._ledger.state.weights)
-        return replace(contribution, offered=self._attack(contribution.values, others))
+        return replace(contribution, values=self._attack(contribution.values, others), feedback=None)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._ledger, name)

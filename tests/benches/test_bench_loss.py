@@ -121,8 +121,8 @@ def test_who_takes_anothers_place_begins_at_the_newest_version(tmp_path: Path, t
 
 def test_a_compiled_model_learns_the_same(tmp_path: Path, text: Text, monkeypatch: pytest.MonkeyPatch) -> None:
     run = tiny(tmp_path)
-    eager = functools.partialmethod(torch.nn.Module.compile, backend="eager")  # traced, but no C++ compiler: it is slow
-    monkeypatch.setattr(torch.nn.Module, "compile", eager)
+    eager = functools.partial(torch.compile, backend="eager")  # traced, but no C++ compiler: it is slow
+    monkeypatch.setattr(torch, "compile", eager)
     for kind in (lockstep.Simulation, lockstep.Alone):
         plain, compiled = (kind(run, num_peers=2, tokens=text.tokens, compiled=how) for how in (False, True))
         torch.testing.assert_close(trained(compiled, 1_024), trained(plain, 1_024))

@@ -135,7 +135,7 @@ def test_the_small_run_has_questions_and_rows_that_are_held_out(small):
 
 def test_no_question_is_in_what_is_trained_on(small):
     for name, make in make_small_data.P3.items():
-        pairs = make_small_data._pairs(name, make, 0, 200)
+        pairs = make_small_data.different_pairs(name, make, 0, 200)
         assert len({given for given, _ in pairs}) == len(pairs) > 150
     questions = [question for of in held_out_questions(small).values() for question in of]
     for source in small.sources.values():
@@ -150,7 +150,7 @@ def test_the_tokenizer_has_the_words_of_the_tasks(small):
     assert small.model.config["vocab_size"] == VOCABULARY and len(tokenizer) <= make_small_data.VOCABULARY
     assert small.model.config["eos_token_id"] == tokenizer.eos_token_id == 0
     for _, make in make_small_data.INSTRUCTIONS.values():
-        for _, answer in make_small_data._pairs("labels", make, 0, 50):
+        for _, answer in make_small_data.different_pairs("labels", make, 0, 50):
             assert len(tokenizer.encode(f" {answer}", add_special_tokens=False)) == 1, answer
     assert len(tokenizer.encode(" 217", add_special_tokens=False)) >= 3, "parity is in the last digit"
     for text in ("Q: 1 + 5 = ?\nA: 6", "def f(x):\n    return [x]  # caf\u00e9", "  two  spaces\n\n"):

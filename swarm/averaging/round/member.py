@@ -286,19 +286,18 @@ class Member:
     async def _encode_and_push(self, opening: Opening, current: _Current, contribution: OfferedContribution) -> None:
         """Encode some parts while those before them are on their way. Raises PeerRefused where the opening ends
         before all of them are encoded."""
+        offered = await self._context.compute(contribution.with_feedback, num_values=self._layout.numel)
         encoded: dict[int, bytes] = {}
         waves = policy.waves([part.owner for part in opening.parts])
         for wave in waves:
             if self._current is not current:
                 raise PeerRefused(OVER)
             size = sum(opening.parts[index].end - opening.parts[index].start for index in wave) * BLOCK_VALUES
-            done = await self._context.compute(
-                partial(self._encode, opening, wave, contribution.offered), num_values=size
-            )
+            done = await self._context.compute(partial(self._encode, opening, wave, offered), num_values=size)
             encoded.update(done)
             if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
                 error = None if opening.bits >= 32 else await self._context.compute(
-                    partial(QuantisedVector.of, contribution.offered), num_values=self._layout.numel
+                    partial(QuantisedVector.of, offered), num_values=self._layout.numel
                 )
                 self._applier.ledger.mark_sent(opening.id, partial(self._decode, opening, encoded), error)
             if self._current is current:  # another round may have come first

@@ -39,8 +39,15 @@ class OfferedContribution(Contribution):
     """digest of the version that it leads on from"""
     values: torch.Tensor = field(repr=False)
     """d, fp32 [numel]"""
-    offered: torch.Tensor = field(repr=False)
-    """d + feedback, fp32 [numel]: what is to be encoded. The encoder may write to it"""
+    feedback: QuantisedVector | None = field(repr=False)
+    feedback_share: float
+
+    def with_feedback(self) -> torch.Tensor:
+        """What is to be encoded, as a new tensor, fp32 [numel]. It needs no lock, so training goes on meanwhile."""
+        if self.feedback is None:
+            return self.values.clone()
+        feedback = self.feedback.read()
+        return torch.add(self.values, feedback, alpha=self.feedback_share, out=feedback)
 
     def absorbed_values(self) -> torch.Tensor:
         return self.values

@@ -64,7 +64,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], openin
         received = {}
         for name, contribution in offered.items():
             data = compress.compress_and_dequantise(
-                contribution.offered[start * BLOCK_VALUES:end * BLOCK_VALUES], fine, bits
+                contribution.with_feedback()[start * BLOCK_VALUES:end * BLOCK_VALUES], fine, bits
             )[0]
             received[name] = compress.decompress_values(data, end - start, fine, bits)
             said[name].append(received[name])
@@ -78,7 +78,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], openin
         spans.append((start, end, fine))
     for peer in contributors:
         sent = torch.cat(said[peer.name])
-        peer.ledger.mark_sent(opening, sent.clone, QuantisedVector.of(offered[peer.name].offered - sent))
+        peer.ledger.mark_sent(opening, sent.clone, QuantisedVector.of(offered[peer.name].with_feedback() - sent))
     tokens = sum(contribution.tokens for contribution in offered.values())
     for peer in peers:  # everyone on their own, from the same bytes
         average = torch.cat([
@@ -162,7 +162,7 @@ def test_what_is_learnt_survives_quantising_both_ways(
     wanted = start + sum(peer.learnt for peer in peers) / 4
     owed = torch.zeros(peers[0].layout.numel, dtype=torch.float64)
     for peer in peers:
-        owed += peer.ledger.contribute("probe", 99).offered.double() / 4
+        owed += peer.ledger.contribute("probe", 99).with_feedback().double() / 4
         for (first, end), values in peer.feedback.items():
             owed[first * BLOCK_VALUES:end * BLOCK_VALUES] += values.double()
     assert torch.allclose(reached - owed, wanted, atol=1e-5)

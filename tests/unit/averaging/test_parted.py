@@ -44,10 +44,10 @@ class Peer:
     def commit(self, key: str) -> torch.Tensor:
         """A round of which this peer's contribution is a part; returns what it told the others."""
         contribution = self.ledger.contribute(key, self.ledger.state.version + 1)
-        data = quantise.quantise_values(contribution.offered, LAYOUT.num_fine_blocks, BITS)
+        data = quantise.quantise_values(contribution.with_feedback(), LAYOUT.num_fine_blocks, BITS)
         said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
         decode_sent = partial(quantise.dequantise_values, data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
-        self.ledger.mark_sent(key, decode_sent, QuantisedVector.of(contribution.offered - said))
+        self.ledger.mark_sent(key, decode_sent, QuantisedVector.of(contribution.with_feedback() - said))
         self.ledger.apply(self.state(self.ledger.state.weights - said, contribution.tokens), key, included=True)
         return said.double()
 
@@ -58,7 +58,7 @@ class Peer:
     def offers(self) -> torch.Tensor:
         probe = self.ledger.contribute("probe", self.ledger.state.version + 1)
         self.ledger.withdraw("probe")
-        return probe.offered.double()
+        return probe.with_feedback().double()
 
 
 def other_weights() -> torch.Tensor:
@@ -106,7 +106,7 @@ def test_what_the_others_committed_after_the_cut_is_not_offered_twice() -> None:
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 1)
-    data = quantise.quantise_values(first.offered, LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantise_values(first.with_feedback(), LAYOUT.num_fine_blocks, BITS)
     said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
     peer.ledger.mark_sent("theirs", lambda: said, None)
     peer.train(30)
@@ -144,7 +144,7 @@ def test_it_may_come_back_by_the_commit_itself_and_take_that_back_too() -> None:
     peer = Peer()
     peer.train(100)
     first = peer.ledger.contribute("theirs", 2)
-    data = quantise.quantise_values(first.offered, LAYOUT.num_fine_blocks, BITS)
+    data = quantise.quantise_values(first.with_feedback(), LAYOUT.num_fine_blocks, BITS)
     said = quantise.dequantise_values(data, LAYOUT.num_blocks, LAYOUT.num_fine_blocks, BITS)
     peer.ledger.mark_sent("theirs", lambda: said, None)
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=[])

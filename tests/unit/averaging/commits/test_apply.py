@@ -135,10 +135,10 @@ def commit_of(
     for peer in contributors:
         assert peer.head == contributors[0].head
         offer = peer.ledger.contribute(opening.id, opening.version)
-        data = compress.compress_and_dequantise(offer.offered, layout.num_fine_blocks, bits)[0]
+        data = compress.compress_and_dequantise(offer.with_feedback(), layout.num_fine_blocks, bits)[0]
         received[peer.id], tokens[peer.id] = compress.decompress_values(data, *shape, bits), offer.tokens
         decode_sent = partial(compress.decompress_values, data, *shape, bits)
-        peer.ledger.mark_sent(opening.id, decode_sent, QuantisedVector.of(offer.offered - received[peer.id]))
+        peer.ledger.mark_sent(opening.id, decode_sent, QuantisedVector.of(offer.with_feedback() - received[peer.id]))
     data, _ = reduce_part(received, tokens, torch.zeros(layout.numel), num_fine=layout.num_fine_blocks, bits=bits)
     in_order = sorted(contributors, key=members.index)
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]

@@ -1,0 +1,157 @@
+"""One idea with one seed on the yardstick: a lock-step swarm, and the synchronous process that it is compared with."""
+
+from __future__ import annotations
+
+import functools
+import time
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import torch
+
+from benches import loss_rounds
+from benches.kept import Kept
+from benches.lockstep import Alone, Simulation, started
+from benches.options import changed
+from benches.yardstick_text import TextAndTasks
+from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.outer_step import expected_rounds, momentum_of
+from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.errors import ConfigError
+from swarm.model.fragments import cut
+from swarm.model.skeleton import build_skeleton
+
+HOPELESS_PERCENT = 15.0
+"""gap in the middle of a run, where a swarm is further behind than at the end"""
+WARMUP_SHARE, TRAINED_RATE = 0.03, 0.5
+"""of the steps; of the learning rate, for a trained model"""
+SECOND_SEED = 1000
+"""added to the seed of a run that goes on from another one, so that it reads other text"""
+
+_text = functools.cache(TextAndTasks)
+
+
+@dataclass(frozen=True)
+class Size:
+    """A GPT-J, and the learning rate of one process that trains it."""
+
+    layers: int
+    width: int
+    vocabulary: int
+    learning_rate: float
+
+
+SIZES = {"1M": Size(4, 128, 1024, 2e-3), "10M": Size(4, 384, 4096, 7e-4), "35M": Size(8, 528, 8192, 5e-4)}
+
+
+@dataclass(frozen=True)
+class Idea:
+    ratio: float
+    """times fewer bytes than bf16 data parallelism; the length of rounds follows from it"""
+    peers: int = 4
+    trained: bool = False
+    """both sides start from the weights that the one process has at the end of its run from random weights"""
+    length: int = 1
+    """of both runs, in multiples of the yardstick's steps"""
+    optimizer: str = "adamw"
+    """of both sides"""
+    rate: float = 1.0
+    """the peers' learning rate, over that of the one process"""
+    train: dict[str, Any] = field(default_factory=dict)
+    """settings of the swarm, as in a run file"""
+    averaging: dict[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        if min(self.ratio, self.peers, self.length) < 1:
+            raise ConfigError("ratio, peers and length of an idea must be 1 or more")
+
+    def baseline(self) -> Idea:
+        return Idea(1, peers=1, trained=self.trained, length=self.length, optimizer=self.optimizer)
+
+    def checkpoint(self) -> Idea:
+        return Idea(1, peers=1, optimizer=self.optimizer)
+
+
+@dataclass(frozen=True)
+class Yardstick:
+    """What all trials have in common. Each one's figures are kept, and not measured again."""
+
+    size: Size
+    steps: int
+    sequences: int
+    """of one step of all peers together"""
+    sequence_length: int
+    kept: Kept
+    device: torch.device
+    quick: bool = False
+
+    def run_of(self, idea: Idea, seed: int) -> RunConfig:
+        """Raises ConfigError for settings that no run can have."""
+        size, total = self.size, idea.length * self.steps * self.sequences * self.sequence_length
+        model = {
+            "model_type": "gptj", "n_layer": size.layers, "n_embd": size.width, "n_head": max(2, size.width // 64),
+            "rotary_dim": 16, "n_positions": max(64, self.sequence_length), "vocab_size": size.vocabulary,
+            "bos_token_id": 0, "eos_token_id": 0,
+        }
+        train = TrainConfig(
+            self.sequence_length, self.sequences, idea.optimizer, total_tokens=total, betas=(0.9, 0.998),
+            learning_rate=size.learning_rate * idea.rate * (TRAINED_RATE if idea.trained else 1),
+            warmup_tokens=round(WARMUP_SHARE * total),
+        )
+        run = RunConfig("yardstick", ModelConfig(model), DataConfig(stdlib=True), train=train)
+        run = changed(run, {"train": idea.train, "averaging": idea.averaging}, seed=seed + SECOND_SEED * idea.trained)
+        if idea.peers == 1:
+            return run
+        layouts = [fragment_layout(fragment) for fragment in cut(build_skeleton(run), run.fragments)]
+        row = loss_rounds.Row(idea.peers, idea.ratio, run.averaging.bits)
+        run = loss_rounds.setup(run, row, layouts=layouts, before=0, sequences=self.sequences)
+        if idea.trained and run.averaging.outer_momentum is None:  # the run config takes its weights for random ones
+            momentum = momentum_of(expected_rounds(run), idea.optimizer)
+            run = replace(run, averaging=replace(run.averaging, outer_momentum=momentum))
+        return run
+
+    def figures(self, idea: Idea, seed: int) -> dict[str, Any]:
+        """Without "loss" if the run was stopped in its middle."""
+        found = self.kept.figures(self._key(idea, seed))
+        if found is None:
+            found = self._measure(idea, seed)
+            self.kept.keep(self._key(idea, seed), found)
+        return found
+
+    def _key(self, idea: Idea, seed: int) -> str:
+        return f"{self.run_of(idea, seed).run_id} {idea.peers} {self.quick}"
+
+    def _measure(self, idea: Idea, seed: int) -> dict[str, Any]:
+        baseline = None if idea == idea.baseline() else self.figures(idea.baseline(), seed)
+        start = self._checkpoint(idea.checkpoint(), seed) if idea.trained else None
+        text = _text(
+            vocabulary=self.size.vocabulary, sequence_length=self.sequence_length, sequences=8 if self.quick else 600,
+            documents=4 if self.quick else None,
+        )
+        run, began = self.run_of(idea, seed), time.process_time()
+        process = (Alone if idea.peers == 1 else Simulation)(
+            run, num_peers=idea.peers, tokens=text.tokens, start=start, device=self.device, compiled=not self.quick
+        )
+        weights = loss_rounds.trained(process, until=run.train.total_tokens // 2, name=f"seed {seed}")
+        found = {"middle_loss": text.loss(started(run, weights, 0, self.device).model)}
+        if baseline and not gap_percent(found, baseline, "middle_loss") < HOPELESS_PERCENT:  # also if it is NaN
+            return found
+        weights = loss_rounds.trained(process, until=run.train.total_tokens, name=f"seed {seed}")
+        held = started(run, weights, 0, self.device)
+        if idea == idea.checkpoint():
+            self.kept.keep_weights(self._key(idea, seed), weights)
+        if isinstance(process, Simulation):
+            ddp = idea.length * self.steps * loss_rounds.ddp_bytes(held.layouts.values(), idea.peers)
+            found["less_than_ddp"] = ddp * idea.peers / process.bytes_sent
+            found["rounds"] = min(ledger.state.version for ledger in process.peers[0].ledgers)
+        found |= {"loss": text.loss(held.model), "right_percent": text.right_percent(held.model)}
+        return found | {"cpu_s": round(time.process_time() - began)}
+
+    def _checkpoint(self, idea: Idea, seed: int) -> dict[int, torch.Tensor] | None:
+        if self.kept.weights(self._key(idea, seed)) is None:
+            self.kept.keep(self._key(idea, seed), self._measure(idea, seed))
+        return self.kept.weights(self._key(idea, seed))
+
+
+def gap_percent(figures: dict[str, Any], baseline: dict[str, Any], of: str = "loss") -> float:
+    return float(100 * (figures[of] / baseline[of] - 1))
