@@ -45,7 +45,7 @@ class Case:
     sequences: int = 4
     length: int = 128
     lora: bool = False
-    """on nf4, with a prompt in the first three quarters of each row"""
+    """on nf4, with rows of four texts, of which three quarters are prompts"""
     sparing: bool = False
     """bfloat16 weights and 8-bit moments"""
     stage: bool = False
@@ -65,7 +65,7 @@ class Case:
 
 CASES = {
     "demo": Case(), "19M": Case(6, 512), "19M-stage": Case(6, 512, stage=True),
-    "70M-lora": Case(6, 512, 50400, sequences=2, lora=True),
+    "70M-lora": Case(6, 512, 50400, sequences=1, length=1024, lora=True),
     "50M-sparing": Case(1, 2048, sequences=1, length=8, sparing=True),
     "0.1B": Case(8, 640, 50400, 8, 1024), "1B": Case(16, 2048, 50400, 2, 1024),
     "6B-stage": Case(28, 4096, 50400, 4, 2048, sparing=True, stage=True),
@@ -163,7 +163,7 @@ def steps_per_s(step: Callable[[], object], seconds: float, device: torch.device
 def main(name: str, way: str, device_name: str) -> None:
     torch.set_num_threads(1)
     case, device = CASES[name], torch.device(device_name)
-    segments = (((case.length * 3 // 4, case.length),),) * case.sequences if case.lora else None
+    segments = (((case.length * 3 // 16, case.length // 4),) * 4,) * case.sequences if case.lora else None
     batch = Batch(torch.randint(case.vocabulary, (case.sequences, case.length)), segments)
     step = (peer_step if "peer" in way else plain_step)(case, batch, device, compiled="compiled" in way)
     for line in sys.stdin:

@@ -8,11 +8,13 @@ file, so a longer list or another seed costs only what is new. After a change to
 from __future__ import annotations
 
 import argparse
+import contextlib
+import functools
+import itertools
 import multiprocessing
 import os
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
-from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +30,7 @@ from swarm.host.device import choose_device
 NAME = "yardstick"
 HELP = "loss and right answers of a list of ideas for averaging, beside one process"
 QUICK_SIZE, QUICK_STEPS = Size(4, 32, 300, 3e-3), 12
+Starmap = Callable[..., Iterable[object]]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -76,16 +79,19 @@ def read_ideas(file: Path, names: Sequence[str]) -> dict[str, Idea]:
     }
 
 
-def _workers(jobs: int) -> Executor:
+@contextlib.contextmanager
+def _workers(jobs: int) -> Iterator[Starmap]:
     if jobs == 1:
-        return ThreadPoolExecutor(1)
+        yield itertools.starmap
+        return
     spawn = multiprocessing.get_context("spawn")  # a forked process cannot use the GPU
-    return ProcessPoolExecutor(jobs, mp_context=spawn, initializer=torch.set_num_threads, initargs=(1,))
+    with spawn.Pool(jobs, torch.set_num_threads, (1,)) as pool:
+        yield functools.partial(pool.starmap, chunksize=1)
 
 
-def _measure_all(workers: Executor, stick: Yardstick, ideas: Iterable[Idea], seed: int) -> None:
-    different = {repr(idea): idea for idea in ideas}.values()
-    list(workers.map(stick.figures, different, [seed] * len(different)))
+def _measure_all(workers: Starmap, stick: Yardstick, ideas: Iterable[Idea], seed: int) -> None:
+    different = {repr(idea): (idea, seed) for idea in ideas}
+    list(workers(stick.figures, different.values()))
 
 
 def table(result: Mapping[str, Any]) -> str:

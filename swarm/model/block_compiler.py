@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 from swarm.errors import one_line
+from swarm.model.packed_mask import without_texts
 from swarm.model.recompute import plain_forward
 
 
@@ -26,15 +27,17 @@ class BlockCompiler:
         if cache is not None:
             os.environ.update(TORCHINDUCTOR_CACHE_DIR=str(cache), TRITON_CACHE_DIR=str(cache / "triton"))
         os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")  # or a process for each core is started
-        self._warn = warn
+        self._warn, self._has_cache = warn, cache is not None
         self._compiled: Callable[..., Any] | None = None
         self._has_failed = False
 
     def __call__(self, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if self._has_failed:
             return plain_forward(block, *args, **kwargs)
+        # attention text by text would be compiled anew for each batch
+        args, kwargs = tuple(map(without_texts, args)), {key: without_texts(value) for key, value in kwargs.items()}
         try:
-            self._compiled = self._compiled or torch.compile(plain_forward, dynamic=False)
+            self._compiled = self._compiled or self._compile()
             return self._compiled(block, *args, **kwargs)
         except torch.OutOfMemoryError:
             raise
@@ -44,3 +47,10 @@ class BlockCompiler:
             why = one_line(getattr(error, "inner_exception", error))
             self._warn(f"the model cannot be compiled here, and is trained without that: {why}")
             return found
+
+    def _compile(self) -> Callable[..., Any]:
+        from torch._inductor import list_options
+
+        headers = "cpp_cache_precompile_headers"  # 150 MB that torch keeps outside of the cache
+        is_off = self._has_cache and headers in list_options()
+        return torch.compile(plain_forward, dynamic=False, options={headers: False} if is_off else None)

@@ -16,6 +16,8 @@ from typing import Any, Protocol
 
 import torch
 
+from swarm.model.packed_mask import with_texts
+
 IGNORED = -100
 """marks a target that is not predicted, as in transformers and torch"""
 
@@ -45,7 +47,7 @@ def attention_inputs(
     if segments is None or are_causal(segments):
         return {}
     return {
-        "attention_mask": segment_mask(segments, dtype=dtype, device=device),
+        "attention_mask": with_texts(segment_mask(segments, dtype=dtype, device=device), segments),
         "position_ids": _TokenPositions(segments, device).offsets,
     }
 

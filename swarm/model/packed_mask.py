@@ -1,0 +1,68 @@
+"""Attention text by text for long packed rows. Under a mask, all pairs of tokens are computed, and never by flash
+attention. Each text alone needs no mask: it is causal, and its prefix sees all of itself.
+
+The mask itself does this when it is given to torch's attention. So no model is changed, and one that uses its mask in
+another way gets the same result from the mask's values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch.nn.functional import scaled_dot_product_attention
+
+LONG_ROW = 512
+MEAN_TEXT, GPU_MEAN_TEXT = 32, 512
+"""tokens that texts must have on average, or the many calls cost more than they save"""
+
+
+def with_texts(mask: torch.Tensor, segments: Sequence[Sequence[tuple[int, int]]]) -> torch.Tensor:
+    """The mask of these segments (segment_attention.py) as a `PackedMask`, where that pays."""
+    texts: list[tuple[int, int]] = []
+    for prefix, length in (segment for row in segments for segment in row):
+        if prefix < 0:
+            prefix, before = texts.pop()
+            length += before
+        texts.append((prefix, length))
+    rows, _, _, length = mask.shape
+    if length < LONG_ROW or rows * length < len(texts) * (MEAN_TEXT if mask.is_cpu else GPU_MEAN_TEXT):
+        return mask
+    packed = mask.as_subclass(PackedMask)
+    packed.texts = texts
+    return packed
+
+
+def without_texts(value: Any) -> Any:
+    return value.as_subclass(torch.Tensor) if isinstance(value, PackedMask) else value
+
+
+class PackedMask(torch.Tensor):
+    texts: list[tuple[int, int]]
+    """(prefix, length), row after row"""
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        options = dict(kwargs or {})
+        with torch._C.DisableTorchFunctionSubclass():  # whatever is made from the mask is a plain tensor
+            if func is scaled_dot_product_attention and len(args) == 3 and not options.pop("is_causal", False):
+                return _attend(options.pop("attn_mask").texts, args, options)
+            return func(*args, **(kwargs or {}))
+
+
+def _attend(texts: list[tuple[int, int]], tensors: Sequence[torch.Tensor], options: dict[str, Any]) -> torch.Tensor:
+    """`tensors`: queries, keys and values [rows, heads, length, size]."""
+    lengths, found = [length for _, length in texts], []
+    by_text = (torch.split(one.transpose(1, 2).flatten(0, 1), lengths) for one in tensors)
+
+    def attend(text: Sequence[torch.Tensor], *, is_causal: bool) -> torch.Tensor:
+        query, key, value = (one.transpose(0, 1)[None] for one in text)
+        return scaled_dot_product_attention(query, key, value, is_causal=is_causal, **options)[0].transpose(0, 1)
+
+    for (prefix, length), *text in zip(texts, *by_text, strict=True):
+        if prefix:
+            found.append(attend([one[:prefix] for one in text], is_causal=False))
+        if prefix < length:
+            found.append(attend(text, is_causal=True)[prefix:])
+    return torch.unflatten(torch.cat(found), 0, (len(tensors[0]), -1)).transpose(1, 2)
