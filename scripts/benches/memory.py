@@ -136,7 +136,7 @@ def _train(swarm: LocalSwarm, file: Path, run: RunConfig, options: argparse.Name
     parts = parts_of(options, run.fragments)
     mine = [
         "--max-memory", options.max_memory, "--device", options.device, "--weights", options.weights,
-        "--optimizer-bits", options.optimizer_bits,
+        "--optimizer-bits", options.optimizer_bits, "--no-validation",
     ]
     peaks, gpu_peaks = [0] * len(parts), [0] * len(parts)
     stepped: list[tuple[float, float]] = []

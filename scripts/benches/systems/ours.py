@@ -27,6 +27,7 @@ class Ours:
         until = [] if setup.until_tokens is None else ["--until-tokens", str(setup.until_tokens)]
         return [
             sys.executable, "-m", "swarm.peer", "--ui", "json", "--home", str(self._home(setup, number)),
+            "--no-validation",  # the other systems do not measure their model either
             "--threads", str(THREADS), "--listen", f"/ip4/{ips[number]}/tcp/{PORT + number}", *start, *until,
             *ALL_FILES,
         ]
