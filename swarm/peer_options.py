@@ -65,7 +65,7 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
         "fragments": ("A:B", "which fragments of the model to hold: those from A to before B, counted from 0, or auto"),
         "weights": ("KIND", "fp32, bf16 (3 bytes a weight, and half the gradients), or auto: fp32 where that fits"),
         "optimizer_bits": ("BITS", "of AdamW's moments: 32, 8, or auto: 32 where that fits"),
-        "compile": ("", "faster steps after a slow first one, by torch.compile; needs a C++ compiler"),
+        "compile": ("", "use torch.compile, mainly for GPUs; the first step is slow, and needs a C++ compiler"),
         "max_memory": ("SIZE", "how much memory to take at most, such as 6GB (default: what is free)"),
         "base": ("DIR", "your copy of the frozen model that a run's adapters are for, or swarm: get it from peers"),
         "data": (

@@ -36,9 +36,9 @@ FEWEST_STEPS = 300
 """of all peers together; with fewer, a model learns nothing. A tiny text is gone over more often"""
 ROUND_STEPS, FEWEST_ROUNDS = 20, 20
 """inner steps of each peer between two rounds, and rounds in a short run"""
-ROUND_BITS, LONGEST_UPLOAD_S = (4, 2, 1), 60
-"""Rounds have the most of these bits with which a peer sends its share in so long. On a full line, frequent rough
-rounds are worth more than rare exact ones"""
+ROUND_BITS, LONGEST_UPLOAD_S = (4, 2), 60
+"""Rounds have the most of these bits with which a peer sends its share in so long. 1 bit needs many rounds, which a
+short run on a full line does not get"""
 PEER_BETAS = (0.9, 0.998)
 """Each peer sees a rare token less often than one process would, so its second moments must remember for longer"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
