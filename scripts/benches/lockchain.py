@@ -48,7 +48,10 @@ class StageHolder:
             for index, state in states.items():
                 for name, values in self.held.layouts[index].views(state.weights):
                     parameters[name].copy_(values)
-        self.ledgers = {i: Ledger(state, Drift(self.held.layouts[i], parameters)) for i, state in states.items()}
+        self.ledgers = {
+            i: Ledger(state, Drift(self.held.layouts[i], parameters), error_feedback=run.averaging.error_feedback)
+            for i, state in states.items()
+        }
         self.feedback: dict[tuple[int, int, int], torch.Tensor] = {}
         inner = InnerOptimizer(self.held.model, self.held.fragments, run)
         self.compute = StageCompute(self.held.stage, {f.index: f for f in self.held.fragments}, inner.parameters)

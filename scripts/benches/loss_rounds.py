@@ -90,7 +90,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"checkpoint, cold: of one inner step of all peers together ({SEQUENCES})",
     )
     parser.add_argument(
-        "--compile", action="store_true", help="checkpoint, cold: models by torch.compile, some 1.6 times quicker"
+        "--compile", action="store_true", help="checkpoint, cold: blocks by torch.compile"
     )
     parser.add_argument("--device", default="cpu", help="checkpoint, cold: where the models are, as a peer's (cpu)")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="checkpoint, cold: runs at once (1)")

@@ -7,6 +7,7 @@ in the first step of each shape, and needs a C++ compiler, or Triton for a GPU.
 from __future__ import annotations
 
 import os
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,7 @@ class BlockCompiler:
     def _compile(self) -> Callable[..., Any]:
         from torch._inductor import list_options
 
+        warnings.filterwarnings("ignore", "Dynamo detected a call to a `functools.lru_cache`")  # NF4's constant table
         headers = "cpp_cache_precompile_headers"  # 150 MB that torch keeps outside of the cache
         is_off = self._has_cache and headers in list_options()
         return torch.compile(plain_forward, dynamic=False, options={headers: False} if is_off else None)

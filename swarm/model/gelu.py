@@ -21,7 +21,8 @@ def use_fast_gelu(model: nn.Module) -> None:
 
 
 class FastGelu(NewGELUActivation):
-    """Only where the model learns, so that its answers are those of its export, bit for bit."""
+    """A GELU that is faster while it learns. Otherwise it is that of transformers, so that a model answers as its
+    export does, bit for bit."""
 
     def forward(self, values: torch.Tensor) -> torch.Tensor:
         if not (self.training and values.requires_grad):

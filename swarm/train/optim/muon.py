@@ -113,8 +113,8 @@ def _iterate(wide: torch.Tensor) -> torch.Tensor:
 
 
 def _iterate_on_gram(wide: torch.Tensor) -> torch.Tensor:
-    """The same with two products of the wide matrix in place of ten: each iteration multiplies it by a polynomial of
-    its Gram matrix, so the small factors can be multiplied first. Rounding errors grow too much for bfloat16."""
+    """Newton-Schulz with only two products of the wide matrix: each iteration multiplies it by a polynomial of its
+    Gram matrix, so the small factors can be multiplied first. It needs fp32, since rounding errors add up."""
     linear, cubic, quintic = COEFFICIENTS
 
     def polynomial(gram: torch.Tensor) -> torch.Tensor:
