@@ -9,6 +9,7 @@ expire at the wrong time for all others.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import secrets
@@ -19,7 +20,7 @@ from typing import Any
 from hivemind.p2p import PeerID
 
 from swarm.config import SPOKEN_FORMATS
-from swarm.errors import PeerGone, PeerRefused
+from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.background_tasks import BackgroundTasks
 from swarm.network.bandwidth import BandwidthEstimator
 from swarm.network.body_budget import BodyBudget
@@ -37,6 +38,11 @@ PROTOCOL = "/swarm/1"
 DIAL_S = 10.0
 BLIND_S = 3.0
 """Limit without an address. Only an open connection can carry the stream then, so it opens at once or never"""
+CROSSED = ("handshake message", "dial backoff")
+"""Words in libp2p's errors after two peers, or their DHTs, dialled each other at the same moment. Both dial from the
+port that they listen on, so they get one TCP connection, on which both begin the handshake"""
+DIAL_AGAIN_S = (5.2, 6.2)
+"""after that, for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
 HELLO_S = 10.0
 HELLOS = CallRate(2.0, burst=50)
 MAX_ADDRESSES_DIALLED = 8
@@ -68,6 +74,8 @@ class Endpoint:
         self._p2p, self._clock = daemon.p2p, clock
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
         self._dialling: dict[str, asyncio.Future[Link]] = {}
+        self._crossed: set[str] = set()
+        """peers that will be dialled once more"""
         self._methods: dict[str, Method] = {"hello": Method(self._on_hello, HELLOS)}
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
@@ -202,14 +210,14 @@ class Endpoint:
 
         task.add_done_callback(dialled)
 
-    async def _dial(self, peer_id: str, maddrs: list[str]) -> Link:
+    async def _dial(self, peer_id: str, maddrs: list[str], *, again: bool = False) -> Link:
         if peer_id == self.peer_id:
             raise PeerGone("that is this peer itself")
         if self.membership.is_removed(peer_id):
             raise PeerGone("that peer was removed from the run")
         why = ""
         try:
-            maddrs = await self._find_maddrs(peer_id, maddrs)
+            maddrs = maddrs if again else await self._find_maddrs(peer_id, maddrs)
             target = PeerID.from_base58(peer_id)
             places = [place for maddr in maddrs if (place := without_peer_id(maddr, peer_id)) is not None]
             if places:
@@ -224,6 +232,9 @@ class Endpoint:
                 info, reader, writer = await asyncio.wait_for(opening, DIAL_S if places else BLIND_S)
             observed_maddr = str(info.addr)
         except Exception as error:  # hivemind and its libraries raise many kinds, also for a peer id that is none
+            if any(words in why for words in CROSSED) and peer_id not in self._crossed and not self._is_known(peer_id):
+                self._crossed.add(peer_id)
+                self._background.spawn(self._dial_again(peer_id, maddrs))
             raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or _reason(error)) from None
         link = self._add(peer_id, reader, writer, observed_maddr)
         asked = self._clock()
@@ -241,6 +252,14 @@ class Endpoint:
         for on_dialled in self._on_dialled:
             on_dialled(peer_id)
         return link
+
+    async def _dial_again(self, peer_id: str, maddrs: list[str]) -> None:
+        """A peer that others have only named gets one dial a minute (peer_table.py), and rounds need it sooner."""
+        await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
+        with contextlib.suppress(NetworkError):
+            if not self.is_linked(peer_id):
+                await self._dial(peer_id, maddrs, again=True)
+        self._crossed.remove(peer_id)
 
     async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = info.peer_id.to_base58()

@@ -1,0 +1,38 @@
+"""`crossing_peer.py FOLDER IP` prints its address, reads another peer's as hearsay, and dials it at once. It prints
+whether the two have met before hearsay would allow another dial."""
+
+import asyncio
+import os
+import sys
+import time
+from pathlib import Path
+
+from swarm.network.peer_table import HEARSAY_S
+from swarm.network.keys import Keypair
+from swarm.network.network import Network
+from swarm.network.records import Status
+
+STATUS = Status(run_id="run-0123456789ab", name="n", role="trainer")
+
+
+async def meet(network, maddr):
+    other = maddr.rsplit("/", 1)[1]
+    network.start_directory(run_id=STATUS.run_id, my_status=lambda: STATUS)
+    network.directory.add_hearsay(other, [maddr], "public", source="friend", seen=sys.argv[2])
+    began = time.monotonic()
+    await network.directory.exchange_status(other)
+    while other not in network.directory.alive() and time.monotonic() - began < HEARSAY_S / 2:
+        await asyncio.sleep(0.1)
+    return "met" if other in network.directory.alive() else "apart"
+
+
+if __name__ == "__main__":
+    network = Network(Keypair(os.urandom(32)))
+    try:
+        listen = [f"/ip4/{sys.argv[2]}/tcp/0"]
+        network.run(network.start(folder=Path(sys.argv[1]), listen=listen, announce=[], initial_peers=[]))
+        print(network.maddrs[0], flush=True)
+        print(network.run(meet(network, input())), flush=True)
+        sys.stdin.read()
+    finally:
+        network.stop()
