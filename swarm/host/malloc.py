@@ -1,9 +1,8 @@
-"""Returns freed memory to the system at once, for a peer whose plan needs all the memory that it may take.
+"""Tells glibc whether to return freed memory to the system, or to keep it for the next inner step.
 
-glibc first takes each block of over 128 kB from the system on its own. But after one was freed, it keeps the next
-blocks of that size (up to 32 MB) for later use. In a training peer that adds up to a tenth of its memory, which no plan
-counts. With a fixed threshold glibc does not do that. The price is that the kernel has to clear the pages of each new
-large tensor.
+By itself it does some of both. It keeps freed blocks of up to 32 MB, which in a training peer adds up to a tenth of its
+memory that no plan counts. But it returns the heaps of a thread as soon as they are empty, which can be after every
+step. The kernel then clears their pages again, which takes a twentieth of a small model's time.
 """
 
 from __future__ import annotations
@@ -12,18 +11,28 @@ import ctypes
 import sys
 
 LARGE_BYTES = 1024 * 1024
-_MMAP_THRESHOLD = -3
-"""M_MMAP_THRESHOLD of malloc.h"""
+HEAP_BYTES = 64 * 1024 * 1024
+"""of one heap of a thread. A block in it has half of that at most"""
+_TOP_PAD, _MMAP_THRESHOLD = -2, -3
+"""M_TOP_PAD and M_MMAP_THRESHOLD of malloc.h"""
 
 
 def return_freed_memory() -> bool:
     """From now on, return blocks of over 1 MiB when they are freed. False: not glibc, and nothing was changed."""
+    return _set_options({_MMAP_THRESHOLD: LARGE_BYTES})
+
+
+def keep_freed_memory() -> bool:
+    """From now on, keep heaps that have become empty. False: not glibc, and nothing was changed."""
+    return _set_options({_MMAP_THRESHOLD: HEAP_BYTES // 2, _TOP_PAD: HEAP_BYTES})
+
+
+def _set_options(options: dict[int, int]) -> bool:
     if sys.platform != "linux":
         return False
     try:
         libc = ctypes.CDLL(None)
-        done = libc.mallopt(_MMAP_THRESHOLD, LARGE_BYTES) == 1
         libc.malloc_trim(0)  # returns what is free already
-        return bool(done)
+        return all(libc.mallopt(option, value) == 1 for option, value in options.items())
     except (OSError, AttributeError):
         return False

@@ -18,6 +18,7 @@ from swarm.config import RunConfig, load_run
 from swarm.data.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
 from swarm.data.held_out_split import load_documents
 from swarm.data.tokenizer import load_tokenizer
+from swarm.host.malloc import keep_freed_memory
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.optim.adamw import adamw, step_with_ramp
@@ -31,6 +32,7 @@ class Workload:
 
     def __init__(self, run_file: Path, *, number: int, until_tokens: int | None) -> None:
         torch.set_num_threads(THREADS)
+        keep_freed_memory()
         self.run = load_run(run_file)
         held = build_held_model(self.run)
         self.model, self.fragments = held.model, held.fragments

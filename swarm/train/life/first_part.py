@@ -8,7 +8,7 @@ from pathlib import Path
 import torch
 
 from swarm.config import PeerConfig, RunConfig
-from swarm.host.malloc import return_freed_memory
+from swarm.host.malloc import keep_freed_memory, return_freed_memory
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.network.records import Status
 from swarm.pipeline.placement_snapshot import NO_STAGE, PlacedPeer
@@ -20,11 +20,13 @@ from swarm.train.holding.planner import HoldingPlan, plan_holding
 def plan_part(
     run: RunConfig, config: PeerConfig, device: torch.device, *, statuses: Mapping[str, Status], peer_id: str
 ) -> HoldingPlan:
-    """Plan which fragments this peer holds, and prepare the process for little memory where the plan needs all of it.
+    """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. Raises SwarmError where not even one fragment fits."""
     plan = plan_holding(run, config, device=device, statuses=statuses, peer_id=peer_id)
     if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:
         return_freed_memory()
+    elif device.type == "cpu" and 2 * plan.memory_plan.main_bytes <= plan.memory_plan.main_limit_bytes:
+        keep_freed_memory()
     return plan
 
 

@@ -1,14 +1,16 @@
-"""What is freed is the system's again. In a process of its own: how memory is handed out stays so for its life."""
+"""Freed memory is returned or kept. In a process of its own: how memory is handed out stays so for its life."""
 
 from __future__ import annotations
 
 import re
+import resource
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
 
-from swarm.host.malloc import LARGE_BYTES, return_freed_memory
+from swarm.host.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory
 from swarm.testing.forked import Forked
 
 
@@ -43,3 +45,27 @@ def test_holes_between_what_stays_go_back() -> None:
 
     assert given_back("yes") > 70_000_000 > LARGE_BYTES
     assert given_back("no") < 70_000_000, "else this file is of no use any more"
+
+
+def count_page_faults(arguments):
+    def step():
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        activations = [b"x" * 2_000_000 for _ in range(100)]
+        del activations
+        return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+    if arguments == ["keep"]:
+        assert keep_freed_memory()
+    with ThreadPoolExecutor(1) as thread:
+        print([thread.submit(step).result() for _ in range(4)][-1])
+    return 0
+
+
+def test_the_next_step_of_a_thread_finds_its_pages_again():
+    if sys.platform != "linux":
+        assert not keep_freed_memory()
+        return
+    processes = [Forked(count_page_faults, [how]) for how in ("keep", "usual")]
+    kept, usual = (int(process.stdout.read()) for process in processes)
+    assert [process.wait(60) for process in processes] == [0, 0]
+    assert 10 * kept < usual
