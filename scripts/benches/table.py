@@ -67,6 +67,14 @@ def rate(points: Sequence[Point], *, began: float, ended: float) -> Rate:
     return Rate((last - first) / (last_at - first_at), len(inside))
 
 
+def slope(points: Sequence[Point], *, began: float, ended: float) -> float:
+    """Of `rises`, two of which are in the window: tokens a second by least squares. The last one before the window
+    counts too, or catching up after a standstill would look like speed."""
+    first = max((at for at, _ in points if at <= began), default=began)
+    times, tokens = zip(*(point for point in points if first <= point[0] <= ended), strict=True)
+    return statistics.linear_regression(times, tokens).slope
+
+
 def level(points: Sequence[Point], at: float) -> float:
     """Of `rises`: how far they were by then."""
     return max((tokens for when, tokens in points if when <= at), default=0.0)

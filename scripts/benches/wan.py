@@ -3,9 +3,9 @@
     E = tokens in committed rounds per second / what the same peers train per second with networking off
 
 "alone" is one process a peer, all at once on the same cores and in the same lab, before and after each round of the
-systems: the two are averaged, because machines drift. Commits come in lumps, so the rate of a window goes from its
-first commit to its last one, as the most advanced peer knows them. The lab's own CPU is charged to E, though a real WAN
-costs nothing.
+systems: the two are averaged, because machines drift. Commits come in lumps, so the rate of a window is the slope of
+a line through them, as the most advanced peer knows them. The lab's own CPU is charged to E, though a real WAN costs
+nothing.
 """
 
 from __future__ import annotations
@@ -159,7 +159,8 @@ class Wan:
                 for peer in swarm.peers.values()
             ]
         return {
-            **usage(before, after), "tokens_per_s": committed.tokens_per_s, "commits": committed.commits,
+            **usage(before, after), "commits": committed.commits,
+            "tokens_per_s": tables.slope(swarm.committed(), began=before.at, ended=after.at),
             "trained_tokens_per_s": sum(rate.tokens_per_s for rate in trained),
         }
 

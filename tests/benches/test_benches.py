@@ -60,6 +60,12 @@ def test_a_rate_goes_from_the_first_commit_in_the_window_to_the_last() -> None:
     assert tables.rate(tables.rises([said]), began=3.0, ended=4.5) == tables.Rate(0.0, 1)
 
 
+def test_catching_up_after_a_standstill_is_no_speed():
+    commits = [(0.0, 0.0), (25.0, 2000.0), (26.0, 26_000.0), (28.0, 28_000.0), (30.0, 30_000.0)]
+    assert 700 < tables.slope(commits, began=3.0, ended=31.0) <= 1000
+    assert tables.slope(commits, began=27.0, ended=31.0) == pytest.approx(1000)
+
+
 def test_rises_are_those_of_the_most_advanced_peer() -> None:
     assert tables.rises([[(1.0, 10.0), (3.0, 30.0)], [(2.0, 20.0), (4.0, 25.0)]]) == [(1, 10), (2, 20), (3, 30)]
 
