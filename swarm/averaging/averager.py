@@ -28,7 +28,7 @@ from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.network.records import Head, Status
 
 TOKENS_REFRESH_S = 1.0
-"""how often to look how far others are with the fragments that this peer does not hold"""
+"""how often to look how far the others are"""
 
 
 class Averager:
@@ -45,6 +45,8 @@ class Averager:
         self.commit_applied = asyncio.Condition()
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
+        self._trained_tokens = 0
+        """by all holders of this peer's fragments, in commits or not, as they said at `_looked_at`"""
         self._looked_at = float("-inf")
         self._tick_task: asyncio.Task[None] | None = None
         self.synchroniser = Synchroniser(
@@ -153,8 +155,10 @@ class Averager:
         return self._token_counter.swarm_tokens({state.fragment: state.tokens for state in self.states()})
 
     def estimated_tokens(self) -> int:
-        """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule."""
-        return self.swarm_tokens() + max(self.pending(), default=0)
+        """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. What others say
+        of their drifts counts up to one round, so that no liar can move the schedule further."""
+        certain = self.swarm_tokens() + max(self.pending(), default=0)
+        return max(certain, min(self._trained_tokens, certain + self.context.run.averaging.tokens_per_round))
 
     async def wait_until_committed(self, *, deadline_s: float) -> bool:
         """Wait until everything that this peer trained is in commits. False: the deadline passed first."""
@@ -262,6 +266,7 @@ class Averager:
             self._look()
 
     def _look(self) -> None:
+        self._looked_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
+        self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
         if len(self._fragments) < self.context.run.fragments:
-            self._looked_at = asyncio.get_running_loop().time()
-            self._token_counter.on_statuses(self.context.directory.alive().values())
+            self._token_counter.on_statuses(statuses.values())

@@ -102,6 +102,12 @@ class RoundScheduler:
         """Is this peer opening a round of the fragment, or a member of one?"""
         return self._schedule(fragment).is_opening or fragment.rounds.member.in_round()
 
+    def trained_tokens(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> int:
+        """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
+        state, progress = fragment.ledger.state, self._schedule(fragment).progress
+        others = progress.pending(progress.peers_at(state.digest, statuses), now=asyncio.get_running_loop().time())
+        return state.tokens + fragment.ledger.pending_tokens + int(sum(others.values()))
+
     def first_openers(self) -> set[str]:
         """The peers that are first in turn to open the next round of each fragment."""
         openers, statuses = set(), self._context.directory.alive()
