@@ -129,9 +129,14 @@ class AveragingConfig:
     error_feedback: float = 1.0
     """Share of a contribution's quantisation error that is added to the next one. With 1 bit from random weights, 0.5
     learns more, since the error is soon out of date"""
+    whiten: bool = False
+    """Even out the singular values of each matrix in a contribution. With half the `train.learning_rate` and twice the
+    outer one, long rounds then learn much more"""
 
 
-LATER_AVERAGING = ("first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback")
+LATER_AVERAGING = (
+    "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
+)
 """settings added after the first runs had begun: see `canonical_json`"""
 
 
@@ -382,6 +387,7 @@ def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None
     need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)
     need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
     need(not first or averaging.mode == "local", "averaging.first_round_tokens is for runs with mode local")
+    need(not averaging.whiten or averaging.mode == "local", "averaging.whiten is for runs with mode local")
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
     need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
     need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback is a share, 0 to 1")

@@ -49,7 +49,7 @@ class StageHolder:
                 for name, values in self.held.layouts[index].views(state.weights):
                     parameters[name].copy_(values)
         self.ledgers = {
-            i: Ledger(state, Drift(self.held.layouts[i], parameters), error_feedback=run.averaging.error_feedback)
+            i: Ledger(state, Drift(self.held.layouts[i], parameters))
             for i, state in states.items()
         }
         self.feedback: dict[tuple[int, int, int], torch.Tensor] = {}

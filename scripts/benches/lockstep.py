@@ -73,10 +73,7 @@ class Simulation:
 
     def _peer(self, held: HeldModel, name: str) -> Peer:
         parameters = dict(held.model.named_parameters())
-        ledgers = [
-            Ledger(state, Drift(held.layouts[index], parameters), error_feedback=self.run.averaging.error_feedback)
-            for index, state in held.states.items()
-        ]
+        ledgers = [Ledger(state, Drift(held.layouts[index], parameters)) for index, state in held.states.items()]
         return Peer(name, held, inner_optimizer(held, self.run, compiled=self._compiled), ledgers, {})
 
     def step(self) -> None:
@@ -193,7 +190,7 @@ def average(
     for number, (name, holder) in enumerate(zip(names, holders, strict=True)):
         contribution = holder.ledgers[index].contribute(opening, state.version + 1)
         counts[name] = contribution.tokens
-        offered, said = contribution.with_feedback(), []
+        offered, said = contribution.to_encode(run, layout), []
         for part, (start, end, owner) in enumerate(parts):
             values = offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
             data, values_said = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)

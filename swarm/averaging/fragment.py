@@ -60,7 +60,7 @@ class FragmentAverager:
         kind = GradientAccumulator if sync else Drift
         self.work = kind(layout, parameters, lambda: context.before_write(index))
         self.index = index
-        self.ledger = Ledger(state, self.work, context.retention, error_feedback=context.run.averaging.error_feedback)
+        self.ledger = Ledger(state, self.work, context.retention)
         self.applier = Applier(
             context, fragment=index, layout=layout, ledger=self.ledger, start_is_valid=start_is_valid,
             gets_results_pushed=lambda opening_id: self.rounds.member.gets_results_pushed(opening_id),

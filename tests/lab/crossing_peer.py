@@ -7,9 +7,9 @@ import sys
 import time
 from pathlib import Path
 
-from swarm.network.peer_table import HEARSAY_S
 from swarm.network.keys import Keypair
 from swarm.network.network import Network
+from swarm.network.peer_table import HEARSAY_S
 from swarm.network.records import Status
 
 STATUS = Status(run_id="run-0123456789ab", name="n", role="trainer")

@@ -286,7 +286,8 @@ class Member:
     async def _encode_and_push(self, opening: Opening, current: _Current, contribution: OfferedContribution) -> None:
         """Encode some parts while those before them are on their way. Raises PeerRefused where the opening ends
         before all of them are encoded."""
-        offered = await self._context.compute(contribution.with_feedback, num_values=self._layout.numel)
+        prepare = partial(contribution.to_encode, self._context.run, self._layout)
+        offered = await self._context.compute(prepare, num_values=self._layout.numel)
         encoded: dict[int, bytes] = {}
         waves = policy.waves([part.owner for part in opening.parts])
         for wave in waves:

@@ -8,11 +8,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 
+from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.policy import is_last_round
+from swarm.averaging.state.whitening import whitened
 from swarm.codec.quantise import QuantisedVector
+from swarm.config import RunConfig
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,17 +41,25 @@ class Contribution:
 class OfferedContribution(Contribution):
     base: str
     """digest of the version that it leads on from"""
+    base_tokens: int
+    """of the whole swarm, in that version"""
     values: torch.Tensor = field(repr=False)
     """d, fp32 [numel]"""
     feedback: QuantisedVector | None = field(repr=False)
-    feedback_share: float
 
-    def with_feedback(self) -> torch.Tensor:
-        """What is to be encoded, as a new tensor, fp32 [numel]. It needs no lock, so training goes on meanwhile."""
+    def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
+        """The values, whitened if the run says so, plus the error feedback: a new tensor, fp32 [numel]. It needs no
+        lock, so training goes on meanwhile."""
+        whitens = run.averaging.whiten and not is_last_round(run, self.base_tokens)  # which is a plain average
+        offered = replace(self, values=whitened(layout, self.values)) if whitens else self
+        return offered.with_feedback(run.averaging.error_feedback)
+
+    def with_feedback(self, share: float = 1.0) -> torch.Tensor:
+        """The values plus this share of the last quantisation error, as a new tensor."""
         if self.feedback is None:
             return self.values.clone()
         feedback = self.feedback.read()
-        return torch.add(self.values, feedback, alpha=self.feedback_share, out=feedback)
+        return torch.add(self.values, feedback, alpha=share, out=feedback)
 
     def absorbed_values(self) -> torch.Tensor:
         return self.values

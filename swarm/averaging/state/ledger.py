@@ -65,10 +65,8 @@ def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[
 
 class Ledger:
     def __init__(
-        self, state: GlobalState, work: Drift | GradientAccumulator | NoDrift, keep: Retention = FULL_RETENTION, *,
-        error_feedback: float = 1.0,
+        self, state: GlobalState, work: Drift | GradientAccumulator | NoDrift, keep: Retention = FULL_RETENTION
     ) -> None:
-        """`error_feedback`: the share of what quantising lost that is offered again."""
         self.state = state
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
@@ -79,7 +77,7 @@ class Ledger:
         fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
         self._lock = threading.RLock()
         self._work = work
-        self._retention, self._feedback_share = keep, error_feedback
+        self._retention = keep
         self._feedback: QuantisedVector | None = None
         """what quantising lost of the newest contribution in a commit; None: nothing"""
         self._contributions: dict[str, Contribution] = {}
@@ -116,7 +114,7 @@ class Ledger:
             values = self._work.pseudo_gradient(self.state.weights)
             tokens = min(self.pending_tokens, max_tokens)
             contribution = OfferedContribution(
-                opening_id, version, tokens, self.state.digest, values, self._feedback, self._feedback_share
+                opening_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback
             )
             self._contributions[opening_id] = contribution
             return contribution

@@ -126,8 +126,12 @@ def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False) -> int:
     the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4 too, since nobody keeps the quantisation
     error of the subgroups' averages.
     """
-    left = run.train.total_tokens - tokens
-    return most_bits(run) if crowded or 2 * left < 3 * run.averaging.tokens_per_round else run.averaging.bits
+    return most_bits(run) if crowded or is_last_round(run, tokens) else run.averaging.bits
+
+
+def is_last_round(run: RunConfig, tokens: int) -> bool:
+    """Whether the round that follows a state with `tokens` is meant to end the run, or comes after its end."""
+    return 2 * (run.train.total_tokens - tokens) < 3 * run.averaging.tokens_per_round
 
 
 def round_format(run: RunConfig, formats: Iterable[Sequence[int]]) -> int:

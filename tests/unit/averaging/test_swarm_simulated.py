@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
+import torch
 
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
@@ -282,5 +283,41 @@ def test_who_has_no_place_in_a_round_comes_with_a_member(
         assert min(turns.values()) > 0.7 * len(commits)
         alive = await settle(world)
         assert alive[0].head[2] == sum(peer.trained for peer in alive)
+
+    play(story())
+
+
+@pytest.mark.parametrize("claimed", [0, 10**8])
+def test_the_schedule_follows_what_all_have_trained_since_the_last_round(make_run, layout, keys, claimed):
+    async def story():
+        world = World(make_run({"total_tokens": 10**9}, tokens_per_round=100_000), layout, seed=1)
+        peers = [Peer(world, key) for key in keys[:4]]
+        for peer in peers:
+            peer.start()
+        if claimed:
+            peers[3].averager.pending = lambda: [claimed]
+        await asyncio.sleep(2)
+        for _ in range(30):
+            await asyncio.sleep(1)
+            ahead = peers[0].averager.estimated_tokens() - sum(peer.trained for peer in peers)
+            doubted = peers[3].trained if claimed else 0
+            assert -3000 - doubted < ahead <= (100_000 if claimed else 1000)
+
+    play(story())
+
+
+def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, keys):
+    async def story():
+        run = make_run({"total_tokens": 10**9}, whiten=True, bits=32, tokens_per_round=100)
+        peer = Peer(World(run, layout, seed=1), keys[0])
+        before = peer.parameters["matrix"].detach().clone()
+        peer.parameters["matrix"].data.diagonal().add_(torch.linspace(1, 4, 40))
+        peer.start(every_s=1000)
+        peer.averager.trained(100)
+        await asyncio.sleep(10)
+        [state] = peer.averager.states()
+        torch.testing.assert_close(layout.flatten(peer.parameters), state.weights)
+        moved = (peer.parameters["matrix"] - before).diagonal()
+        assert state.version == 1 and moved.min() > 0.9 * moved.max() > 0
 
     play(story())

@@ -486,12 +486,3 @@ def test_with_little_memory_nothing_of_the_last_version_is_kept(layout: Fragment
     again = ledger.contribute("b", 3)
     assert ledger.pending_tokens == 4
     assert (again.with_feedback() + 0.01 * used).abs().max() < 2e-5
-
-
-@pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
-def test_the_runs_share_of_the_error_is_offered_again(peer, share):
-    ledger = Ledger(peer[0].state, Drift(LAYOUT, peer[1]), error_feedback=share)
-    first, lost = ledger.contribute("first", 1), QuantisedVector.of(draw(1))
-    ledger.mark_sent("first", first.with_feedback, lost)
-    ledger.apply(ledger.state, "first", included=True)
-    torch.testing.assert_close(ledger.contribute("second", 2).with_feedback(), share * lost.read())

@@ -1,0 +1,78 @@
+"""Whitened contributions: what changes in them, what stays, and in which rounds."""
+
+import math
+from dataclasses import replace
+
+import pytest
+import torch
+
+from swarm.averaging.state import whitening
+from swarm.averaging.state.contribution import OfferedContribution
+from swarm.averaging.state.layout import fragment_layout
+from swarm.codec.quantise import QuantisedVector
+from swarm.config import canonical_json
+from swarm.errors import ConfigError
+from swarm.model.fragments import FragmentSpec, TensorSpec
+
+
+def layout_of(tensor):
+    return fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", tuple(tensor.shape), False),)))
+
+
+def whitened(tensor):
+    layout = layout_of(tensor)
+    return dict(layout.views(whitening.whitened(layout, layout.flatten({"w": tensor}))))["w"]
+
+
+def drawn(*shape):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("scale", [1.0, 1e-9])
+@pytest.mark.parametrize("shape", [(40, 8), (8, 40), (8, 8), (5000, 8)])
+def test_singular_values_become_even_and_their_vectors_and_the_norm_stay(shape, scale):
+    left, _, right = torch.linalg.svd(drawn(*shape), full_matrices=False)
+    singular = torch.arange(1.0, 9.0)
+    result = whitened(scale * left * singular @ right) / scale
+    after = left.T @ result @ right.T
+    torch.testing.assert_close(after, after.diagonal().diag(), atol=1e-3, rtol=0)
+    assert after.diagonal().min() > 0.85 * after.diagonal().max()
+    torch.testing.assert_close(result.norm(), singular.norm(), atol=1e-3, rtol=0)
+
+
+def test_a_large_matrix_is_whitened_in_groups_of_columns(monkeypatch):
+    monkeypatch.setattr(whitening, "WHITENED_COLUMNS", 8)
+    matrix = drawn(40, 14)
+    torch.testing.assert_close(whitened(matrix), torch.cat([whitened(half) for half in matrix.chunk(2, 1)], 1))
+
+
+def test_tokens_that_were_not_seen_stay_zero():
+    embedding = drawn(100, 8)
+    embedding[20:] = 0
+    assert not whitened(embedding)[20:].any()
+
+
+@pytest.mark.parametrize("tensor", [
+    drawn(9), drawn(2, 3, 4), torch.zeros(9, 4), drawn(90, 1) @ drawn(1, 40), 1e-30 * drawn(9, 4), 1e30 * drawn(9, 4),
+    torch.full((9, 4), math.nan), torch.full((9, 4), math.inf),
+], ids=["vector", "no matrix", "zero", "rank 1", "tiny", "huge", "nan", "inf"])
+def test_what_cannot_be_whitened_stays(tensor):
+    torch.testing.assert_close(whitened(tensor), tensor, equal_nan=True, atol=1e-3, rtol=1e-3)
+
+
+@pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
+@pytest.mark.parametrize(("whiten", "tokens", "changes"), [(False, 0, False), (True, 800, True), (True, 900, False)])
+def test_feedback_is_added_after_whitening_and_the_last_round_is_plain(make_run, share, whiten, tokens, changes):
+    run = make_run({"total_tokens": 1000}, tokens_per_round=100, whiten=whiten, error_feedback=share)
+    drift, lost = drawn(32, 8), QuantisedVector.of(torch.ones(256))
+    contribution = OfferedContribution("opening", 1, 25, "base", tokens, drift.flatten().clone(), lost)
+    wanted = (whitened(drift) if changes else drift).flatten() + share
+    torch.testing.assert_close(contribution.to_encode(run, layout_of(drift)), wanted)
+    assert contribution.absorbed_values().equal(drift.flatten()), "a commit takes all of the drift"
+
+
+def test_runs_without_it_keep_their_ids_and_exact_runs_refuse_it(make_run):
+    run = make_run({}, mode="sync", bits=32)
+    assert b"whiten" not in canonical_json(run)
+    with pytest.raises(ConfigError, match="whiten is for runs with mode local"):
+        replace(run, averaging=replace(run.averaging, whiten=True))
