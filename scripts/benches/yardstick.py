@@ -15,6 +15,7 @@ import multiprocessing
 import os
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ import torch
 
 from benches import table as tables
 from benches.kept import Kept
-from benches.yardstick_trial import SIZES, Idea, Size, Yardstick, gap_percent
+from benches.yardstick_trial import SIZES, Idea, Pretrained, Size, Yardstick, gap_percent
 from swarm.config_reader import dataclass_from_dict, load_yaml
 from swarm.errors import ConfigError
 from swarm.host.device import choose_device
@@ -37,6 +38,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("names", nargs="*", metavar="IDEA", help="which of the list (all)")
     parser.add_argument("--ideas", type=Path, default=Path(__file__).with_name("ideas.yaml"), help="the list")
     parser.add_argument("--size", choices=SIZES, default="1M", help="parameters of the model (1M)")
+    parser.add_argument("--model", metavar="ID", help="a pretrained model in place of --size: a hub id or a folder")
+    parser.add_argument("--learning-rate", type=float, default=1e-4, help="of the one process, with --model (0.0001)")
     parser.add_argument("--steps", type=int, default=1200, help="of a run (1200)")
     parser.add_argument("--sequences", type=int, default=16, help="of one step of all peers together (16)")
     parser.add_argument("--sequence-length", type=int, default=32, metavar="N", help="tokens (32)")
@@ -47,7 +50,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     ideas, (device, _) = read_ideas(options.ideas, options.names), choose_device(options.device, 1)
-    size, steps = (QUICK_SIZE, QUICK_STEPS) if options.quick else (SIZES[options.size], options.steps)
+    size: Size | Pretrained = QUICK_SIZE if options.quick else SIZES[options.size]
+    steps = QUICK_STEPS if options.quick else options.steps
+    if options.model:
+        size = Pretrained(options.model, options.learning_rate)
+        ideas = {name: replace(idea, trained=False) for name, idea in ideas.items()}  # it is the checkpoint
     kept = Kept(options.out.with_suffix(".kept"))
     stick = Yardstick(size, steps, options.sequences, options.sequence_length, kept, device, options.quick)
     for name, idea in ideas.items():  # a mistake shows now, not after hours

@@ -1,5 +1,5 @@
 """What the yardstick's models learn and are asked: Python's standard library, with solved tasks among it, in the tokens
-of a byte-pair tokenizer that is trained on this text."""
+of a byte-pair tokenizer that is trained on this text, or in those of a pretrained model."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Sequence
 import torch
 from make_small_data import INSTRUCTIONS, P3, different_pairs
 from tokenizers import ByteLevelBPETokenizer
+from transformers import AutoTokenizer
 
 from swarm.data.concatenated_stream import held_out_windows
 from swarm.data.held_out_split import is_held_out
@@ -25,8 +26,11 @@ HELD_OUT_PERCENT = 4.0
 
 
 class TextAndTasks:
-    def __init__(self, *, vocabulary: int, sequence_length: int, sequences: int, documents: int | None = None) -> None:
-        """`sequences`: of held-out text. `documents`: that are read; default: all."""
+    def __init__(
+        self, *, vocabulary: int | str, sequence_length: int, sequences: int, documents: int | None = None
+    ) -> None:
+        """`vocabulary`: its size, or the model that has one. `sequences`: of held-out text. `documents`: that are read;
+        default: all."""
         sides: tuple[list[str], list[str]] = ([], [])
         for name, text in standard_library():
             sides[is_held_out(name, held_out_percent=HELD_OUT_PERCENT)].append(text)
@@ -41,8 +45,11 @@ class TextAndTasks:
             self.solved += [question + answer for question, answer in pairs[count:]]
         dice = random.Random(0)
         texts += ["\n".join(dice.choices(self.solved, k=len(text) // CHARS_PER_EXAMPLE)) for text in texts]
-        self._tokenizer = ByteLevelBPETokenizer()
-        self._tokenizer.train_from_iterator(texts, vocab_size=vocabulary, show_progress=False)
+        if isinstance(vocabulary, str):
+            self._tokenizer = AutoTokenizer.from_pretrained(vocabulary).backend_tokenizer
+        else:
+            self._tokenizer = ByteLevelBPETokenizer()
+            self._tokenizer.train_from_iterator(texts, vocab_size=vocabulary, show_progress=False)
         self.tokens = self._encode(texts)
         self._held_out = held_out_windows(
             self._encode(held_out), sequence_length=sequence_length, num_sequences_max=sequences
@@ -61,4 +68,5 @@ class TextAndTasks:
         return 100 * right / len(self.asked)
 
     def _encode(self, texts: Sequence[str]) -> torch.Tensor:
-        return torch.tensor([token for found in self._tokenizer.encode_batch(list(texts)) for token in found.ids])
+        encoded = self._tokenizer.encode_batch(list(texts), add_special_tokens=False)
+        return torch.tensor([token for found in encoded for token in found.ids])

@@ -16,10 +16,12 @@ from benches.options import changed
 from benches.yardstick_text import TextAndTasks
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.outer_step import expected_rounds, momentum_of
-from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import ConfigError
+from swarm.model.architecture import architecture
 from swarm.model.fragments import cut
 from swarm.model.skeleton import build_skeleton
+from swarm.new_run.settings import LORA_LEARNING_RATES
 
 HOPELESS_PERCENT = 15.0
 """gap in the middle of a run, where a swarm is further behind than at the end"""
@@ -40,6 +42,21 @@ class Size:
     vocabulary: int
     learning_rate: float
 
+    def model(self, sequence_length: int) -> ModelConfig:
+        return ModelConfig({
+            "model_type": "gptj", "n_layer": self.layers, "n_embd": self.width, "n_head": max(2, self.width // 64),
+            "rotary_dim": 16, "n_positions": max(64, sequence_length), "vocab_size": self.vocabulary,
+            "bos_token_id": 0, "eos_token_id": 0,
+        })
+
+
+@dataclass(frozen=True)
+class Pretrained:
+    """A model of the hub or in a folder, with its tokenizer. All ideas start from its weights."""
+
+    source: str
+    learning_rate: float
+
 
 SIZES = {"1M": Size(4, 128, 1024, 2e-3), "10M": Size(4, 384, 4096, 7e-4), "35M": Size(8, 528, 8192, 5e-4)}
 
@@ -55,6 +72,8 @@ class Idea:
     """of both runs, in multiples of the yardstick's steps"""
     optimizer: str = "adamw"
     """of both sides"""
+    lora: bool = False
+    """both sides train adapters of a pretrained model, and data parallelism would send only those"""
     rate: float = 1.0
     """the peers' learning rate, over that of the one process"""
     train: dict[str, Any] = field(default_factory=dict)
@@ -66,7 +85,7 @@ class Idea:
             raise ConfigError("ratio, peers and length of an idea must be 1 or more")
 
     def baseline(self) -> Idea:
-        return Idea(1, peers=1, trained=self.trained, length=self.length, optimizer=self.optimizer)
+        return Idea(1, peers=1, trained=self.trained, length=self.length, optimizer=self.optimizer, lora=self.lora)
 
     def checkpoint(self) -> Idea:
         return Idea(1, peers=1, optimizer=self.optimizer)
@@ -76,7 +95,7 @@ class Idea:
 class Yardstick:
     """What all trials have in common. Each one's figures are kept, and not measured again."""
 
-    size: Size
+    size: Size | Pretrained
     steps: int
     sequences: int
     """of one step of all peers together"""
@@ -88,17 +107,21 @@ class Yardstick:
     def run_of(self, idea: Idea, seed: int) -> RunConfig:
         """Raises ConfigError for settings that no run can have."""
         size, total = self.size, idea.length * self.steps * self.sequences * self.sequence_length
-        model = {
-            "model_type": "gptj", "n_layer": size.layers, "n_embd": size.width, "n_head": max(2, size.width // 64),
-            "rotary_dim": 16, "n_positions": max(64, self.sequence_length), "vocab_size": size.vocabulary,
-            "bos_token_id": 0, "eos_token_id": 0,
-        }
+        rate: float
+        if isinstance(size, Pretrained):
+            model = ModelConfig(source=size.source, lora=LoraConfig() if idea.lora else None)
+            rate = LORA_LEARNING_RATES if idea.lora else 1
+        elif idea.lora:
+            raise ConfigError("an idea with adapters needs a pretrained model", do="name one with --model")
+        else:
+            model, rate = size.model(self.sequence_length), TRAINED_RATE if idea.trained else 1
         train = TrainConfig(
             self.sequence_length, self.sequences, idea.optimizer, total_tokens=total, betas=(0.9, 0.998),
-            learning_rate=size.learning_rate * idea.rate * (TRAINED_RATE if idea.trained else 1),
+            learning_rate=size.learning_rate * idea.rate * rate,
             warmup_tokens=round(WARMUP_SHARE * total),
         )
-        run = RunConfig("yardstick", ModelConfig(model), DataConfig(stdlib=True), train=train)
+        run = RunConfig("yardstick", model, DataConfig(stdlib=True), train=train)
+        run = replace(run, fragments=min(run.fragments, architecture(run).get_text_config().num_hidden_layers))
         run = changed(run, {"train": idea.train, "averaging": idea.averaging}, seed=seed + SECOND_SEED * idea.trained)
         if idea.peers == 1:
             return run
@@ -125,7 +148,8 @@ class Yardstick:
         baseline = None if idea == idea.baseline() else self.figures(idea.baseline(), seed)
         start = self._checkpoint(idea.checkpoint(), seed) if idea.trained else None
         text = _text(
-            vocabulary=self.size.vocabulary, sequence_length=self.sequence_length, sequences=8 if self.quick else 600,
+            vocabulary=self.size.source if isinstance(self.size, Pretrained) else self.size.vocabulary,
+            sequence_length=self.sequence_length, sequences=8 if self.quick else 600,
             documents=4 if self.quick else None,
         )
         run, began = self.run_of(idea, seed), time.process_time()

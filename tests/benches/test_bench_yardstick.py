@@ -11,6 +11,7 @@ from benches.yardstick_text import TextAndTasks
 from benches.yardstick_trial import SIZES, Yardstick
 
 from swarm.model.skeleton import build_skeleton
+from tests.unit.asking.support import adapted
 
 IDEAS = "good: {ratio: 10, peers: 2, trained: true}\nhopeless: {ratio: 10, peers: 2, rate: 1000}"
 
@@ -35,6 +36,7 @@ def test_hopeless_ideas_are_stopped_and_nothing_is_measured_twice(tmp_path, caps
 @pytest.mark.parametrize("ideas, said", [
     ("a: {ratio: 9, peers: 3}", "cannot share a step"), ("a: {ratio: 9, averaging: {bitz: 1}}", "bitz"),
     ("a: {peers: 2}", "ratio"), ("a: {ratio: 0}", "ratio"), ("- a", "ideas.yaml"),
+    ("a: {ratio: 9, lora: true}", "--model"),
 ])
 def test_a_mistake_in_the_list_shows_before_anything_runs(tmp_path, capsys, ideas, said):
     assert bench.main(command(tmp_path, ideas)) == 2
@@ -46,6 +48,15 @@ def test_each_size_has_its_parameters_and_takes_the_list(tmp_path, name):
     stick = Yardstick(SIZES[name], 1200, 16, 32, Kept(tmp_path), torch.device("cpu"))
     for idea in yardstick.read_ideas(bench.make_parser().parse_args(["yardstick"]).ideas, []).values():
         assert 1 <= build_skeleton(stick.run_of(idea, 0)).num_parameters() / 1e6 / int(name[:-1]) < 1.1
+
+
+def test_a_pretrained_model_is_the_start_of_all_weights_and_of_adapters(tmp_path):
+    adapted(tmp_path / "model")
+    ideas = "all: {ratio: 10, trained: true, averaging: {whiten: true}}\nadapters: {ratio: 10, lora: true}"
+    assert bench.main([*command(tmp_path, ideas), "--seeds", "1", "--model", str(tmp_path / "model")]) == 0
+    (whole,), (adapters,) = json.loads((tmp_path / "out.json").read_text())["result"]["rows"].values()
+    assert all(row["swarm"]["loss"] < row["swarm"]["middle_loss"] for row in (whole, adapters))
+    assert whole["alone"]["loss"] != adapters["alone"]["loss"]
 
 
 def test_questions_are_never_trained_on():
