@@ -130,8 +130,8 @@ class AveragingConfig:
     """Share of a contribution's quantisation error that is added to the next one. With 1 bit from random weights, 0.5
     learns more, since the error is soon out of date"""
     whiten: bool = False
-    """Even out the singular values of each matrix in a contribution. With half the `train.learning_rate` and twice the
-    outer one, long rounds then learn much more"""
+    """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
+    `outer_learning_rate`, long rounds then learn more"""
 
 
 LATER_AVERAGING = (

@@ -68,11 +68,13 @@ def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
     train = run.train
     passes = f"{train.total_tokens / max(1, size.tokens):.2g} times your text"
     betas: SettingLine = ("  betas", train.betas, "AdamW's memory; peers need a long one for rare tokens")
+    final: SettingLine = ("  final_learning_rate", train.final_learning_rate, "at the end, as a fraction of it")
     return [
         ("train", None, ""),
         ("  sequence_length", train.sequence_length, "tokens that the model sees at once; more needs more memory"),
         ("  batch_sequences", train.batch_sequences, "sequences in one step of one peer"),
         ("  learning_rate", train.learning_rate, "if the loss jumps, a third of it; if it hardly falls, three times"),
+        *([] if train.final_learning_rate == TrainConfig.final_learning_rate else [final]),
         ("  warmup_tokens", train.warmup_tokens, "over which the learning rate rises from 0"),
         ("  total_tokens", train.total_tokens, f"of all peers together: {passes}. The run ends there"),
         *([] if train.betas == TrainConfig.betas else [betas]),
@@ -81,12 +83,17 @@ def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
 
 def _rounds(run: RunConfig) -> list[SettingLine]:
     averaging = run.averaging
+    whitening: list[SettingLine] = [
+        ("  whiten", True, "evens out what each peer has learnt, so that a round can go further"),
+        ("  outer_learning_rate", averaging.outer_learning_rate, "how far; leave it out if you turn off whiten"),
+    ]
     return [
         ("averaging", None, "the peers put together what they have learnt"),
         ("  tokens_per_round", averaging.tokens_per_round, "each time that they have trained so many tokens together"),
         ("  max_round_s", averaging.max_round_s, "or after so many seconds; less needs a faster connection"),
         ("  bits", averaging.bits, "for each value that is sent; 2 or 1 for slow connections"),
         ("  outer_momentum", averaging.outer_momentum, "less if the loss swings with the rounds"),
+        *(whitening if averaging.whiten else []),
     ]
 
 
@@ -102,7 +109,7 @@ def _value(value: object) -> str:
     """As in YAML, with numbers as people read them."""
     if isinstance(value, float) and value.is_integer():
         value = int(value)
-    if isinstance(value, int):
+    if isinstance(value, int) and not isinstance(value, bool):
         return f"{value:_}" if value >= 10_000 else str(value)
     if isinstance(value, float):
         return f"{value:.{max(1, 1 - math.floor(math.log10(value)))}f}".rstrip("0")

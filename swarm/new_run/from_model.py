@@ -29,16 +29,16 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check], objec
     began = time.monotonic()
     run, size = run_from_model(config)
     from swarm.new_run.commented_yaml import commented_yaml
-    from swarm.new_run.settings import with_first_settings
+    from swarm.new_run.settings import with_first_settings, without_whitening
 
     def text_of(run: RunConfig, path: Path) -> str:
         return commented_yaml(run, size, file=with_tilde(str(path)))
 
     folder = home.path / RUN_FILES
     folder.mkdir(exist_ok=True)
-    if not (config.expected_peers or config.expected_upload) and (files := list(folder.glob(f"{run.name}*.yaml"))):
-        first = with_first_settings(run)  # after an update, the same line still resumes the same run
-        run = first if any(path.read_bytes() == text_of(first, path).encode() for path in files) else run
+    if files := list(folder.glob(f"{run.name}*.yaml")):  # after an update, the same line still resumes the same run
+        older = without_whitening(run) if config.expected_peers or config.expected_upload else with_first_settings(run)
+        run = older if any(path.read_bytes() == text_of(older, path).encode() for path in files) else run
     file = keep_text(folder, run.name, lambda path: text_of(run, path))
     passes = f"{run.train.total_tokens / max(1, size.tokens):.2g} times your text"
     said = f"{with_tilde(str(file))}: {format_count(run.train.total_tokens)} tokens, {passes}"
@@ -48,7 +48,8 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check], objec
 
 def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
     """The run that `config` asks for with its model and text, and how much text that is. Raises ConfigError."""
-    from swarm.new_run.settings import USUAL_SWARM, ExpectedSwarm, choose_settings  # imports torch
+    # not at the top, since it imports torch
+    from swarm.new_run.settings import USUAL_SWARM, WHITENING_PEERS, ExpectedSwarm, choose_settings, with_whitening
 
     assert config.model is not None and config.data is not None, "parse_peer_config asks for them"
     folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
@@ -56,7 +57,9 @@ def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
     expected = ExpectedSwarm(
         config.expected_peers or USUAL_SWARM.peers, config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     )
-    return choose_settings(choose_text(config.data), model, lora=config.lora, chat=config.chat, expected=expected)
+    run, size = choose_settings(choose_text(config.data), model, lora=config.lora, chat=config.chat, expected=expected)
+    whitens = (config.expected_peers or 0) >= WHITENING_PEERS and not config.lora  # adapters gain nothing from it
+    return with_whitening(run) if whitens else run, size
 
 
 def keep_text(folder: Path, name: str, text: Callable[[Path], str]) -> Path:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from swarm.averaging.state.outer_step import momentum_of
+from swarm.averaging.state.outer_step import momentum_of, outer_settings
 from swarm.config import (
     AveragingConfig,
     DataConfig,
@@ -41,6 +41,10 @@ ROUND_BITS, LONGEST_UPLOAD_S = (4, 2), 60
 short run on a full line does not get"""
 PEER_BETAS = (0.9, 0.998)
 """Each peer sees a rare token less often than one process would, so its second moments must remember for longer"""
+WHITENING_PEERS = 4
+"""from so many on, whitening pays. A peer that stays alone ends at a higher loss with it"""
+WHITENED_OUTER_RATES, WHITENED_BETA, WHITENED_FINAL_RATE = 2.5, 0.5, 0.3
+"""what goes with whitening: times the usual outer learning rate, AdamW's first beta, and `final_learning_rate`"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
 UPLOAD_SHARE = 0.2
 """how much of the time rounds that are opened by the clock may fill a connection"""
@@ -93,6 +97,17 @@ def choose_settings(
     )
     round_bytes = {bits: _round_bytes(run, bits) for bits in ROUND_BITS}
     return replace(run, averaging=choose_rounds(run.train, round_bytes=round_bytes, expected=expected)), size
+
+
+def with_whitening(run: RunConfig) -> RunConfig:
+    train = replace(run.train, betas=(WHITENED_BETA, run.train.betas[1]), final_learning_rate=WHITENED_FINAL_RATE)
+    rate = round(WHITENED_OUTER_RATES * outer_settings(run)[0], 1)
+    return replace(run, train=train, averaging=replace(run.averaging, whiten=True, outer_learning_rate=rate))
+
+
+def without_whitening(run: RunConfig) -> RunConfig:
+    train = replace(run.train, betas=PEER_BETAS, final_learning_rate=TrainConfig.final_learning_rate)
+    return replace(run, train=train, averaging=replace(run.averaging, whiten=False, outer_learning_rate=None))
 
 
 def with_first_settings(run: RunConfig) -> RunConfig:

@@ -107,3 +107,20 @@ def test_a_run_that_an_older_version_chose_is_resumed_unless_another_is_asked_fo
         assert write_run_file(asked, home, print).run == str(file)
         other = write_run_file(PeerConfig(**{**vars(asked), "expected_peers": 1}), home, print)
         assert load_run(other.run).averaging.tokens_per_round == 2_600 and other.expected_peers is None
+
+
+@pytest.mark.parametrize("peers, lora, whitens", [
+    (None, False, False), (3, False, False), (4, False, True), (8, True, False),
+])
+def test_four_expected_peers_that_train_all_weights_whiten(asked, peers, lora, whitens):
+    asked = PeerConfig(**{**vars(asked), "expected_peers": peers, "lora": lora})
+    with Home.open(asked.home) as home:
+        run = load_run(write_run_file(asked, home, print).run)
+    assert run == run_from_model(asked)[0]
+    assert (run.averaging.whiten, run.averaging.outer_learning_rate) == ((True, 2.5) if whitens else (False, None))
+
+
+def test_a_run_that_began_without_whitening_is_resumed(asked):
+    with Home.open(asked.home) as home:
+        began = write_run_file(asked, home, print).run
+        assert write_run_file(PeerConfig(**{**vars(asked), "expected_peers": 4}), home, print).run == began
