@@ -3,28 +3,47 @@
 # are planned. The table has the ratio that was reached.
 
 random-4: &random
-  ratio: 163
-  rate: 0.6
-  train: {betas: [0.5, 0.998]}
-  averaging: {bits: 1, error_feedback: 0.5}
+  ratio: 168
+  rate: 0.3
+  train: &train {betas: [0.5, 0.998], final_learning_rate: 0.3}
+  averaging: &whitened {bits: 1, error_feedback: 0.5, whiten: true, outer_learning_rate: 1.8}
 random-8: {<<: *random, peers: 8}
 random-4-long: {<<: *random, length: 4}
-random-4-500: {<<: *random, ratio: 570}
-random-4-untuned: {ratio: 160, train: {betas: [0.9, 0.95]}, averaging: {bits: 2}}
 
+# with few rounds there is less outer momentum, so both learning rates are higher
 trained-4: &trained
   ratio: 1220
   trained: true
-  averaging: {bits: 1}
-trained-8: {<<: *trained, peers: 8}
-trained-16: {<<: *trained, peers: 16}
-trained-4-2000: {<<: *trained, ratio: 2900}
-trained-4-untuned: {<<: *trained, train: {betas: [0.9, 0.95]}}
+  rate: 0.5
+  train: *train
+  averaging: &few {<<: *whitened, outer_learning_rate: 2.5}
 
-# for --steps 600: with half the rounds there is less outer momentum, so the peers need more of the learning rate
-random-4-short: {<<: *random, ratio: 178, rate: 1.0}
-trained-4-short: {<<: *trained, ratio: 1400}
+# without whitening
+random-4-plain: &plain {ratio: 163, rate: 0.6, train: {betas: [0.5, 0.998]}, averaging: {bits: 1, error_feedback: 0.5}}
+random-4-untuned: {ratio: 160, train: {betas: [0.9, 0.95]}, averaging: {bits: 2}}
+trained-4-plain: &trained-plain {ratio: 1220, trained: true, averaging: {bits: 1}}
+trained-8-plain: {<<: *trained-plain, peers: 8}
+trained-16-plain: {<<: *trained-plain, peers: 16}
+trained-4-2000-plain: {<<: *trained-plain, ratio: 2900}
+trained-4-untuned: {<<: *trained-plain, train: {betas: [0.9, 0.95]}}
+
+# for --size 10M --steps 600
+short-4: {<<: *random, rate: 0.5, averaging: *few}
+short-4-plain: {<<: *plain, ratio: 178, rate: 1.0}
+short-4-500: {<<: *random, ratio: 640, rate: 0.8, averaging: *few}
+short-8: {<<: *random, ratio: 170, peers: 8, rate: 0.4, averaging: {<<: *whitened, outer_learning_rate: 3.5}}
+short-trained-4:
+  <<: *trained
+  ratio: 1400
+  rate: 0.7
+  train: {<<: *train, final_learning_rate: 0.2}
+  averaging: {<<: *whitened, outer_learning_rate: 2}
+
+# for --model. Without weight decay, embeddings of unseen tokens cost no bytes, so the ratio is far over the plan
+tune-4: {<<: *trained, ratio: 560, train: {<<: *train, weight_decay: 0}}
+chosen: {<<: *trained, ratio: 46, averaging: {whiten: true, outer_learning_rate: 2.5}}
+chosen-plain: {ratio: 46, trained: true, rate: 0.5}
 
 # whether the one process has its best learning rate
-alone-slower: {ratio: 1, peers: 1, rate: 0.4}
-alone-faster: {ratio: 1, peers: 1, rate: 2}
+alone-slower: {ratio: 1, peers: 1, rate: 0.5}
+alone-faster: {ratio: 1, peers: 1, rate: 1.4, train: {final_learning_rate: 0.3}}
