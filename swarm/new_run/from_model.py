@@ -36,9 +36,14 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check], objec
 
     folder = home.path / RUN_FILES
     folder.mkdir(exist_ok=True)
-    if files := list(folder.glob(f"{run.name}*.yaml")):  # after an update, the same line still resumes the same run
+    files = list(folder.glob(f"{run.name}*.yaml"))
+
+    def is_kept(run: RunConfig) -> bool:
+        return any(path.read_bytes() == text_of(run, path).encode() for path in files)
+
+    if files and not (run.averaging.whiten and is_kept(run)):  # after an update, the same line resumes the same run
         older = without_whitening(run) if config.expected_peers or config.expected_upload else with_first_settings(run)
-        run = older if any(path.read_bytes() == text_of(older, path).encode() for path in files) else run
+        run = older if is_kept(older) else run
     file = keep_text(folder, run.name, lambda path: text_of(run, path))
     passes = f"{run.train.total_tokens / max(1, size.tokens):.2g} times your text"
     said = f"{with_tilde(str(file))}: {format_count(run.train.total_tokens)} tokens, {passes}"

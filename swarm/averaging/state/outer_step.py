@@ -26,7 +26,7 @@ import torch
 
 from swarm.averaging.state import contributor_history, credit
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.policy import round_tokens
+from swarm.averaging.state.policy import is_last_round, round_tokens
 from swarm.config import RunConfig
 
 RUN_PER_MEMORY = 7
@@ -136,7 +136,8 @@ def apply(
     the gradient in `sync` runs; `decay`: 1 where weight decay applies, else 0."""
     if step.run.averaging.mode == "sync":
         return _adamw(step, weights, buffers, average, decay)
-    if step.is_last:
+    # the outer learning rate of a run that whitens is too high for its last rounds, which are not whitened
+    if step.is_last or (step.run.averaging.whiten and is_last_round(step.run, step.tokens_before)):
         return weights - average, [torch.zeros_like(buffer) for buffer in buffers]
     rate, beta = outer_settings(step.run, step.tokens_after)
     if not buffers:

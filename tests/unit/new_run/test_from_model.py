@@ -124,3 +124,10 @@ def test_a_run_that_began_without_whitening_is_resumed(asked):
     with Home.open(asked.home) as home:
         began = write_run_file(asked, home, print).run
         assert write_run_file(PeerConfig(**{**vars(asked), "expected_peers": 4}), home, print).run == began
+
+
+def test_a_whitened_run_is_resumed_after_a_plain_one_in_the_same_home(asked):
+    four = PeerConfig(**{**vars(asked), "expected_peers": 4})
+    with Home.open(asked.home) as home:
+        first, plain, again = (write_run_file(config, home, print).run for config in (four, asked, four))
+    assert first == again != plain

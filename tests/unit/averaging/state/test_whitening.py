@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.averaging.state import whitening
+from swarm.averaging.state import outer_step, whitening
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import fragment_layout
 from swarm.codec.quantise import QuantisedVector
@@ -76,3 +76,12 @@ def test_runs_without_it_keep_their_ids_and_exact_runs_refuse_it(make_run):
     assert b"whiten" not in canonical_json(run)
     with pytest.raises(ConfigError, match="whiten is for runs with mode local"):
         replace(run, averaging=replace(run.averaging, whiten=True))
+
+
+@pytest.mark.parametrize(("tokens", "length"), [(800, 2.5), (860, 1.0), (990, 1.0), (1010, 1.0)])
+def test_only_whitened_rounds_take_the_long_outer_step(make_run, tokens, length):
+    """The clock may open several short rounds near the end, and what was trained meanwhile comes after it."""
+    run = make_run({"total_tokens": 1000}, tokens_per_round=100, whiten=True, outer_learning_rate=2.5)
+    step = outer_step.OuterStep(run, 9, tokens, tokens + 20)
+    weights, _ = outer_step.apply(step, torch.zeros(1), [], -torch.ones(1), torch.zeros(0))
+    assert float(weights) == length
