@@ -93,7 +93,7 @@ def restore_state(
         origin = f"downloaded {downloaded} fragment{'' if downloaded == 1 else 's'} from others"
     else:
         own = "this peer's checkpoint" if states else "a spare copy of this peer's"
-        origin = f"from {own}" if states or spare else "the run's start, drawn from its seed"
+        origin = f"from {own}" if states or spare else "the run's start"
     held.states.clear()
     one = ", on the word of the only one there" if averager.synchroniser.attested_by_one else ""
     return RestoredState(averager, f"versions {versions}: {origin}{one}", saved.stream if saved is not None else {})
