@@ -32,6 +32,7 @@ from dataclasses import dataclass, field
 import torch
 
 from swarm.codec.packing import EIGHT, FOUR, TWO, Width, pack_ints, unpack_ints
+from swarm.codec.transfer import to_device, to_host
 from swarm.errors import BadMessage, PeerRefused
 
 assert sys.byteorder == "little", "the wire format is little-endian; a big-endian machine would need swaps here"
@@ -120,7 +121,7 @@ def dequantise_values(
         values = torch.frombuffer(bytearray(data), dtype=torch.float32)
         if not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise BadMessage("an encoded part with values that are not finite")
-        return values.to(device)
+        return to_device(values, device)
     head = bytearray(memoryview(data)[:UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
     unit = float(torch.frombuffer(head, dtype=torch.float32, count=1)[0])
     relative = torch.frombuffer(head, dtype=torch.float16, offset=UNIT_BYTES).to(torch.float32)
@@ -128,11 +129,11 @@ def dequantise_values(
         raise BadMessage("an encoded part with an impossible unit")
     if not bool((relative.abs() <= 1).all()):  # false for NaN too
         raise BadMessage("an encoded part with an impossible scale")
-    scales = (relative * unit).unsqueeze(1).to(device)
+    scales = to_device(relative * unit, device).unsqueeze(1)
     values, body = torch.empty(num_blocks, BLOCK_VALUES, device=device), memoryview(data)[len(head):]
     for span, place, rounding in _strides(num_blocks, num_fine, bits, device):
-        packed = torch.frombuffer(bytearray(body[place]), dtype=torch.uint8)
-        unpack_ints(packed.view(-1, BLOCK_VALUES // rounding.width.per_byte).to(device), rounding.width, values[span])
+        packed = to_device(torch.frombuffer(bytearray(body[place]), dtype=torch.uint8), device)
+        unpack_ints(packed.view(-1, BLOCK_VALUES // rounding.width.per_byte), rounding.width, values[span])
         values[span].mul_(scales[span])
     return values.view(-1)
 
@@ -181,7 +182,7 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
         if decoded is not None:
             torch.mul(whole, exact[span], out=decoded.view(-1, BLOCK_VALUES)[span])
     if packed is not body:
-        body.copy_(packed)
+        to_host(packed, body)
     return bytes(data)
 
 

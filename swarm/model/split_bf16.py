@@ -74,13 +74,11 @@ def write_fp32(
     rest[start:end].copy_(bits.sub_(high.bitwise_left_shift_(8)))
 
 
-def read_all_fp32(parameter: torch.Tensor, out: torch.Tensor) -> None:
-    """Copy all values to `out`, fp32 [numel], on any device."""
-    if low_bits_of(parameter) is None:
-        out.copy_(parameter.detach().reshape(-1))
-        return
-    for start, end in value_ranges(parameter):
-        out[start:end].copy_(read_fp32(parameter, start, end))
+def flat_alias(parameter: torch.Tensor, numel: int) -> torch.Tensor:
+    """The parameter as [numel], with its low bits. This keeps their memory even if the parameter is moved."""
+    alias = parameter.detach().reshape(numel)
+    alias.rest = low_bits_of(parameter)  # type: ignore[attr-defined]
+    return alias
 
 
 def write_all_fp32(parameter: torch.Tensor, values: torch.Tensor) -> None:
@@ -93,14 +91,9 @@ def write_all_fp32(parameter: torch.Tensor, values: torch.Tensor) -> None:
         write_fp32(parameter, start, flat[start:end].to(parameter.device))
 
 
-def add_fp32(parameter: torch.Tensor, change: torch.Tensor) -> None:
-    """Add `change`: fp32, as many values as the parameter has, on any device."""
-    if low_bits_of(parameter) is None:
-        parameter.detach().add_(change.view(parameter.shape).to(parameter.device, parameter.dtype))
-        return
-    flat = change.reshape(-1)
-    for start, end in value_ranges(parameter):
-        write_fp32(parameter, start, read_fp32(parameter, start, end).add_(flat[start:end].to(parameter.device)))
+def add_fp32(parameter: torch.Tensor, change: torch.Tensor, start: int = 0) -> None:
+    """Add `change`, fp32 on the parameter's device, to the values from `start` on in the flattened parameter."""
+    write_fp32(parameter, start, read_fp32(parameter, start, start + change.numel()).add_(change.reshape(-1)))
 
 
 def value_ranges(values: torch.Tensor) -> Iterator[tuple[int, int]]:

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 import torch
 
+from swarm.codec.transfer import read_in_background
 from swarm.data.batch import Batch
 from swarm.errors import PeerRefused
 from swarm.network.incoming_requests import Answer
@@ -93,40 +95,41 @@ class StageRunner:
         """Forward, loss and backward at once; or the logits that an inference client asked for."""
         end = self._shape.num_fragments
 
-        def compute() -> tuple[float, bytes]:
+        def compute() -> tuple[float, Future[bytes] | None]:
             batch, hidden = read()
             inputs = batch.tokens if hidden is None else hidden
             if request.logits:
                 logits = self._compute.logits(
                     inputs, start=request.start, end=end, positions=request.logits, segments=batch.segments
                 )
-                return 0.0, microbatch_codec.encode_values(logits, 32)
+                return 0.0, _begin_encoding(logits, 32)
             loss, gradient = self._compute.loss(
                 request.key, inputs, batch.tokens, start=request.start, end=end, keep=request.train,
                 segments=batch.segments,
             )
             if not 0 <= loss <= MAX_LOSS:  # true for NaN too
                 raise NotFinite("a loss that is not finite")
-            return loss, b"" if gradient is None else microbatch_codec.encode_values(gradient, request.back_bits)
+            return loss, _begin_encoding(gradient, request.back_bits)
 
         timed = await self._work(compute, urgency=self._urgency(request), origin=request.origin)
-        return _StageResult(*timed.value, timed.service_s, timed.waited_s, path=[])
+        loss, encoding = timed.value
+        return _StageResult(loss, await _encoded(encoding), timed.service_s, timed.waited_s, path=[])
 
     async def _run_middle_stage(
         self, request: MicrobatchRequest, read: ReadMicrobatch, end: int, path: list[Hop]
     ) -> _StageResult:
-        def forward() -> bytes:
+        def forward() -> Future[bytes] | None:
             batch, hidden = read()
             outputs = self._compute.forward(
                 request.key, batch.tokens if hidden is None else hidden, start=request.start, end=end,
                 tokens=request.tokens, keep=request.train, segments=batch.segments,
             )
-            return microbatch_codec.encode_batch(
-                batch, vocabulary=self._shape.vocabulary
-            ) + microbatch_codec.encode_values(outputs, self._bits)
+            head = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
+            return _begin_encoding(outputs, self._bits, head)
 
         there = await self._work(forward, urgency=self._urgency(request), origin=request.origin)
-        answer, body = await self._downstream.call_with_failover(request, there.value, start=end, path=path)
+        sent = await _encoded(there.value)
+        answer, body = await self._downstream.call_with_failover(request, sent, start=end, path=path)
         if not answer.finite:
             raise NotFinite("further down")
         result = _StageResult(answer.loss, body, there.service_s, there.waited_s, answer.path, answer.crowded)
@@ -134,14 +137,14 @@ class StageRunner:
             return result
         shape = (request.sequences, request.length, self._shape.hidden)
 
-        def backward() -> bytes:
+        def backward() -> Future[bytes] | None:
             gradient = self._compute.backward(
                 request.key, microbatch_codec.decode_values(body, shape, self._back_bits, device=self._compute.device)
             )
-            return b"" if gradient is None else microbatch_codec.encode_values(gradient, request.back_bits)
+            return _begin_encoding(gradient, request.back_bits)
 
         back = await self._work(backward, urgency=BACKWARD, origin=request.origin)
-        result.body = back.value
+        result.body = await _encoded(back.value)
         result.service_s, result.waited_s = there.service_s + back.service_s, there.waited_s + back.waited_s
         return result
 
@@ -153,3 +156,16 @@ class StageRunner:
     def _update_speed(self, fragment_s: float, tokens: int) -> None:
         self.service_s = self.service_s + 0.2 * (fragment_s - self.service_s) if self.service_s else fragment_s
         self.speed = tokens / max(self.service_s, 1e-9)
+
+
+def _begin_encoding(values: torch.Tensor | None, bits: int, head: bytes = b"") -> Future[bytes] | None:
+    """On the training thread. A GPU computes the next microbatch meanwhile."""
+    if values is None:
+        return None
+    return read_in_background(lambda computed: head + microbatch_codec.encode_values(computed, bits), values)
+
+
+async def _encoded(encoding: Future[bytes] | None) -> bytes:
+    if encoding is None:
+        return b""
+    return encoding.result() if encoding.done() else await asyncio.wrap_future(encoding)

@@ -308,14 +308,12 @@ class Member:
         """Copy what was learnt from the books. Raises PeerRefused where the opening has ended, or where this peer
         has gone to another version: its error feedback does not belong to this round."""
         ledger = self._applier.ledger
-        with ledger.weights_lock:  # an inner step may take seconds
+
+        def check() -> None:
             if self._current is not current or ledger.state.digest != opening.base:
                 raise PeerRefused(OVER)
-            contribution = ledger.contribute(opening.id, opening.version, max_tokens=self._applier.max_claimed_tokens)
-        if contribution.base != opening.base:  # a commit was applied at this very moment
-            ledger.withdraw(opening.id)
-            raise PeerRefused(OVER)
-        return contribution
+
+        return ledger.contribute(opening.id, opening.version, max_tokens=self._applier.max_claimed_tokens, check=check)
 
     def _encode(self, opening: Opening, wave: list[int], offered: torch.Tensor) -> dict[int, bytes]:
         """Encode these parts of `offered`, fp32 [numel], and leave there what quantising has lost."""

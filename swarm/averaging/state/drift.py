@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 import torch
 
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.codec.transfer import to_device
 from swarm.model import split_bf16
 
 BeforeWrite = Callable[[], None]
@@ -30,9 +31,14 @@ class Drift:
         self._owed: torch.Tensor | None = None
         """what is to be added to the working weights, fp32 [numel]"""
 
-    def pseudo_gradient(self, global_weights: torch.Tensor) -> torch.Tensor:
-        """The pseudo-gradient G - w, fp32 [numel] on the CPU. What is owed to w counts as written."""
-        working = self._layout.flatten(self._parameters)
+    def snapshot(self, out: torch.Tensor) -> None:
+        """Copy what an inner step changes to `out`, zeros in fp32 [numel]."""
+        self._layout.flatten(self._parameters, out)
+
+    def pseudo_gradient(self, global_weights: torch.Tensor, snapshot: torch.Tensor | None = None) -> torch.Tensor:
+        """The pseudo-gradient G - w, fp32 [numel] on the CPU, in the place of `snapshot`; without one, of the present
+        weights. What is owed to w counts as written."""
+        working = self._layout.flatten(self._parameters) if snapshot is None else snapshot
         if self._owed is not None:
             working.add_(self._owed)
         return torch.sub(global_weights, working, out=working)
@@ -53,8 +59,11 @@ class Drift:
         self._before_write()
         with torch.no_grad():  # what bfloat16 rounds off is drift, and goes into the next round
             for name, values in self._layout.views(self._owed):
-                split_bf16.add_fp32(self._parameters[name], values)
-                values.zero_()
+                parameter = self._parameters[name]
+                for start, end in split_bf16.value_ranges(parameter):
+                    change = values.view(-1)[start:end]
+                    split_bf16.add_fp32(parameter, to_device(change, parameter.device), start)
+                    change.zero_()
         self._owed = None
 
     def _owe(self, change: torch.Tensor) -> None:
@@ -78,8 +87,11 @@ class GradientAccumulator:
         self._sum += self._layout.flatten(gradients) * tokens
         self._tokens += tokens
 
-    def pseudo_gradient(self, global_weights: torch.Tensor) -> torch.Tensor:
-        return self._sum / max(1, self._tokens)
+    def snapshot(self, out: torch.Tensor) -> None:
+        out.copy_(self._sum)
+
+    def pseudo_gradient(self, global_weights: torch.Tensor, snapshot: torch.Tensor | None = None) -> torch.Tensor:
+        return (self._sum.clone() if snapshot is None else snapshot).div_(max(1, self._tokens))
 
     def move(self, old: torch.Tensor, new: torch.Tensor) -> None:
         self._before_write()
@@ -102,8 +114,11 @@ class GradientAccumulator:
 class NoDrift:
     """For a spare copy, which follows the rounds of its fragment and has no working weights."""
 
-    def pseudo_gradient(self, global_weights: torch.Tensor) -> torch.Tensor:
-        return torch.zeros_like(global_weights)
+    def snapshot(self, out: torch.Tensor) -> None:
+        pass
+
+    def pseudo_gradient(self, global_weights: torch.Tensor, snapshot: torch.Tensor) -> torch.Tensor:
+        return snapshot
 
     def move(self, old: torch.Tensor, new: torch.Tensor) -> None:
         pass

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import torch
 
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.codec.transfer import reading_stream, to_host
 from swarm.model import split_bf16
 from swarm.model.fragments import FragmentSpec
 
@@ -48,11 +49,14 @@ class FragmentLayout:
         """Number of fine blocks among the blocks [start, end)."""
         return max(0, min(self.num_fine_blocks, end) - start)
 
-    def flatten(self, tensors: Mapping[str, torch.Tensor]) -> torch.Tensor:
-        """Copy named tensors into a new flat fp32 CPU vector [numel]; padding is zero."""
-        flat = torch.zeros(self.numel, dtype=torch.float32)
-        for slot in self.slots:
-            split_bf16.read_all_fp32(tensors[slot.name], flat[slot.start:slot.start + slot.numel])
+    def flatten(self, tensors: Mapping[str, torch.Tensor], out: torch.Tensor | None = None) -> torch.Tensor:
+        """Copy named tensors of one device into a flat fp32 CPU vector [numel]: `out`, or a new one of zeros."""
+        flat = torch.zeros(self.numel, dtype=torch.float32) if out is None else out
+        sources = [split_bf16.flat_alias(tensors[slot.name], slot.numel) for slot in self.slots]
+        with reading_stream(sources[0].device if sources else flat.device):
+            for slot, source in zip(self.slots, sources, strict=True):
+                for start, end in split_bf16.value_ranges(source):
+                    to_host(split_bf16.read_fp32(source, start, end), flat[slot.start + start:slot.start + end])
         return flat
 
     def decay_mask(self) -> torch.Tensor:

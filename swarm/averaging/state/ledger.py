@@ -10,7 +10,7 @@ better one of the same version: then it is undone first, by the same lines read 
 gradient since the last commit instead, and their working weights are the global ones.
 
 The books of a `local` run change as soon as a commit can be applied. Its working weights change when the training
-thread pauses for `write_pending_updates` (drift.py). Any thread may call any method: a lock lets one in at a time.
+thread pauses for `write_pending_updates` (drift.py). Any thread may call any method.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ import functools
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Concatenate, ParamSpec, TypeVar
 
@@ -76,6 +77,8 @@ class Ledger:
         """held while working weights are written, so that no contribution has half of an inner step. AdamW of a large
         fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
         self._lock = threading.RLock()
+        self._tokens_lock = threading.Lock()
+        """apart from that of the books, so that an inner step does not wait for their arithmetic"""
         self._work = work
         self._retention = keep
         self._feedback: QuantisedVector | None = None
@@ -94,25 +97,39 @@ class Ledger:
     def previous(self) -> GlobalState | None:
         return self._applied.before if self._applied else None
 
-    @_alone
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
-        if isinstance(self._work, GradientAccumulator):
-            assert gradients is not None, "a sync run averages gradients"
+        if not isinstance(self._work, GradientAccumulator):
+            self._count(tokens)
+            return
+        assert gradients is not None, "a sync run averages gradients"
+        with self._lock:
             self._work.add(gradients, tokens)
-        self.pending_tokens += tokens
+            self._count(tokens)
+
+    def _count(self, tokens: int) -> None:
+        with self._tokens_lock:
+            self.pending_tokens += tokens
 
     def write_pending_updates(self) -> None:
         """Write to the working weights what commits have changed. Call it between two microbatches."""
         with self.weights_lock, self._lock:
             self._work.write_pending_updates()
 
-    def contribute(self, opening_id: str, version: int, *, max_tokens: int = 2**40) -> OfferedContribution:
+    def contribute(
+        self, opening_id: str, version: int, *, max_tokens: int = 2**40, check: Callable[[], None] = lambda: None
+    ) -> OfferedContribution:
         """Copy what is pending. It stays pending until a commit absorbs it. One contribution claims at most
-        `max_tokens`; the next one claims the rest."""
-        with self.weights_lock, self._lock:
-            values = self._work.pseudo_gradient(self.state.weights)
-            tokens = min(self.pending_tokens, max_tokens)
+        `max_tokens`; the next one claims the rest. `check` is called once weights and books stand still, and may raise.
+        """
+        snapshot = torch.zeros_like(self.state.weights)
+        with ExitStack() as books:
+            with self.weights_lock:  # the next inner step waits for this, so nothing but the copy is done here
+                books.enter_context(self._lock)
+                check()
+                tokens = min(self.pending_tokens, max_tokens)
+                self._work.snapshot(snapshot)
+            values = self._work.pseudo_gradient(self.state.weights, snapshot)
             contribution = OfferedContribution(
                 opening_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback
             )
@@ -179,13 +196,13 @@ class Ledger:
 
     def _absorb(self, contribution: Contribution) -> None:
         self._work.absorb(contribution.absorbed_values(), contribution.tokens)
-        self.pending_tokens -= contribution.tokens
+        self._count(-contribution.tokens)
         if isinstance(contribution, SentContribution) and contribution.quantisation_error is not None:
             self._feedback = contribution.quantisation_error
 
     def _release(self, contribution: Contribution) -> None:
         self._work.release(contribution.absorbed_values(), contribution.tokens)
-        self.pending_tokens += contribution.tokens
+        self._count(contribution.tokens)
 
     @_alone
     def undo_commit(self) -> None:

@@ -16,6 +16,7 @@ import hashlib
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 
@@ -101,8 +102,8 @@ class Books:
     def _watch_offers(self, peer: Peer, ledger: Ledger) -> None:
         contribute, mark_sent = ledger.contribute, ledger.mark_sent
 
-        def noted(opening_id: str, version: int, *, max_tokens: int = 2**40) -> OfferedContribution:
-            contribution = contribute(opening_id, version, max_tokens=max_tokens)
+        def noted(opening_id: str, version: int, **options: Any) -> OfferedContribution:
+            contribution = contribute(opening_id, version, **options)
             self.offers[opening_id, peer.id] = Offer(peer.process.name, contribution, contribution.tokens)
             self.say(peer, f"offers {contribution.tokens} to {opening_id[:6]} for version {version}")
             return contribution

@@ -85,14 +85,13 @@ def test_all_of_it_in_strides(halved: bool, numel: int) -> None:
     values, change = random(numel), random(numel, seed=1)
     parameter = parameter_of(values, halved=halved)
     limit = 0.0 if not halved else 2**-15
-    out = torch.empty(numel)
-    split_bf16.read_all_fp32(parameter, out)
+    out = values_of(parameter)
     assert ((out - values).abs() <= values.abs() * limit).all()
     split_bf16.write_all_fp32(parameter, change)
-    split_bf16.read_all_fp32(parameter, out)
+    out = values_of(parameter)
     assert ((out - change).abs() <= change.abs() * limit).all()
     split_bf16.add_fp32(parameter, values)
-    split_bf16.read_all_fp32(parameter, out)
+    out = values_of(parameter)
     wanted = values + change
     assert ((out - wanted).abs() <= (wanted.abs() + change.abs()) * limit).all()
 

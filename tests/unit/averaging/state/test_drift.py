@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -84,12 +85,13 @@ def test_what_does_not_fit_into_the_devices_memory_is_written_later(
     ledger.apply(replace(state, version=1, weights=draw(3)), "a", included=False)
     written: list[torch.Tensor] = []
     add = split_bf16.add_fp32
+    monkeypatch.setattr(split_bf16, "VALUES_AT_ONCE", 3)  # so memory runs out in the middle of a tensor
 
-    def full(parameter: torch.nn.Parameter, change: torch.Tensor) -> None:
+    def full(parameter: torch.nn.Parameter, change: torch.Tensor, start: int) -> None:
         if written:
             raise torch.OutOfMemoryError
         written.append(change)
-        add(parameter, change)
+        add(parameter, change, start)
 
     monkeypatch.setattr(split_bf16, "add_fp32", full)
     with pytest.raises(torch.OutOfMemoryError):
@@ -98,3 +100,30 @@ def test_what_does_not_fit_into_the_devices_memory_is_written_later(
     monkeypatch.setattr(split_bf16, "add_fp32", add)
     ledger.write_pending_updates()
     assert torch.allclose(layout.flatten(parameters), draw(3), atol=1e-6)
+
+
+@pytest.mark.parametrize("arithmetic", ["pseudo_gradient", "move"])
+def test_an_inner_step_does_not_wait_for_the_arithmetic_of_a_round(layout, monkeypatch, arithmetic):
+    state = initial_state(0, draw(0), 1)
+    parameters = {name: v.clone() for name, v in layout.views(state.weights)}
+    work = Drift(layout, parameters)
+    ledger, plain = Ledger(state, work), getattr(work, arithmetic)
+
+    def step(change, tokens):
+        with ledger.weights_lock:
+            for name, values in layout.views(change):
+                parameters[name] += values
+            ledger.trained(tokens)
+
+    def beside_a_step(*arguments):
+        training.submit(step, draw(2), 7).result(timeout=20)
+        return plain(*arguments)
+
+    step(draw(1), 5)
+    with ThreadPoolExecutor(1) as training, monkeypatch.context() as patch:
+        patch.setattr(work, arithmetic, beside_a_step)
+        first = ledger.contribute("a", 1)
+        ledger.apply(replace(state, version=1, weights=draw(3)), "a", included=True)
+    second = ledger.contribute("b", 2)
+    assert (first.tokens, second.tokens) == (5, 7)
+    assert torch.allclose(first.values, -draw(1), atol=1e-5) and torch.allclose(second.values, -draw(2), atol=1e-5)

@@ -1,0 +1,106 @@
+"""Copies between main memory and a CUDA device while that device goes on computing.
+
+A plain copy waits in the stream of the training kernels, and those behind it wait for the copy. These ones have a
+stream for each direction, and go through pinned memory, which the device reads and writes by itself. torch keeps pinned
+buffers for reuse and never returns them to the system, so they are small.
+
+On any other device each function does the plain thing, on the calling thread.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Literal, TypeVar
+
+import torch
+
+T = TypeVar("T")
+
+PINNED_BYTES = 2**23
+"""of one buffer"""
+
+_worker = ThreadPoolExecutor(1, thread_name_prefix="transfer")
+
+
+def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """A flat tensor of main memory on `device`, for the current stream. Does not wait for that stream's kernels."""
+    if not _has_streams(device):
+        return values.to(device)
+    compute, copies = torch.cuda.current_stream(device), _stream(device, "to device")
+    with torch.cuda.stream(copies):
+        moved = torch.empty_like(values, device=device)
+        for source, target in _pieces(values, moved):
+            pinned = _pinned_like(source).copy_(source)
+            copies.synchronize()  # so that two buffers are enough
+            target.copy_(pinned, non_blocking=True)
+    compute.wait_stream(copies)
+    moved.record_stream(compute)  # or its memory is used again as soon as Python lets go of it
+    return moved
+
+
+def to_host(values: torch.Tensor, out: torch.Tensor) -> None:
+    """Copy a flat tensor to `out` in main memory, on the current stream, and wait for it."""
+    if not _has_streams(values.device):
+        out.copy_(values)
+        return
+    for source, target in _pieces(values, out):
+        target.copy_(_pinned_like(source).copy_(source))
+
+
+@contextmanager
+def reading_stream(device: torch.device) -> Iterator[None]:
+    """Kernels and copies within come after all that was launched before, and do not hold up what other threads launch.
+    The caller keeps the tensors that they read alive and unchanged until the end."""
+    if not _has_streams(device):
+        yield
+        return
+    compute = torch.cuda.current_stream(device)
+    with _on_reading_stream(device) as copies:
+        copies.wait_stream(compute)
+        yield
+
+
+def read_in_background(read: Callable[[torch.Tensor], T], values: torch.Tensor) -> Future[T]:
+    """Wait until `values` are computed, then leave `read(values)` to another thread and stream."""
+    if not _has_streams(values.device):
+        done: Future[T] = Future()
+        done.set_result(read(values))
+        return done
+
+    def run() -> T:
+        with _on_reading_stream(values.device):
+            return read(values)
+
+    torch.cuda.current_stream(values.device).synchronize()  # an event would do, but callers measure the time to compute
+    return _worker.submit(run)
+
+
+@contextmanager
+def _on_reading_stream(device: torch.device) -> Iterator[torch.cuda.Stream]:
+    copies = _stream(device, "to host")
+    try:
+        with torch.cuda.stream(copies):
+            yield copies
+    finally:
+        copies.synchronize()
+
+
+def _has_streams(device: torch.device) -> bool:
+    return device.type == "cuda"
+
+
+@functools.cache
+def _stream(device: torch.device, direction: Literal["to device", "to host"]) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+
+
+def _pinned_like(values: torch.Tensor) -> torch.Tensor:
+    return torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+
+
+def _pieces(source: torch.Tensor, target: torch.Tensor) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    length = PINNED_BYTES // source.element_size()
+    return zip(torch.split(source, length), torch.split(target, length), strict=True)
