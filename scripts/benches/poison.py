@@ -2,8 +2,7 @@
 without the robust combination (swarm/averaging/reduce/robust.py), against the same peers without poisoners.
 
 Peers of one process in lock-step (benches/lockstep.py), same seeds, same tokens. A poisoner trains and follows the
-rounds as the others do, claims its tokens, and lies in what it contributes, every time. It is no false owner: who makes
-something else of a part than it should is not measured here, and not caught yet.
+rounds as the others do, claims its tokens, and lies in what it contributes, every time. As a reducer it is honest.
 """
 
 from __future__ import annotations
@@ -16,18 +15,19 @@ from typing import Any
 
 import torch
 
+from benches import options as common
 from benches import table as tables
 from benches.lockstep import Peer, Simulation, average
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.drift import Drift
+from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.config import RunConfig, load_run
+from swarm.config import RunConfig
 from swarm.data.batch import Batch
 from swarm.data.concatenated_stream import held_out_windows, tokenise_documents
 from swarm.data.held_out_split import load_documents
 from swarm.data.tokenizer import load_tokenizer
 from swarm.errors import PeerRefused
-from swarm.host.presets import preset_path
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import load_states
 
@@ -63,6 +63,13 @@ ATTACKS: dict[str, Attack] = {
 }
 
 
+class Lie(OfferedContribution):
+    """A poisoner need not whiten."""
+
+    def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
+        return self.values.clone()
+
+
 class PoisonedLedger:
     """A ledger that offers something else than what was learnt."""
 
@@ -73,7 +80,7 @@ class PoisonedLedger:
     def contribute(self, opening_id: str, version: int) -> OfferedContribution:
         contribution = self._ledger.contribute(opening_id, version)
         others = self._honest(self._ledger.state.weights)
-        return replace(contribution, values=self._attack(contribution.values, others), feedback=None)
+        return Lie(**vars(contribution) | {"values": self._attack(contribution.values, others)})
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._ledger, name)
@@ -119,7 +126,7 @@ def _drifts_of(peers: Sequence[Peer], fragment: int) -> Callable[[torch.Tensor],
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--run", help="run config (peers/runs/bench.yaml)")
+    common.add_run(parser)
     parser.add_argument("--swarms", nargs="+", default=list(SWARMS), metavar="PEERS:POISONERS", type=swarm_of)
     parser.add_argument(
         "--attacks", nargs="+", default=[*ATTACKS, UNHEARD], choices=[*ATTACKS, UNHEARD], help="which ones (all)"
@@ -139,7 +146,7 @@ def swarm_of(text: str) -> tuple[int, int]:
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     torch.set_num_threads(1)
-    run = load_run(options.run or preset_path("runs/bench.yaml"))
+    run = common.run_of(options)
     total, seeds = (QUICK_TOKENS, 1) if options.quick else (options.tokens, options.seeds)
     train_text, held_out_text = load_documents(run.data)
     tokenizer = load_tokenizer(run)
@@ -152,7 +159,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     swarms = [swarm_of(swarm) if isinstance(swarm, str) else swarm for swarm in options.swarms]
     found: dict[tuple[int, int, str, bool], list[float]] = {}
     for seed in range(seeds):
-        setup = replace(run, seed=seed, train=replace(run.train, total_tokens=total))
+        setup = replace(run, seed=run.seed + seed, train=replace(run.train, total_tokens=total))
         for peers, poisoners in swarms:
             for attack, robust in cases(options.attacks, only_robust=options.only_robust):
                 own = replace(setup, averaging=replace(averaging, robust=robust))

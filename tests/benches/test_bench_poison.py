@@ -79,7 +79,7 @@ def test_it_measures_and_shows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     monkeypatch.setattr(poison, "QUICK_SEQUENCES", 4)
     options = argparse.Namespace(
         run=str(write_run(tmp_path, averaging={"tokens_per_round": 32_000})), quick=True, swarms=["4:1"], seeds=3,
-        tokens=10**9, attacks=["x -10"], tokens_per_round=600, only_robust=False,
+        tokens=10**9, attacks=["x -10"], tokens_per_round=600, only_robust=False, set=[], seed=None,
     )
     result = poison.measure(options)
     assert result["tokens"] == 2_000 and result["seeds"] == 1 and result["tokens_per_round"] == 600
