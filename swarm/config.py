@@ -132,10 +132,14 @@ class AveragingConfig:
     whiten: bool = False
     """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
     `outer_learning_rate`, long rounds then learn more"""
+    last_bits: int = 4
+    """The last round has at least so many bits, since no later one corrects its error. In a run of ten rounds or fewer,
+    1 saves bytes that are better spent on more rounds"""
 
 
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
+    "last_bits",
 )
 """settings added after the first runs had begun: see `canonical_json`"""
 
@@ -390,4 +394,5 @@ def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None
     need(not averaging.whiten or averaging.mode == "local", "averaging.whiten is for runs with mode local")
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
     need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
+    need(1 <= averaging.last_bits <= 4, "averaging.last_bits must be 1, 2, 3 or 4", f"got {averaging.last_bits}")
     need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback is a share, 0 to 1")

@@ -32,7 +32,6 @@ from benches.lockstep import Alone, Simulation, Weights
 from benches.pipeline_loss import Text
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.outer_step import momentum_of
-from swarm.averaging.state.policy import LAST_BITS
 from swarm.codec import compress
 from swarm.config import AveragingConfig, RunConfig
 from swarm.errors import ConfigError
@@ -245,7 +244,8 @@ def setup(
 ) -> RunConfig:
     """The run of a row: as many sequences for each peer as make the total batch, rounds as long as the ratio asks."""
     step_tokens = sequences * run.train.sequence_length
-    length = inner_steps(row, layouts, steps=(run.train.total_tokens - before) / step_tokens) * step_tokens
+    steps = (run.train.total_tokens - before) / step_tokens
+    length = inner_steps(row, layouts, steps=steps, last_bits=run.averaging.last_bits) * step_tokens
     averaging = replace(run.averaging, bits=row.bits, tokens_per_round=length)
     if before and averaging.outer_momentum is None:  # rounds begin after the checkpoint, which no run config knows of
         momentum = momentum_of((run.train.total_tokens - before) / length, run.train.optimizer)
@@ -257,11 +257,13 @@ def setup(
     return replace(run, train=train, averaging=averaging)
 
 
-def inner_steps(row: Row, layouts: Iterable[FragmentLayout], *, steps: float) -> int:
+def inner_steps(
+    row: Row, layouts: Iterable[FragmentLayout], *, steps: float, last_bits: int = AveragingConfig.last_bits
+) -> int:
     """Between two rounds of a fragment, so that each peer sends `ratio` times less in so many steps than data
-    parallelism does. The last round has more bits than the others."""
+    parallelism does. The last round may have more bits than the others."""
     layouts = list(layouts)
-    usual, last = (round_bytes(layouts, row.peers, bits) for bits in (row.bits, max(row.bits, LAST_BITS)))
+    usual, last = (round_bytes(layouts, row.peers, bits) for bits in (row.bits, max(row.bits, last_bits)))
     allowed = steps * ddp_bytes(layouts, row.peers) / row.ratio - (last - usual)
     rounds = steps * usual * (RAMP_ROUNDS if row.ramp else 1)
     return max(1, math.ceil(rounds / allowed)) if allowed > 0 else math.ceil(steps)

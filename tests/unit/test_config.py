@@ -283,6 +283,7 @@ def test_numbers_beyond_all_bounds_are_stated_errors():
              "averaging__ramp_tokens": 9}, "first_round_tokens is for runs with mode local",
         ),
         ({"averaging__warm_steps": -1}, "warm_steps must be 0 to 10000"),
+        ({"averaging__last_bits": 5}, "last_bits must be 1, 2, 3 or 4"),
         ({"averaging__warm_steps": 0.5}, "averaging.warm_steps must be int"),
         ({"averaging__momentum_restart": 0}, "momentum_restart must be over 0"),
         ({"averaging__momentum_restart": 1.5}, "momentum_restart must be over 0"),

@@ -31,8 +31,8 @@ MIN_TIMED_ROUNDS = 3
 """deadlines follow from the times of earlier rounds once there are this many"""
 MAX_WAIT_S = 600.0
 """the longest wait for any step of a round"""
-LAST_BITS = 4
-"""the fewest bits of a value in the last round of a run"""
+CROWDED_BITS = 4
+"""the fewest bits of a value in a crowded round"""
 WEIGHT_CAP = 2.0
 """a contribution weighs at most this many times the median, so that nobody takes a round over by claiming tokens"""
 
@@ -121,12 +121,14 @@ def round_tokens(averaging: AveragingConfig, tokens: int) -> int:
 def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False) -> int:
     """Bits of a value in the round that follows a state with `tokens`.
 
-    The last round of a run, and any after it, have at least 4, since no later round can correct their quantisation
-    error through error feedback. In a run of 35 rounds with 1 bit, this costs a seventeenth of the bytes and improves
-    the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4 too, since nobody keeps the quantisation
-    error of the subgroups' averages.
+    The last round of a run, and any after it, have at least `last_bits`, since no later round can correct their
+    quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
+    improve the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4, since nobody keeps the
+    quantisation error of the subgroups' averages.
     """
-    return most_bits(run) if crowded or is_last_round(run, tokens) else run.averaging.bits
+    if crowded:
+        return most_bits(run)
+    return max(run.averaging.bits, run.averaging.last_bits) if is_last_round(run, tokens) else run.averaging.bits
 
 
 def is_last_round(run: RunConfig, tokens: int) -> bool:
@@ -143,7 +145,7 @@ def round_format(run: RunConfig, formats: Iterable[Sequence[int]]) -> int:
 
 def most_bits(run: RunConfig) -> int:
     """The most bits of a value in any round of the run."""
-    return max(run.averaging.bits, LAST_BITS)
+    return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
 
 
 def split_into_parts(num_blocks: int, reducers: Sequence[str], *, fragment: int = 0) -> list[tuple[int, int, str]]:

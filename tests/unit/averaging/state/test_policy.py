@@ -314,7 +314,15 @@ def test_the_last_round_says_what_later_ones_cannot_make_good(make_run: MakeRun,
     total = run.train.total_tokens
     before = {policy.round_bits(run, tokens) for tokens in (0, total // 2, total - 1500)}
     last = {policy.round_bits(run, tokens) for tokens in (total - 1499, total - 1, total, total + 5000)}
-    assert before == {bits} and last == {max(bits, policy.LAST_BITS)}
+    assert before == {bits} and last == {max(bits, 4)}
+
+
+@pytest.mark.parametrize(("bits", "last_bits", "last"), [(1, 1, 1), (1, 2, 2), (3, 1, 3)])
+def test_a_run_may_spare_the_bits_of_its_last_round_unless_it_is_crowded(make_run, bits, last_bits, last):
+    run = make_run(bits=bits, last_bits=last_bits, tokens_per_round=1000)
+    end = run.train.total_tokens - 1
+    assert (policy.round_bits(run, 0), policy.round_bits(run, end)) == (bits, last)
+    assert policy.round_bits(run, end, crowded=True) == policy.most_bits(run) == 4
 
 
 def test_it_is_the_round_that_takes_all_that_is_left(make_run: MakeRun) -> None:
@@ -323,7 +331,7 @@ def test_it_is_the_round_that_takes_all_that_is_left(make_run: MakeRun) -> None:
     for left in range(1, 4000, 7):
         tokens = run.train.total_tokens - left
         target = policy.target_tokens(run, fragment=0, version=9, tokens=tokens, staggered=True)
-        assert (target == left) == (policy.round_bits(run, tokens) == policy.LAST_BITS)
+        assert (target == left) == (policy.round_bits(run, tokens) == 4)
 
 
 # ---- formats ----
