@@ -194,7 +194,8 @@ class RoundScheduler:
         patience_s = max(MIN_PATIENCE_S, 3 * schedule.usual_round_s(1.0))
         if now - schedule.due_since >= order.index(self._me) * patience_s and now >= schedule.retry_at:
             schedule.is_opening = True
-            reducers = [p for p in leaders if p == self._me or self._context.directory.maddrs(p)]
+            directory, unlinked = self._context.directory, self._context.unlinked
+            reducers = [p for p in leaders if p == self._me or (directory.maddrs(p) and unlinked.may_reduce(p, now))]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
 
     def _is_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from swarm.averaging.commits.history import ResultStore
+from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.events import Event
 from swarm.host.retention import FULL_RETENTION, Retention
@@ -55,6 +56,7 @@ class Context:
     """decides what this peer checks, so nobody else may foresee it"""
     results: ResultStore = field(init=False)
     reputation: Reputation = field(init=False)
+    unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)
     applying: asyncio.Semaphore = field(init=False)
     """limits how many fragments apply a commit at the same time: each takes memory for a while"""

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Sequence
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Contributor, Opening, PartResult, result_message
@@ -99,6 +100,7 @@ class ResultCollector:
                     missing |= answer
             if len(results) == len(opening.parts):
                 return results, contributors, failed
+            self._context.unlinked.note(_missing_by_reducer(opening, answers), asyncio.get_running_loop().time())
             contributors = tuple(c for c in contributors if c[0] not in missing)
             if failed or not missing or not contributors:
                 break
@@ -124,6 +126,19 @@ class ResultCollector:
         if not isinstance(missing, list) or not all(type(member) is int for member in missing):
             raise BadMessage("a list of missing members that is none")
         return set(missing)
+
+
+def _missing_by_reducer(
+    opening: Opening, answers: Sequence[PartResult | set[int] | BaseException]
+) -> dict[str, set[str]]:
+    """Of those that have answered, by peer ids. `answers`: for each part."""
+    missing: dict[str, set[str]] = {}
+    for part, answer in zip(opening.parts, answers, strict=True):
+        if not isinstance(answer, BaseException):
+            lacks = missing.setdefault(opening.reducer_of(part), set())
+            if isinstance(answer, set):
+                lacks.update(peer_id for member, peer_id in enumerate(opening.members) if member in answer)
+    return missing
 
 
 def is_signed(opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> bool:

@@ -321,3 +321,22 @@ def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, key
         assert state.version == 1 and moved.min() > 0.9 * moved.max() > 0
 
     play(story())
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(make_run, layout, keys, seed):
+    async def story():
+        world = make_world(make_run, layout, keys, 4, seed=seed)
+        peers = list(world.peers.values())
+        world.parted.add(frozenset((peers[2].id, peers[3].id)))
+        for peer in peers:
+            peer.start()
+        await asyncio.sleep(120)
+        before = len(peers[0].rounds())
+        await asyncio.sleep(120)
+        rounds = peers[0].rounds()[before:]
+        assert max(one.seconds for one in rounds) < 5 and any(one.contributors == 4 for one in rounds)
+        await settle(world)
+        assert peers[0].head[2] == sum(peer.trained for peer in peers)
+
+    play(story())
