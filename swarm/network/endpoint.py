@@ -9,7 +9,6 @@ expire at the wrong time for all others.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import secrets
@@ -43,6 +42,8 @@ CROSSED = ("handshake message", "dial backoff")
 port that they listen on, so they get one TCP connection, on which both begin the handshake"""
 DIAL_AGAIN_S = (5.2, 6.2)
 """after that, for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
+MAX_DIALS_AGAIN = 3
+"""they can cross again, since the two need not have noticed it at the same time"""
 HELLO_S = 10.0
 HELLOS = CallRate(2.0, burst=50)
 MAX_ADDRESSES_DIALLED = 8
@@ -75,7 +76,7 @@ class Endpoint:
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
         self._dialling: dict[str, asyncio.Future[Link]] = {}
         self._crossed: set[str] = set()
-        """peers that will be dialled once more"""
+        """peers that will be dialled again"""
         self._methods: dict[str, Method] = {"hello": Method(self._on_hello, HELLOS)}
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
@@ -232,7 +233,7 @@ class Endpoint:
                 info, reader, writer = await asyncio.wait_for(opening, DIAL_S if places else BLIND_S)
             observed_maddr = str(info.addr)
         except Exception as error:  # hivemind and its libraries raise many kinds, also for a peer id that is none
-            if any(words in why for words in CROSSED) and peer_id not in self._crossed and not self._is_known(peer_id):
+            if _have_crossed(why) and peer_id not in self._crossed and not self._is_known(peer_id):
                 self._crossed.add(peer_id)
                 self._background.spawn(self._dial_again(peer_id, maddrs))
             raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or _reason(error)) from None
@@ -255,10 +256,15 @@ class Endpoint:
 
     async def _dial_again(self, peer_id: str, maddrs: list[str]) -> None:
         """A peer that others have only named gets one dial a minute (peer_table.py), and rounds need it sooner."""
-        await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
-        with contextlib.suppress(NetworkError):
-            if not self.is_linked(peer_id):
-                await self._dial(peer_id, maddrs, again=True)
+        for _ in range(MAX_DIALS_AGAIN):
+            await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
+            try:
+                if not self.is_linked(peer_id):
+                    await self._dial(peer_id, maddrs, again=True)
+            except NetworkError as error:
+                if _have_crossed(error.why):
+                    continue
+            break
         self._crossed.remove(peer_id)
 
     async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -355,6 +361,10 @@ def common_format(theirs: object) -> int:
             do="update the older of the two",
         )
     return int(min(newest, ours[1]))
+
+
+def _have_crossed(why: str) -> bool:
+    return any(words in why for words in CROSSED)
 
 
 def _reason(error: Exception) -> str:

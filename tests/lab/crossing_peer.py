@@ -1,13 +1,16 @@
-"""`crossing_peer.py FOLDER IP` prints its address, reads another peer's as hearsay, and dials it at once. It prints
-whether the two have met before hearsay would allow another dial."""
+"""`crossing_peer.py FOLDER IP TIMES` prints its address, reads another peer's as hearsay, and dials it at once. It
+prints whether the two have met before hearsay would allow another dial. Their dials cross so many TIMES, 1 or 2."""
 
 import asyncio
+import contextlib
 import os
 import sys
 import time
 from pathlib import Path
 
+from swarm.network.endpoint import DIAL_AGAIN_S, PeerID
 from swarm.network.keys import Keypair
+from swarm.network.maddr import without_peer_id
 from swarm.network.network import Network
 from swarm.network.peer_table import HEARSAY_S
 from swarm.network.records import Status
@@ -18,6 +21,10 @@ STATUS = Status(run_id="run-0123456789ab", name="n", role="trainer")
 async def meet(network, maddr):
     other = maddr.rsplit("/", 1)[1]
     network.start_directory(run_id=STATUS.run_id, my_status=lambda: STATUS)
+    if sys.argv[3] == "2":  # as after their DHTs' dials, when one hears of the other a second later
+        with contextlib.suppress(Exception):
+            await network.endpoint._p2p._client.connect(PeerID.from_base58(other), [without_peer_id(maddr, other)])
+        await asyncio.sleep(max(DIAL_AGAIN_S) - DIAL_AGAIN_S[network.peer_id > other])
     network.directory.add_hearsay(other, [maddr], "public", source="friend", seen=sys.argv[2])
     began = time.monotonic()
     await network.directory.exchange_status(other)

@@ -4,6 +4,8 @@ import sys
 from pathlib import Path
 from subprocess import PIPE
 
+import pytest
+
 from tests.lab import lab_support as support
 
 from benches.labpeer import popen  # isort: skip # on the path since lab_support
@@ -12,12 +14,13 @@ pytestmark = support.needs_a_lab
 PROGRAM = [sys.executable, str(Path(__file__).with_name("crossing_peer.py"))]
 
 
-def test_peers_that_dial_each_other_at_the_same_moment_meet(folder):
+@pytest.mark.parametrize("times", [1, 2])
+def test_peers_that_dial_each_other_at_the_same_moment_meet(folder, times):
     with support.Lab(support.NAME, support.load("thin-10")) as lab:
         peers = []
         for host in lab.hosts[:2]:
             (folder / host).mkdir()
-            argv = [*PROGRAM, str(folder / host), lab.ip(host)]
+            argv = [*PROGRAM, str(folder / host), lab.ip(host), str(times)]
             peers.append(popen(lab, host, argv, stdin=PIPE, stdout=PIPE, text=True, bufsize=1))
         addresses = [peer.stdout.readline() for peer in peers]
         for peer, other in zip(peers, reversed(addresses), strict=True):
