@@ -40,7 +40,12 @@ short-trained-4:
   averaging: {<<: *whitened, outer_learning_rate: 2}
 
 # for --model. Without weight decay, embeddings of unseen tokens cost no bytes, so the ratio is far over the plan
-tune-4: {<<: *trained, ratio: 560, train: {<<: *train, weight_decay: 0}}
+tune-4: &tune {<<: *trained, ratio: 560, train: {<<: *train, weight_decay: 0}}
+tune-4-2000: {<<: *tune, ratio: 900, rate: 0.6, averaging: {<<: *few, last_bits: 1}}
+tune-8: {<<: *tune, ratio: 520, peers: 8, averaging: {<<: *whitened, outer_learning_rate: 3.5}}
+tune-16: {<<: *tune, ratio: 430, peers: 16, averaging: {<<: *whitened, outer_learning_rate: 4.5, last_bits: 1}}
+adapters-plain: &adapters {ratio: 46, trained: true, lora: true}
+adapters-1-bit-plain: {<<: *adapters, averaging: {bits: 1, outer_momentum: 0.5}}
 chosen: {<<: *trained, ratio: 46, averaging: {whiten: true, outer_learning_rate: 2.5}}
 chosen-plain: {ratio: 46, trained: true, rate: 0.5}
 
