@@ -9,6 +9,7 @@ expire at the wrong time for all others.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import secrets
@@ -37,11 +38,13 @@ PROTOCOL = "/swarm/1"
 DIAL_S = 10.0
 BLIND_S = 3.0
 """Limit without an address. Only an open connection can carry the stream then, so it opens at once or never"""
-CROSSED = ("handshake message", "dial backoff")
-"""Words in libp2p's errors after two peers, or their DHTs, dialled each other at the same moment. Both dial from the
-port that they listen on, so they get one TCP connection, on which both begin the handshake"""
+CROSSED = "handshake message"
+"""Words in libp2p's error after two peers dialled each other at the same moment. Both dial from the port that they
+listen on, so they get one TCP connection, on which both begin the handshake"""
+BACKOFF = "dial backoff"
+"""Words in its error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
 DIAL_AGAIN_S = (5.2, 6.2)
-"""after that, for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
+"""for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
 MAX_DIALS_AGAIN = 3
 """they can cross again, since the two need not have noticed it at the same time"""
 HELLO_S = 10.0
@@ -75,8 +78,8 @@ class Endpoint:
         self._p2p, self._clock = daemon.p2p, clock
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
         self._dialling: dict[str, asyncio.Future[Link]] = {}
-        self._crossed: set[str] = set()
-        """peers that will be dialled again"""
+        self._backing_off: set[str] = set()
+        """peers that will be dialled again, with no caller waiting for it"""
         self._methods: dict[str, Method] = {"hello": Method(self._on_hello, HELLOS)}
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
@@ -113,7 +116,7 @@ class Endpoint:
         self._throttle.set_rate(bytes_per_s)
 
     def is_linked(self, peer_id: str) -> bool:
-        return any(link.greeted and not link.closed.is_set() for link in self._links.get(peer_id, ()))
+        return self._newest_link(peer_id) is not None
 
     def is_responsive(self, peer_id: str) -> bool:
         """Is there a link on which something has come recently?"""
@@ -129,8 +132,8 @@ class Endpoint:
 
     def observed_maddr(self, peer_id: str) -> str | None:
         """The address that a linked peer's connection comes from."""
-        links = [link for link in self._links.get(peer_id, ()) if link.greeted and not link.closed.is_set()]
-        return links[-1].observed_maddr if links else None
+        link = self._newest_link(peer_id)
+        return link.observed_maddr if link else None
 
     def waiting_bytes(self, peer_id: str) -> int:
         """Bytes of message bodies that are queued here for that peer."""
@@ -182,9 +185,8 @@ class Endpoint:
     async def link_to(self, peer_id: str, *, maddrs: Iterable[str] = ()) -> Link:
         """The link to a peer, which is dialled once even when many callers want it at the same time. Raises PeerGone
         with the reason."""
-        for link in reversed(self._links.get(peer_id, ())):
-            if link.greeted and not link.closed.is_set():
-                return link
+        if link := self._newest_link(peer_id):
+            return link
         if peer_id not in self._dialling:
             self._start_dialling(peer_id, list(maddrs))
         return await asyncio.shield(self._dialling[peer_id])
@@ -211,14 +213,28 @@ class Endpoint:
 
         task.add_done_callback(dialled)
 
-    async def _dial(self, peer_id: str, maddrs: list[str], *, again: bool = False) -> Link:
+    async def _dial(self, peer_id: str, maddrs: list[str]) -> Link:
         if peer_id == self.peer_id:
             raise PeerGone("that is this peer itself")
         if self.membership.is_removed(peer_id):
             raise PeerGone("that peer was removed from the run")
+        try:
+            maddrs = await self._find_maddrs(peer_id, maddrs)
+        except Exception as error:
+            raise PeerGone(f"cannot reach {peer_id[:80]}", why=_reason(error)) from None
+        try:
+            return await self._open_link(peer_id, maddrs)
+        except PeerGone as error:
+            if CROSSED in error.why:  # that peer is alive, so callers wait for it
+                return await self._dial_again(peer_id, maddrs)
+            if BACKOFF in error.why and peer_id not in self._backing_off and not self._is_known(peer_id):
+                self._backing_off.add(peer_id)
+                self._background.spawn(self._dial_after_backoff(peer_id, maddrs))
+            raise
+
+    async def _open_link(self, peer_id: str, maddrs: list[str]) -> Link:
         why = ""
         try:
-            maddrs = maddrs if again else await self._find_maddrs(peer_id, maddrs)
             target = PeerID.from_base58(peer_id)
             places = [place for maddr in maddrs if (place := without_peer_id(maddr, peer_id)) is not None]
             if places:
@@ -233,9 +249,6 @@ class Endpoint:
                 info, reader, writer = await asyncio.wait_for(opening, DIAL_S if places else BLIND_S)
             observed_maddr = str(info.addr)
         except Exception as error:  # hivemind and its libraries raise many kinds, also for a peer id that is none
-            if _have_crossed(why) and peer_id not in self._crossed and not self._is_known(peer_id):
-                self._crossed.add(peer_id)
-                self._background.spawn(self._dial_again(peer_id, maddrs))
             raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or _reason(error)) from None
         link = self._add(peer_id, reader, writer, observed_maddr)
         asked = self._clock()
@@ -254,18 +267,20 @@ class Endpoint:
             on_dialled(peer_id)
         return link
 
-    async def _dial_again(self, peer_id: str, maddrs: list[str]) -> None:
+    async def _dial_again(self, peer_id: str, maddrs: list[str], tries: int = MAX_DIALS_AGAIN) -> Link:
+        await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
+        try:
+            return self._newest_link(peer_id) or await self._open_link(peer_id, maddrs)
+        except PeerGone as error:
+            if tries > 1 and (CROSSED in error.why or BACKOFF in error.why):
+                return await self._dial_again(peer_id, maddrs, tries - 1)
+            raise
+
+    async def _dial_after_backoff(self, peer_id: str, maddrs: list[str]) -> None:
         """A peer that others have only named gets one dial a minute (peer_table.py), and rounds need it sooner."""
-        for _ in range(MAX_DIALS_AGAIN):
-            await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
-            try:
-                if not self.is_linked(peer_id):
-                    await self._dial(peer_id, maddrs, again=True)
-            except NetworkError as error:
-                if _have_crossed(error.why):
-                    continue
-            break
-        self._crossed.remove(peer_id)
+        with contextlib.suppress(NetworkError):
+            await self._dial_again(peer_id, maddrs)
+        self._backing_off.remove(peer_id)
 
     async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = info.peer_id.to_base58()
@@ -340,6 +355,10 @@ class Endpoint:
             for on_link_closed in self._on_link_closed:
                 on_link_closed(link.peer_id)
 
+    def _newest_link(self, peer_id: str) -> Link | None:
+        links = reversed(self._links.get(peer_id, ()))
+        return next((link for link in links if link.greeted and not link.closed.is_set()), None)
+
     def _all_links(self) -> list[Link]:
         return [link for links in self._links.values() for link in links]
 
@@ -361,10 +380,6 @@ def common_format(theirs: object) -> int:
             do="update the older of the two",
         )
     return int(min(newest, ours[1]))
-
-
-def _have_crossed(why: str) -> bool:
-    return any(words in why for words in CROSSED)
 
 
 def _reason(error: Exception) -> str:

@@ -217,6 +217,28 @@ def test_both_may_dial_at_the_same_time(nets):
         close_links(one, two)
 
 
+@pytest.mark.parametrize("known", [False, True])
+def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, known):
+    """Real dials cross only by chance here; tests/lab/test_crossed_dials.py has lines on which they always do."""
+    monkeypatch.setattr(endpoints, "DIAL_AGAIN_S", (0.01, 0.02))
+    one, two = nets.start("one"), nets.start("two")
+    client, connect = one.endpoint._p2p._client, one.endpoint._p2p._client.connect
+    crossings = 1 + endpoints.MAX_DIALS_AGAIN + 2
+
+    async def crossing(*arguments):
+        nonlocal crossings
+        if (crossings := crossings - 1) >= 0:
+            raise RuntimeError("failed to negotiate security protocol: error reading handshake message: noise")
+        await connect(*arguments)
+
+    monkeypatch.setattr(client, "connect", crossing)
+    monkeypatch.setattr(one.endpoint, "_is_known", lambda peer_id: known)
+    with pytest.raises(PeerGone, match="handshake"):
+        one.run(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs))
+    assert crossings == 2
+    assert one.run(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs)).greeted
+
+
 @pytest.mark.slow
 def test_who_is_dialled_in_vain_may_be_quicker_itself(nets, monkeypatch):
     """A push to a member that the sender has no address of goes out as soon as that member dials."""
