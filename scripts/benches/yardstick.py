@@ -35,7 +35,7 @@ Starmap = Callable[..., Iterable[object]]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("names", nargs="*", metavar="IDEA", help="which of the list (all)")
+    parser.add_argument("names", nargs="*", metavar="IDEA", help="which of the list (all; adapters need --model)")
     parser.add_argument("--ideas", type=Path, default=Path(__file__).with_name("ideas.yaml"), help="the list")
     parser.add_argument("--size", choices=SIZES, default="1M", help="parameters of the model (1M)")
     parser.add_argument("--model", metavar="ID", help="a pretrained model in place of --size: a hub id or a folder")
@@ -49,12 +49,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    ideas, (device, _) = read_ideas(options.ideas, options.names), choose_device(options.device, 1)
+    ideas, (device, _) = chosen_ideas(options), choose_device(options.device, 1)
     size: Size | Pretrained = QUICK_SIZE if options.quick else SIZES[options.size]
     steps = QUICK_STEPS if options.quick else options.steps
     if options.model:
         size = Pretrained(options.model, options.learning_rate)
-        ideas = {name: replace(idea, trained=False) for name, idea in ideas.items()}  # it is the checkpoint
     kept = Kept(options.out.with_suffix(".kept"))
     stick = Yardstick(size, steps, options.sequences, options.sequence_length, kept, device, options.quick)
     for name, idea in ideas.items():  # a mistake shows now, not after hours
@@ -72,6 +71,14 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                 rows[name].append({"swarm": stick.figures(idea, seed), "alone": stick.figures(idea.baseline(), seed)})
             ideas = {name: idea for name, idea in ideas.items() if "loss" in rows[name][-1]["swarm"]}
     return {"size": vars(size), "steps": steps, "step_tokens": stick.sequences * stick.sequence_length, "rows": rows}
+
+
+def chosen_ideas(options: argparse.Namespace) -> dict[str, Idea]:
+    """Those that are named, or all of the list that the model can have. Raises ConfigError."""
+    ideas = read_ideas(options.ideas, options.names)
+    if options.model:
+        return {name: replace(idea, trained=False) for name, idea in ideas.items()}  # it is the checkpoint
+    return {name: idea for name, idea in ideas.items() if options.names or not idea.lora} or ideas
 
 
 def read_ideas(file: Path, names: Sequence[str]) -> dict[str, Idea]:

@@ -46,7 +46,7 @@ def test_a_mistake_in_the_list_shows_before_anything_runs(tmp_path, capsys, idea
 @pytest.mark.parametrize("name", SIZES)
 def test_each_size_has_its_parameters_and_takes_the_list(tmp_path, name):
     stick = Yardstick(SIZES[name], 1200, 16, 32, Kept(tmp_path), torch.device("cpu"))
-    for idea in yardstick.read_ideas(bench.make_parser().parse_args(["yardstick"]).ideas, []).values():
+    for idea in yardstick.chosen_ideas(bench.make_parser().parse_args(["yardstick"])).values():
         assert 1 <= build_skeleton(stick.run_of(idea, 0)).num_parameters() / 1e6 / int(name[:-1]) < 1.1
 
 
