@@ -135,11 +135,14 @@ class AveragingConfig:
     last_bits: int = 4
     """The last round has at least so many bits, since no later one corrects its error. In a run of ten rounds or fewer,
     1 saves bytes that are better spent on more rounds"""
+    fine_embeddings: bool = True
+    """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
+    traffic, and `false` saves it for more rounds"""
 
 
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
-    "last_bits",
+    "last_bits", "fine_embeddings",
 )
 """settings added after the first runs had begun: see `canonical_json`"""
 

@@ -19,7 +19,7 @@ from swarm.averaging.state.outer_step import expected_rounds, momentum_of
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture
-from swarm.model.fragments import cut
+from swarm.model.fragments import fragments_of
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.settings import LORA_LEARNING_RATES
 
@@ -125,7 +125,7 @@ class Yardstick:
         run = changed(run, {"train": idea.train, "averaging": idea.averaging}, seed=seed + SECOND_SEED * idea.trained)
         if idea.peers == 1:
             return run
-        layouts = [fragment_layout(fragment) for fragment in cut(build_skeleton(run), run.fragments)]
+        layouts = [fragment_layout(fragment) for fragment in fragments_of(run, build_skeleton(run))]
         row = loss_rounds.Row(idea.peers, idea.ratio, run.averaging.bits)
         run = loss_rounds.setup(run, row, layouts=layouts, before=0, sequences=self.sequences)
         if idea.trained and run.averaging.outer_momentum is None:  # the run config takes its weights for random ones

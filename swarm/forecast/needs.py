@@ -17,7 +17,7 @@ import torch
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
 from swarm.config import PeerConfig, RunConfig
-from swarm.model.fragments import FragmentSpec, cut, find_blocks
+from swarm.model.fragments import FragmentSpec, cut, find_blocks, fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline import microbatch_codec
@@ -133,7 +133,7 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
 def costs_of(run: RunConfig) -> Costs:
     whole = build_skeleton(run)
     config = whole.config.get_text_config()
-    fragments: Sequence[FragmentSpec] = cut(whole, run.fragments)
+    fragments: Sequence[FragmentSpec] = fragments_of(run, whole)
     layouts: list[FragmentLayout] = [fragment_layout(fragment) for fragment in fragments]
     bits, back_bits = microbatch_codec.wire_bits(run)
     length = run.train.sequence_length

@@ -21,7 +21,7 @@ from swarm.data.local_files import LocalFiles
 from swarm.errors import ConfigError, HomeError, StateError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
-from swarm.model.fragments import cut
+from swarm.model.fragments import fragments_of
 from swarm.model.lora import merge_adapters
 from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
@@ -190,7 +190,7 @@ def _names(run: RunConfig) -> HeldModel:
             f"{run.run_id} has no adapters", why="it trains all weights of its model", do="export the whole model"
         )
     model = build_skeleton(run)
-    fragments = cut(model, run.fragments)
+    fragments = fragments_of(run, model)
     layouts = {fragment.index: fragment_layout(fragment) for fragment in fragments}
     return HeldModel(model, Stage(model, 0, fragments[-1].blocks[1]), fragments, fragments, layouts, {})
 

@@ -24,7 +24,7 @@ from swarm.events import Check, Validation, Warning
 from swarm.host.home import atomic_write
 from swarm.host.memory import FP32_BYTES
 from swarm.inference.validation_set import ValidationSet
-from swarm.model.fragments import cut
+from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.train.life.participant import Participant
@@ -123,7 +123,7 @@ class Validator:
 
     def _model(self, states: list[GlobalState]) -> CausalModel:
         model = build_skeleton(self._peer.run)
-        for fragment, state in zip(cut(model, len(states)), states, strict=True):
+        for fragment, state in zip(fragments_of(self._peer.run, model), states, strict=True):
             tensors = self._peer.tensors(fragment.index)
             trained = {name: view.to(tensors[name]) for name, view in fragment_layout(fragment).views(state.weights)}
             share_tensors(model, {**tensors, **trained})

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
+from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
 AFTER_BLOCKS = ("final", "out")
@@ -28,8 +29,8 @@ class TensorSpec:
     """as in `model.named_parameters()`"""
     shape: tuple[int, ...]
     needs_more_bits: bool
-    """sent with more bits than other tensors: norms, biases (fewer than 2 dimensions) and embeddings, but not the
-    head"""
+    """sent with more bits than other tensors: norms and biases (fewer than 2 dimensions), and embeddings unless the run
+    says otherwise, but not the head"""
     is_hidden_matrix: bool = False
     """a matrix in a block, which Muon can train"""
 
@@ -43,7 +44,12 @@ class FragmentSpec:
     """sorted by name"""
 
 
-def cut(model: PreTrainedModel, num_fragments: int) -> tuple[FragmentSpec, ...]:
+def fragments_of(run: RunConfig, model: PreTrainedModel) -> tuple[FragmentSpec, ...]:
+    """The fragments that all peers of `run` have of its model. Raises ConfigError as `cut` does."""
+    return cut(model, run.fragments, fine_embeddings=run.averaging.fine_embeddings)
+
+
+def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = True) -> tuple[FragmentSpec, ...]:
     """The fragments of a model, with about equal numbers of parameters. Each trainable parameter is in exactly one.
 
     A frozen base (`lora.py`) counts as well, since it takes most of the memory.
@@ -67,7 +73,7 @@ def cut(model: PreTrainedModel, num_fragments: int) -> tuple[FragmentSpec, ...]:
             f"block {min(empty)} has nothing to train", why="none of model.lora.targets is in it",
             do="name layers that all blocks have, or leave out model.lora.targets",
         )
-    embeddings = _embedding_names(model)
+    embeddings = _embedding_names(model) if fine_embeddings else set()
     fragments = []
     for index, (start, end) in enumerate(balance(sizes, num_fragments)):
         names = sorted(name for name in parameters if start <= block_of[name] < end)

@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 
 from swarm.config import RunConfig
 from swarm.errors import StateError, one_line
-from swarm.model.fragments import FragmentSpec, block_of_each, cut
+from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
 from swarm.model.lora import frozen_tensors
 from swarm.model.skeleton import build_skeleton, named_tensors
 from swarm.model.stage import Stage
@@ -42,7 +42,7 @@ def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:
         return []
     return [
         {name: tensor for name, tensor in frozen.items() if block_of[name] in range(*fragment.blocks)}
-        for fragment in cut(model, run.fragments)
+        for fragment in fragments_of(run, model)
     ]
 
 

@@ -15,7 +15,7 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.model import split_bf16
 from swarm.model.architecture import architecture
-from swarm.model.fragments import FragmentSpec, block_of_each, cut
+from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.model_builder import CausalModel, build_model
 from swarm.model.received_base import build_received_stage, is_received
@@ -55,10 +55,10 @@ def build_held_model(
     received, weights_from = (weights_from, None) if is_received(weights_from) else (None, weights_from)
     if part == (0, run.fragments) and not lora:
         model = build_model(run, weights_from=weights_from)
-        fragments = held = cut(model, run.fragments)
+        fragments = held = fragments_of(run, model)
         stage = Stage(model, 0, fragments[-1].blocks[1])
     else:
-        fragments = cut(build_skeleton(run), run.fragments)
+        fragments = fragments_of(run, build_skeleton(run))
         held = fragments[slice(*part)]
         if not held or part[1] > run.fragments:
             raise ConfigError(

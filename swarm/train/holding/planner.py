@@ -24,7 +24,7 @@ from swarm.host.device import available_bytes
 from swarm.host.memory import MemoryPlan, StageSize, Workload, check_fits, plan_memory
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
-from swarm.model.fragments import FragmentSpec, block_of_each, cut
+from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
 from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward
@@ -229,7 +229,7 @@ class MemoryPlanner:
 def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int) -> MemoryPlanner:
     """In the best memory mode. Builds only the model's skeleton: names and shapes, no weights."""
     whole = build_skeleton(run)
-    text_config, fragments = whole.config.get_text_config(), cut(whole, run.fragments)
+    text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
     work = Workload(
         hidden_size=text_config.hidden_size, num_heads=text_config.num_attention_heads,

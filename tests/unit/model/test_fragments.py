@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from dataclasses import replace
 from itertools import combinations, pairwise
 from typing import Any
 
@@ -11,8 +12,9 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.model.fragments import balance, cut, embedding_rows, find_blocks
+from swarm.model.fragments import balance, cut, embedding_rows, find_blocks, fragments_of
 
 SMALL = {"num_hidden_layers": 5, "hidden_size": 16, "num_attention_heads": 2, "vocab_size": 99}
 FAMILIES: dict[str, dict[str, Any]] = {
@@ -83,6 +85,15 @@ def test_fine_tensors_are_norms_biases_and_embeddings(name: str) -> None:
             assert tensor.needs_more_bits is (len(tensor.shape) < 2 or embedding), tensor.name
             if tensor.name == "lm_head.weight":
                 assert not tensor.needs_more_bits
+
+
+@pytest.mark.parametrize("name", ["gptj", "gpt2"])  # with a head of its own, and with a tied one
+def test_a_run_may_send_embeddings_like_other_matrices(name: str) -> None:
+    usual = RunConfig("run", ModelConfig({"model_type": name}), DataConfig(stdlib=True), fragments=3)
+    coarse = replace(usual, averaging=replace(usual.averaging, fine_embeddings=False))
+    assert fragments_of(usual, tiny(name)) == cut(tiny(name), 3) and coarse.run_id != usual.run_id
+    for fragment in fragments_of(coarse, tiny(name)):
+        assert all(tensor.needs_more_bits is (len(tensor.shape) < 2) for tensor in fragment.tensors)
 
 
 def test_cut_is_the_same_on_meta_and_on_the_cpu() -> None:
