@@ -84,6 +84,17 @@ class TrainConfig:
     """Weight decay of matrices and embeddings; norms and biases have none"""
     clip_norm: float = 1.0
     """Largest norm of each fragment's gradient; a longer one is scaled down. 0: no clipping"""
+    embedding_epsilon: float = 0.0
+    """AdamW's epsilon for the embedding and the head, as a multiple of the root mean square of their gradient. With 0,
+    each peer that has not seen a token lately makes it less likely at the full rate, so rare tokens are underrated"""
+    embedding_rate: float = 1.0
+    """Learning rate of the embedding and the head, as a multiple of `learning_rate`. It makes up for the shorter steps
+    that `embedding_epsilon` gives them"""
+
+    @property
+    def embeddings_differ(self) -> bool:
+        """Whether the embedding and the head take other steps than the rest."""
+        return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
 
 
 @dataclass(frozen=True)
@@ -140,6 +151,7 @@ class AveragingConfig:
     traffic, and `false` saves it for more rounds"""
 
 
+LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate")
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
     "last_bits", "fine_embeddings",
@@ -255,11 +267,11 @@ def canonical_json(run: RunConfig) -> bytes:
         document = dataclasses.asdict(run)
         if run.pipeline == PipelineConfig():
             del document["pipeline"]
-        if run.train.optimizer == TrainConfig().optimizer:
-            del document["train"]["optimizer"]
-        for key in LATER_AVERAGING:
-            if getattr(run.averaging, key) == getattr(AveragingConfig(), key):
-                del document["averaging"][key]
+        later = ("train", TrainConfig, LATER_TRAIN), ("averaging", AveragingConfig, LATER_AVERAGING)
+        for section, defaults, keys in later:
+            for key in keys:
+                if document[section][key] == getattr(defaults, key):
+                    del document[section][key]
         document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}
         document["phases"] = [_non_defaults(phase) for phase in run.phases]
         if run.format == 1:
@@ -357,6 +369,10 @@ def _check_run(run: RunConfig) -> None:
     whole = averaging.mode == "local" and model.lora is None
     why = "a run that averages gradients, or trains adapters, has AdamW"
     need(train.optimizer == "adamw" or whole, "train.optimizer muon is not for this run", why)
+    need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
+    need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
+    why = "a run that averages gradients, or trains adapters, takes no inner steps of its embeddings"
+    need(not train.embeddings_differ or whole, "train.embedding_epsilon and embedding_rate are not for this run", why)
     need(train.weight_decay >= 0 and train.clip_norm >= 0, "train.weight_decay and clip_norm must not be negative")
     need(
         averaging.mode in ("local", "sync"), "averaging.mode must be local or sync", f"got {short_repr(averaging.mode)}"

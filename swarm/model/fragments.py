@@ -33,6 +33,8 @@ class TensorSpec:
     says otherwise, but not the head"""
     is_hidden_matrix: bool = False
     """a matrix in a block, which Muon can train"""
+    is_by_token: bool = False
+    """has a row or a value for each token of the vocabulary: the embedding, the head and its bias"""
 
 
 @dataclass(frozen=True)
@@ -74,6 +76,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
             do="name layers that all blocks have, or leave out model.lora.targets",
         )
     embeddings = _embedding_names(model) if fine_embeddings else set()
+    by_token = _by_token_names(model)
     fragments = []
     for index, (start, end) in enumerate(balance(sizes, num_fragments)):
         names = sorted(name for name in parameters if start <= block_of[name] < end)
@@ -81,6 +84,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
             TensorSpec(
                 name, tuple(parameters[name].shape), needs_more_bits=parameters[name].ndim < 2 or name in embeddings,
                 is_hidden_matrix=parameters[name].ndim == 2 and name.startswith(f"{prefix}."),
+                is_by_token=name in by_token,
             ) for name in names
         )
         fragments.append(FragmentSpec(index, (start, end), tensors))
@@ -185,6 +189,15 @@ def runs_after(name: str, *, seen_blocks: bool) -> bool:
     """Whether a module outside the blocks runs after them. `seen_blocks`: it was created after them."""
     words = {word for part in name.split(".") for word in part.split("_")}
     return seen_blocks or not words.isdisjoint(AFTER_BLOCKS)
+
+
+def _by_token_names(model: PreTrainedModel) -> set[str]:
+    ends = model.get_input_embeddings(), model.get_output_embeddings()  # type: ignore[no-untyped-call]
+    return {
+        f"{prefix}.{name}"
+        for prefix, module in model.named_modules() if module in ends
+        for name, _ in module.named_parameters(recurse=False)
+    }
 
 
 def _embedding_names(model: PreTrainedModel) -> set[str]:

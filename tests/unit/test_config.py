@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from swarm.config import (
     LATER_AVERAGING,
+    LATER_TRAIN,
     MAX_RUN_CONFIG_BYTES,
     AveragingConfig,
     DataConfig,
@@ -80,8 +81,10 @@ def test_the_hash_of_a_known_config_never_changes():
     assert document.pop("pipeline") == {"activation_bits": 8}, "came later: spelt only where it says anything"
     assert (document.pop("sources"), document.pop("phases")) == ({}, []), "so did these"
     assert document.pop("base_digests") == [] and document["model"].pop("lora") is None, "these as well"
-    assert document["train"].pop("optimizer") == "adamw" and document.pop("format") == 1, "and this"
+    assert document["train"]["optimizer"] == "adamw" and document.pop("format") == 1, "and this"
     assert document.pop("access") is None and document.pop("nonce") == document.pop("tokenizer_digest") == ""
+    for key in LATER_TRAIN:
+        del document["train"][key]
     for key in LATER_AVERAGING:
         del document["averaging"][key]
     assert json.loads(canonical_json(run)) == document
@@ -283,6 +286,9 @@ def test_numbers_beyond_all_bounds_are_stated_errors():
              "averaging__ramp_tokens": 9}, "first_round_tokens is for runs with mode local",
         ),
         ({"averaging__warm_steps": -1}, "warm_steps must be 0 to 10000"),
+        ({"train__embedding_epsilon": -1}, "embedding_epsilon must be 0 to 100"),
+        ({"train__embedding_rate": 0}, "embedding_rate must be over 0"),
+        ({"train__embedding_rate": 2, "averaging__mode": "sync", "averaging__bits": 32}, "are not for this run"),
         ({"averaging__last_bits": 5}, "last_bits must be 1, 2, 3 or 4"),
         ({"averaging__warm_steps": 0.5}, "averaging.warm_steps must be int"),
         ({"averaging__momentum_restart": 0}, "momentum_restart must be over 0"),

@@ -41,6 +41,21 @@ def step_with_ramp(optimizer: torch.optim.Optimizer, learning_rate: float, *, nu
     optimizer.step()
 
 
+class PlainAdamW:
+    """torch's own behind the interface of `StridedAdamW`, for gradients that are in their parameters and clipped."""
+
+    def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> None:
+        self._optimizer = adamw(parameters, train)
+
+    def step(
+        self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0, eps: float = EPS
+    ) -> None:
+        assert scale == 1
+        for group in self._optimizer.param_groups:
+            group.update(lr=learning_rate, eps=eps)
+        self._optimizer.step()
+
+
 class StridedAdamW:
     """For parameters in fp32, or in bfloat16 with further bits. Stochastic rounding has a fixed seed, so that a run can
     be repeated."""
@@ -53,7 +68,9 @@ class StridedAdamW:
         self._steps = 0
 
     @torch.no_grad()
-    def step(self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0) -> None:
+    def step(
+        self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0, eps: float = EPS
+    ) -> None:
         """One step with these gradients, of any floating type, times `scale`. Parameters without one stay."""
         self._steps += 1
         for index, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
@@ -68,7 +85,7 @@ class StridedAdamW:
                 functional_adamw(
                     [weights], [flat[start:end].to(torch.float32) * scale], [first], [second], [],
                     [weights.new_full((), self._steps - 1)], fused=_can_fuse(weights), amsgrad=False, maximize=False,
-                    beta1=self._betas[0], beta2=self._betas[1], lr=learning_rate, weight_decay=decay, eps=EPS,
+                    beta1=self._betas[0], beta2=self._betas[1], lr=learning_rate, weight_decay=decay, eps=eps,
                 )
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
                 moments.write(start, first, second)

@@ -4,6 +4,10 @@ Each fragment has its own, so that a peer can add and drop fragments while it tr
 not depend on how the model is cut into stages (I6).
 
 It is AdamW (adamw.py), or, where the run says so, Muon (muon.py) for the matrices of the blocks and AdamW for the rest.
+
+AdamW takes steps of the same length however small a gradient is. The head's row for a token that a peer has not seen
+lately has a tiny gradient, which makes that token less likely. For a rare token most peers take that step, and outweigh
+the few that have seen it. With `train.embedding_epsilon`, such rows move in proportion to their gradient instead.
 """
 
 from __future__ import annotations
@@ -14,26 +18,36 @@ from collections.abc import Sequence
 import torch
 
 from swarm.config import TrainConfig
-from swarm.train.optim.adamw import StridedAdamW, adamw, ramp, step_with_ramp
+from swarm.train.optim.adamw import EPS, PlainAdamW, StridedAdamW, ramp
 from swarm.train.optim.muon import Muon
 
 
 class FragmentOptimizer:
     def __init__(
         self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int = 32,
-        hidden: Sequence[bool] = (),
+        hidden: Sequence[bool] = (), by_token: Sequence[bool] = (),
     ) -> None:
-        """`bits` of AdamW's two moments: 32 or 8. `hidden`: for each parameter, whether it is a matrix within a block;
-        empty: none is."""
-        self._parameters, self._clip_norm = list(parameters), train.clip_norm or math.inf
-        is_muons = [train.optimizer == "muon" and inside for inside in hidden or [False] * len(self._parameters)]
-        self._muons = [index for index, own in enumerate(is_muons) if own]
-        self._others = [index for index, own in enumerate(is_muons) if not own]
-        matrices, others = ([self._parameters[index] for index in part] for part in (self._muons, self._others))
+        """`bits` of AdamW's two moments: 32 or 8. `hidden` and `by_token`: for each parameter, what `TensorSpec` says
+        of it; empty: false for all."""
+        self._parameters, self._train = list(parameters), train
+        self._clip_norm = train.clip_norm or math.inf
         self._exact = bits == 32 and all(p.dtype == torch.float32 for p in self._parameters)
-        self._muon = Muon(matrices, train, bits=bits) if matrices else None
-        self._adamw = adamw(others, train) if others and self._exact else None
-        self._strided = StridedAdamW(others, train, bits=bits) if others and not self._exact else None
+
+        def adamw_of(indices: Sequence[int]) -> PlainAdamW | StridedAdamW:
+            own = [self._parameters[index] for index in indices]
+            return PlainAdamW(own, train) if self._exact else StridedAdamW(own, train, bits=bits)
+
+        muons = [index for index, inside in enumerate(hidden) if inside and train.optimizer == "muon"]
+        self._embeddings = {
+            index: adamw_of([index]) for index, own in enumerate(by_token) if own and train.embeddings_differ
+        }
+        others = sorted(set(range(len(self._parameters))) - {*muons, *self._embeddings})
+        self._groups: list[tuple[list[int], Muon | PlainAdamW | StridedAdamW]] = []
+        """(indices of parameters, their optimizer)"""
+        if muons:
+            self._groups.append((muons, Muon([self._parameters[index] for index in muons], train, bits=bits)))
+        if others:
+            self._groups.append((others, adamw_of(others)))
         self._given: list[torch.Tensor | None] | None = None
         self._scale = 1.0
         self._steps = 0
@@ -74,15 +88,14 @@ class FragmentOptimizer:
 
     def step(self, learning_rate: float) -> None:
         self._steps += 1
-        gradients = self._gradients()
-        if self._muon is not None:
-            own = [gradients[index] for index in self._muons]
-            self._muon.step(own, learning_rate * ramp(self._steps), scale=self._scale)
-        if self._adamw is not None:
-            step_with_ramp(self._adamw, learning_rate, number=self._steps)
-        if self._strided is not None:
-            own = [gradients[index] for index in self._others]
-            self._strided.step(own, learning_rate * ramp(self._steps), scale=self._scale)
+        gradients, rate = self._gradients(), learning_rate * ramp(self._steps)
+        for index, adamw in self._embeddings.items():  # first, since each waits for a GPU
+            if (gradient := gradients[index]) is not None:
+                rms = self._scale * float(torch.linalg.vector_norm(gradient)) / math.sqrt(gradient.numel())
+                eps = EPS + self._train.embedding_epsilon * rms
+                adamw.step([gradient], rate * self._train.embedding_rate, scale=self._scale, eps=eps)
+        for indices, optimizer in self._groups:
+            optimizer.step([gradients[index] for index in indices], rate, scale=self._scale)
         self._scale = 1.0
 
     def _gradients(self) -> list[torch.Tensor | None]:

@@ -37,7 +37,8 @@ class OptimizerSet:
         held = {tensor.name: parameters[tensor.name] for tensor in fragment.tensors}
         self._optimizers[fragment.index] = FragmentOptimizer(
             list(held.values()), self._train, bits=self._bits,
-            hidden=[tensor.is_hidden_matrix for tensor in fragment.tensors]
+            hidden=[tensor.is_hidden_matrix for tensor in fragment.tensors],
+            by_token=[tensor.is_by_token for tensor in fragment.tensors],
         )
         self._names[fragment.index] = list(held)
         self.parameters.update(held)

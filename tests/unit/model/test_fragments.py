@@ -96,6 +96,12 @@ def test_a_run_may_send_embeddings_like_other_matrices(name: str) -> None:
         assert all(tensor.needs_more_bits is (len(tensor.shape) < 2) for tensor in fragment.tensors)
 
 
+@pytest.mark.parametrize("name", FAMILIES)
+def test_tensors_by_token_are_those_with_a_row_for_each(name: str) -> None:
+    for fragment in cut(tiny(name), 3):
+        assert all(tensor.is_by_token is (tensor.shape[0] == 99) for tensor in fragment.tensors)
+
+
 def test_cut_is_the_same_on_meta_and_on_the_cpu() -> None:
     config = AutoConfig.for_model("gptj", **FAMILIES["gptj"])
     assert cut(AutoModelForCausalLM.from_config(config), 3) == cut(tiny("gptj"), 3)

@@ -278,5 +278,5 @@ def test_a_sync_run_has_no_inner_optimizer_to_save_on() -> None:
     inner = InnerOptimizer(model, cut(model, 2), run, optimizer_bits=8)
     inner.forward_backward(Batch(text(0)))
     large = [p.grad.norm() for p in model.parameters() if p.grad is not None]
-    assert inner.clip() and all(optimizer._strided is None for optimizer in inner._optimizers.values())
+    assert inner.clip() and all(optimizer._exact for optimizer in inner._optimizers.values())
     assert all(p.grad.norm() <= before for p, before in zip(model.parameters(), large, strict=True))
