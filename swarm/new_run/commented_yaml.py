@@ -69,6 +69,10 @@ def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
     passes = f"{train.total_tokens / max(1, size.tokens):.2g} times your text"
     betas: SettingLine = ("  betas", train.betas, "AdamW's memory; peers need a long one for rare tokens")
     final: SettingLine = ("  final_learning_rate", train.final_learning_rate, "at the end, as a fraction of it")
+    embeddings: list[SettingLine] = [
+        ("  embedding_epsilon", train.embedding_epsilon, "keeps many peers from underrating rare tokens"),
+        ("  embedding_rate", train.embedding_rate, "times the learning rate, which makes up for it"),
+    ]
     return [
         ("train", None, ""),
         ("  sequence_length", train.sequence_length, "tokens that the model sees at once; more needs more memory"),
@@ -78,6 +82,7 @@ def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
         ("  warmup_tokens", train.warmup_tokens, "over which the learning rate rises from 0"),
         ("  total_tokens", train.total_tokens, f"of all peers together: {passes}. The run ends there"),
         *([] if train.betas == TrainConfig.betas else [betas]),
+        *(embeddings if train.embeddings_differ else []),
     ]
 
 

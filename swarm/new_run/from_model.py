@@ -29,7 +29,7 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check], objec
     began = time.monotonic()
     run, size = run_from_model(config)
     from swarm.new_run.commented_yaml import commented_yaml
-    from swarm.new_run.settings import with_first_settings, without_whitening
+    from swarm.new_run.settings import with_first_settings, with_usual_embeddings, without_whitening
 
     def text_of(run: RunConfig, path: Path) -> str:
         return commented_yaml(run, size, file=with_tilde(str(path)))
@@ -41,9 +41,10 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check], objec
     def is_kept(run: RunConfig) -> bool:
         return any(path.read_bytes() == text_of(run, path).encode() for path in files)
 
-    if files and not (run.averaging.whiten and is_kept(run)):  # after an update, the same line resumes the same run
+    if files:  # after an update, the same line resumes the same run
+        whitened = [run, with_usual_embeddings(run)] if run.averaging.whiten else []
         older = without_whitening(run) if config.expected_peers or config.expected_upload else with_first_settings(run)
-        run = older if is_kept(older) else run
+        run = next(filter(is_kept, [*whitened, older]), run)
     file = keep_text(folder, run.name, lambda path: text_of(run, path))
     passes = f"{run.train.total_tokens / max(1, size.tokens):.2g} times your text"
     said = f"{with_tilde(str(file))}: {format_count(run.train.total_tokens)} tokens, {passes}"
@@ -64,7 +65,7 @@ def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
     )
     run, size = choose_settings(choose_text(config.data), model, lora=config.lora, chat=config.chat, expected=expected)
     whitens = (config.expected_peers or 0) >= WHITENING_PEERS and not config.lora  # adapters gain nothing from it
-    return with_whitening(run) if whitens else run, size
+    return with_whitening(run, peers=expected.peers) if whitens else run, size
 
 
 def keep_text(folder: Path, name: str, text: Callable[[Path], str]) -> Path:

@@ -45,6 +45,8 @@ WHITENING_PEERS = 4
 """from so many on, whitening pays. A peer that stays alone ends at a higher loss with it"""
 WHITENED_OUTER_RATES, WHITENED_BETA, WHITENED_FINAL_RATE = 2.5, 0.5, 0.3
 """what goes with whitening: times the usual outer learning rate, AdamW's first beta, and `final_learning_rate`"""
+MANY_PEERS, EMBEDDING_EPSILON, EMBEDDING_RATE = 8, 2.0, 2.0
+"""from so many peers on, each sees so little of the text that the swarm would underrate rare tokens"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
 UPLOAD_SHARE = 0.2
 """how much of the time rounds that are opened by the clock may fill a connection"""
@@ -99,13 +101,20 @@ def choose_settings(
     return replace(run, averaging=choose_rounds(run.train, round_bytes=round_bytes, expected=expected)), size
 
 
-def with_whitening(run: RunConfig) -> RunConfig:
+def with_whitening(run: RunConfig, *, peers: int) -> RunConfig:
     train = replace(run.train, betas=(WHITENED_BETA, run.train.betas[1]), final_learning_rate=WHITENED_FINAL_RATE)
+    if peers >= MANY_PEERS:
+        train = replace(train, embedding_epsilon=EMBEDDING_EPSILON, embedding_rate=EMBEDDING_RATE)
     rate = round(WHITENED_OUTER_RATES * outer_settings(run)[0], 1)
     return replace(run, train=train, averaging=replace(run.averaging, whiten=True, outer_learning_rate=rate))
 
 
+def with_usual_embeddings(run: RunConfig) -> RunConfig:
+    return replace(run, train=replace(run.train, embedding_epsilon=0.0, embedding_rate=1.0))
+
+
 def without_whitening(run: RunConfig) -> RunConfig:
+    run = with_usual_embeddings(run)
     train = replace(run.train, betas=PEER_BETAS, final_learning_rate=TrainConfig.final_learning_rate)
     return replace(run, train=train, averaging=replace(run.averaging, whiten=False, outer_learning_rate=None))
 

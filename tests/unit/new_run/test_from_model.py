@@ -13,7 +13,15 @@ from swarm.host.home import Home
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.from_model import run_from_model, write_run_file
 from swarm.new_run.preview import preview_run
-from swarm.new_run.settings import ExpectedSwarm, choose_fragments, choose_rounds, choose_steps, with_first_settings
+from swarm.new_run.settings import (
+    ExpectedSwarm,
+    choose_fragments,
+    choose_rounds,
+    choose_steps,
+    with_first_settings,
+    with_usual_embeddings,
+    without_whitening,
+)
 from tests.unit.asking.support import TEXT, adapted
 
 
@@ -110,7 +118,7 @@ def test_a_run_that_an_older_version_chose_is_resumed_unless_another_is_asked_fo
 
 
 @pytest.mark.parametrize("peers, lora, whitens", [
-    (None, False, False), (3, False, False), (4, False, True), (8, True, False),
+    (None, False, False), (3, False, False), (4, False, True), (8, False, True), (8, True, False),
 ])
 def test_four_expected_peers_that_train_all_weights_whiten(asked, peers, lora, whitens):
     asked = PeerConfig(**{**vars(asked), "expected_peers": peers, "lora": lora})
@@ -118,6 +126,18 @@ def test_four_expected_peers_that_train_all_weights_whiten(asked, peers, lora, w
         run = load_run(write_run_file(asked, home, print).run)
     assert run == run_from_model(asked)[0]
     assert (run.averaging.whiten, run.averaging.outer_learning_rate) == ((True, 2.5) if whitens else (False, None))
+    assert run.train.embeddings_differ == (whitens and peers == 8)
+
+
+@pytest.mark.parametrize("older", [with_usual_embeddings, without_whitening])
+def test_a_run_of_many_peers_that_began_with_usual_embeddings_is_resumed(asked, older):
+    asked = PeerConfig(**{**vars(asked), "expected_peers": 8})
+    run, size = run_from_model(asked)
+    with Home.open(asked.home) as home:
+        file = home.path / "run-files" / "letters.yaml"
+        file.parent.mkdir()
+        file.write_text(commented_yaml(older(run), size, file=str(file)))
+        assert "embedding" not in file.read_text() and write_run_file(asked, home, print).run == str(file)
 
 
 def test_a_run_that_began_without_whitening_is_resumed(asked):
