@@ -144,7 +144,7 @@ class AveragingConfig:
     """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
     `outer_learning_rate`, long rounds then learn more"""
     last_bits: int = 4
-    """The last round has at least so many bits, since no later one corrects its error. In a run of ten rounds or fewer,
+    """The last round has at least so many bits, since no later one corrects its error. In a run of few rounds,
     1 saves bytes that are better spent on more rounds"""
     fine_embeddings: bool = True
     """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
@@ -152,11 +152,12 @@ class AveragingConfig:
 
 
 LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate")
+"""settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
     "last_bits", "fine_embeddings",
 )
-"""settings added after the first runs had begun: see `canonical_json`"""
+"""settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
 
 
 @dataclass(frozen=True)

@@ -42,9 +42,9 @@ CROSSED = "handshake message"
 """Words in libp2p's error after two peers dialled each other at the same moment. Both dial from the port that they
 listen on, so they get one TCP connection, on which both begin the handshake"""
 BACKOFF = "dial backoff"
-"""Words in its error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
+"""Words in libp2p's error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
 DIAL_AGAIN_S = (5.2, 6.2)
-"""for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
+"""until the next dial after two have crossed, for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
 MAX_DIALS_AGAIN = 3
 """they can cross again, since the two need not have noticed it at the same time"""
 HELLO_S = 10.0

@@ -110,6 +110,7 @@ def with_whitening(run: RunConfig, *, peers: int) -> RunConfig:
 
 
 def with_usual_embeddings(run: RunConfig) -> RunConfig:
+    """A chosen run as older home folders have it: the embedding and the head take the steps of all other weights."""
     return replace(run, train=replace(run.train, embedding_epsilon=0.0, embedding_rate=1.0))
 
 
