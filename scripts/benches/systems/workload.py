@@ -21,7 +21,7 @@ from swarm.data.tokenizer import load_tokenizer
 from swarm.host.malloc import keep_freed_memory
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.optim.adamw import adamw, step_with_ramp
+from swarm.train.optim.adamw import adamw, ramp
 from swarm.train.optim.inner import InnerOptimizer
 
 HELD_OUT_SEQUENCES = 400
@@ -66,7 +66,9 @@ class Workload:
         """With the gradients at hand."""
         if self.inner.clip():
             self._steps += 1
-            step_with_ramp(self.adamw, learning_rate, number=self._steps)
+            for group in self.adamw.param_groups:
+                group["lr"] = learning_rate * ramp(self._steps)
+            self.adamw.step()
 
     def save(self, file: Path) -> None:
         save_weights(self.model, file)

@@ -34,13 +34,6 @@ def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch
     )
 
 
-def step_with_ramp(optimizer: torch.optim.Optimizer, learning_rate: float, *, number: int) -> None:
-    """Take step `number`, counted from 1, with the learning rate of the ramp."""
-    for group in optimizer.param_groups:
-        group["lr"] = learning_rate * ramp(number)
-    optimizer.step()
-
-
 class PlainAdamW:
     """torch's own behind the interface of `StridedAdamW`, for gradients that are in their parameters and clipped."""
 
