@@ -30,13 +30,19 @@ trained-4-untuned: {<<: *trained-plain, train: {betas: [0.9, 0.95]}}
 # for --size 10M --steps 600
 short-4: {<<: *random, rate: 0.5, averaging: *few}
 short-4-plain: {<<: *plain, ratio: 178, rate: 1.0}
-short-4-500: {<<: *random, ratio: 640, rate: 0.8, averaging: *few}
-short-8:
+short-8: &rare
   ratio: 150
   peers: 8
   rate: 0.4
   train: {<<: *train, embedding_epsilon: 1, embedding_rate: 4}
   averaging: &thin {<<: *whitened, last_bits: 1, fine_embeddings: false, outer_learning_rate: 3, outer_momentum: 0.7}
+short-8-long: {<<: *rare, length: 4}
+short-4-500:
+  <<: *rare
+  ratio: 490
+  peers: 4
+  rate: 0.6
+  averaging: &twenty {<<: *thin, outer_learning_rate: 2.5, outer_momentum: 0.5}
 short-trained-4:
   <<: *trained
   ratio: 1400
@@ -45,18 +51,27 @@ short-trained-4:
   averaging: {<<: *whitened, outer_learning_rate: 2}
 
 # for --model. Without weight decay, embeddings of unseen tokens cost no bytes, so the ratio is far over the plan
-tune-4: &tune {<<: *trained, ratio: 560, train: {<<: *train, weight_decay: 0}}
-tune-4-2000: {<<: *tune, ratio: 900, rate: 0.6, averaging: {<<: *few, last_bits: 1}}
-tune-8: &many
-  <<: *tune
+tune-4: &tune
+  <<: *trained
   ratio: 460
-  peers: 8
   train: {<<: *train, weight_decay: 0, embedding_epsilon: 2, embedding_rate: 2}
-  averaging: {<<: *thin, outer_learning_rate: 3.5, outer_momentum: 0.5}
-tune-16: {<<: *many, peers: 16, averaging: {<<: *thin, outer_learning_rate: 4.5, outer_momentum: 0.5}}
+  averaging: *twenty
+tune-8: {<<: *tune, peers: 8, averaging: {<<: *twenty, outer_learning_rate: 3.5}}
+tune-16: {<<: *tune, peers: 16, averaging: {<<: *twenty, outer_learning_rate: 4.5}}
+tune-4-2000:
+  <<: *trained
+  ratio: 900
+  rate: 0.6
+  train: {<<: *train, weight_decay: 0}
+  averaging: {<<: *few, last_bits: 1}
 adapters-plain: &adapters {ratio: 46, trained: true, lora: true}
 adapters-1-bit-plain: {<<: *adapters, averaging: {bits: 1, outer_momentum: 0.5}}
 chosen: {<<: *trained, ratio: 46, averaging: {whiten: true, outer_learning_rate: 2.5}}
+chosen-rare:
+  <<: *trained
+  ratio: 46
+  train: {<<: *train, embedding_epsilon: 2, embedding_rate: 2}
+  averaging: {whiten: true, outer_learning_rate: 2.5}
 chosen-plain: {ratio: 46, trained: true, rate: 0.5}
 
 # whether the one process has its best learning rate
