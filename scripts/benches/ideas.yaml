@@ -34,9 +34,10 @@ short-8: &rare
   ratio: 150
   peers: 8
   rate: 0.4
-  train: {<<: *train, embedding_epsilon: 1, embedding_rate: 4}
+  train: &drawn {<<: *train, embedding_epsilon: 1, embedding_rate: 4}
   averaging: &thin {<<: *whitened, last_bits: 1, fine_embeddings: false, outer_learning_rate: 3, outer_momentum: 0.7}
-short-8-long: {<<: *rare, length: 4}
+short-8-long: {<<: *rare, length: 4, rate: 0.3, train: {<<: *drawn, final_learning_rate: 0.05, weight_decay: 0}}
+short-8-long-unchanged: {<<: *rare, length: 4}
 short-4-500:
   <<: *rare
   ratio: 490
@@ -45,10 +46,10 @@ short-4-500:
   averaging: &twenty {<<: *thin, outer_learning_rate: 2.5, outer_momentum: 0.5}
 short-trained-4:
   <<: *trained
-  ratio: 1400
-  rate: 0.7
-  train: {<<: *train, final_learning_rate: 0.2}
-  averaging: {<<: *whitened, outer_learning_rate: 2}
+  ratio: 1020
+  rate: 1.1
+  train: {<<: *drawn, weight_decay: 0}
+  averaging: {<<: *thin, outer_learning_rate: 3.2, outer_momentum: 0.4}
 
 # for --model. Without weight decay, embeddings of unseen tokens cost no bytes, so the ratio is far over the plan
 tune-4: &tune
