@@ -37,9 +37,10 @@ from swarm.units import is_path
 MAX_RUN_CONFIG_BYTES = 8_000
 """a run config travels in one DHT record, and records over 10 kB break the DHT"""
 
-SPOKEN_FORMATS = (1, 2)
+SPOKEN_FORMATS = (1, 3)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
-codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak"""
+codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
+format 3 only in runs that require it"""
 
 
 @dataclass(frozen=True)
@@ -158,6 +159,9 @@ LATER_AVERAGING = (
     "last_bits", "fine_embeddings",
 )
 """settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
+OMITTED_IF_EMPTY = (
+    "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
+)
 
 
 @dataclass(frozen=True)
@@ -212,6 +216,12 @@ class RunConfig:
     """Digest of the tokenizer's files, from format 2 on. Filled in by the peer that starts the run"""
     nonce: str = ""
     """Tells apart runs that were started from the same file, from format 2 on. Drawn by the peer that starts the run"""
+    share_text: bool = False
+    """Send the files of the peer that starts the run to all peers that join, so that they need no text of their own.
+    Needs format 3"""
+    text_digest: str = ""
+    """SHA-256 of the list of shared files and their chunks, with `share_text`. Filled in by the peer that starts the
+    run"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -225,6 +235,12 @@ class RunConfig:
         """No round of this run has a lower format, whatever its peers say that they speak. Peers of the first release
         know nothing of access."""
         return self.format if self.access is None else max(self.format, 2)
+
+    @property
+    def newest_format(self) -> int:
+        """No round of this run has a higher format. A run that admits peers of format 2 stays with it, so that such
+        peers can join later and replay its commits."""
+        return max(self.format, 2)
 
     @property
     def is_mixture(self) -> bool:
@@ -277,7 +293,7 @@ def canonical_json(run: RunConfig) -> bytes:
         document["phases"] = [_non_defaults(phase) for phase in run.phases]
         if run.format == 1:
             del document["format"]
-        for name in ("data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access"):
+        for name in OMITTED_IF_EMPTY:
             if not document[name]:
                 del document[name]
         if run.model.lora is None:
@@ -398,6 +414,8 @@ def _check_run(run: RunConfig) -> None:
     need(all(re.fullmatch(r"[0-9a-f]{32}", d) for d in run.base_digests), "base_digests must be 32 hex digits each")
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
+    need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
+    need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     size = len(canonical_json(run))
     room = MAX_RUN_CONFIG_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
     why = f"{size} > {room} bytes"

@@ -35,7 +35,6 @@ from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network import records
 from swarm.network.records import Status
@@ -99,7 +98,7 @@ class Member:
             return f"this peer is at version {state.version}"
         if opening.bits != policy.round_bits(self._context.run, state.tokens, crowded=opening.crowded):
             return "that round would have other bits a value"
-        lowest, newest = self._context.run.lowest_format, SPOKEN_FORMATS[1]
+        lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= opening.format <= newest:
             return f"a round of format {opening.format}: this peer takes part in formats {lowest} to {newest}"
         if opening.opener != self._me:

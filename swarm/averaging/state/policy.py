@@ -8,7 +8,7 @@ import math
 import statistics
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from swarm.config import SPOKEN_FORMATS, AveragingConfig, RunConfig
+from swarm.config import AveragingConfig, RunConfig
 
 PARTS_PER_REDUCER = 4
 """so that the result of a reducer's first part is sent while its last part still arrives"""
@@ -140,7 +140,7 @@ def round_format(run: RunConfig, formats: Iterable[Sequence[int]]) -> int:
     """The format of the next round of a fragment: the newest one that this version and all living holders speak.
     `formats`: the oldest and the newest one of each holder. A holder that cannot speak the run's lowest format has no
     say, and cannot take part."""
-    return min([SPOKEN_FORMATS[1], *(newest for _, newest in formats if newest >= run.lowest_format)])
+    return min([run.newest_format, *(newest for _, newest in formats if newest >= run.lowest_format)])
 
 
 def most_bits(run: RunConfig) -> int:

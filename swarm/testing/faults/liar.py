@@ -124,7 +124,7 @@ class Liar(Endpoint):
             fragment=index, version=head.version + 1, base=head.digest, members=members,
             parts=[Part(start=0, end=self._around.layouts[index].num_blocks, owner=0)],
             nonce=f"{self._dice.getrandbits(64):016x}", push_s=push_s, bits=policy.round_bits(run, head.tokens),
-            format=SPOKEN_FORMATS[1],
+            format=run.newest_format,
         )
 
     async def _sign_alone(self, index: int, head: Head) -> None:

@@ -64,7 +64,8 @@ class Stranger(Peer):
         return Opening(
             fragment=0, version=version + 1, base=digest, members=members,
             parts=[Part(start=start, end=end, owner=members.index(owner)) for start, end, owner in parts],
-            nonce="0" * 16, push_s=push_s, bits=policy.round_bits(self.world.run, tokens), format=SPOKEN_FORMATS[1],
+            nonce="0" * 16, push_s=push_s, bits=policy.round_bits(self.world.run, tokens),
+            format=self.world.run.newest_format,
         )
 
 
