@@ -112,6 +112,8 @@ class Round(Event):
     bytes_sent: int
     bytes_received: int
     seconds: float
+    counted: float | None = None
+    """share of this peer's contribution that went into the commit, from 0 to 1; None if it contributed nothing"""
 
 
 @dataclass(frozen=True)
