@@ -72,14 +72,18 @@ USUAL_SWARM = ExpectedSwarm(4, 1_250_000)
 
 
 def choose_settings(
-    text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM
+    text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM,
+    learning_rate: float | None = None, epochs: float | None = None, text_field: str | None = None,
+    prompt_field: str | None = None, memory_bytes: int | None = None,
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. Raises ConfigError for a model or text that
     cannot be used."""
+    chat, field = chat or prompt_field is not None, text_field or DataConfig.text_field
+    chats = SourceConfig(format="chat", files=[text.pattern], text_field=field, prompt_field=prompt_field)
     run = with_found_formats(RunConfig(
-        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model, format=2,
-        data=None if chat else DataConfig(files=[text.pattern]),
-        sources={"chats": SourceConfig(format="chat", files=[text.pattern])} if chat else {},
+        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model, format=3,
+        data=None if chat else DataConfig(files=[text.pattern], text_field=field),
+        sources={"chats": chats} if chat else {},
     ))
     sources = {name: replace(one, held_out_percent=DataConfig.held_out_percent) for name, one in run.sources.items()}
     run, config = replace(run, sources=sources), architecture(run)
@@ -93,9 +97,12 @@ def choose_settings(
     if lora:
         is_short = train.total_tokens < FINE_STEPS * train.sequence_length
         rate *= LORA_LEARNING_RATES * (SHORT_RUN_RATES if is_short else 1)
+    if epochs is not None:
+        total = rounded(epochs * size.tokens)
+        train = replace(train, total_tokens=total, warmup_tokens=rounded(total * 0.03))
     run = replace(
         run, fragments=choose_fragments(config.get_text_config().num_hidden_layers, parameters),
-        train=replace(train, learning_rate=rate, betas=PEER_BETAS),
+        train=replace(train, learning_rate=learning_rate or rate, betas=PEER_BETAS),
     )
     round_bytes = {bits: _round_bytes(run, bits) for bits in ROUND_BITS}
     return replace(run, averaging=choose_rounds(run.train, round_bytes=round_bytes, expected=expected)), size

@@ -45,7 +45,7 @@ def test_the_file_is_the_run_and_says_what_each_setting_does(asked: PeerConfig, 
         file = Path(str(start.run))
         assert file == tmp_path / "home" / "run-files" / "letters.yaml" and str(file) in said[1].text
         run, size = run_from_model(asked)
-        assert load_run(file) == run and run.name == "letters" and run.format == 2 and run.fragments == 2
+        assert load_run(file) == run and run.name == "letters" and run.format == 3 and run.fragments == 2
         assert size.documents == 10 and size.tokens == pytest.approx(10 * 50 * len(TEXT), rel=0.01)
         assert run.train.total_tokens == pytest.approx(3 * size.tokens, rel=0.05) and run.train.sequence_length == 128
         assert (run.model.lora is not None) == lora
