@@ -85,6 +85,15 @@ class Voters:
 
     # -- one commit -------------------------------------------------------------------------------------------------
 
+    def committee(self, state: GlobalState, holders: Iterable[str]) -> list[str]:
+        """The holders whose missing signature counts against the version after `state`. If a round has no room for all
+        recent contributors, they take turns, and the opener must invite those whose turn it is."""
+        weights = self._weights(recent_contributors(state.contributor_history, state.version))
+        voters = [peer_id for peer_id in holders if peer_id in weights or not weights]
+        return policy.select_members(
+            voters, fragment=self._fragment, version=state.version + 1, most=policy.known_places()
+        )
+
     def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
         """Whether a version that leads on from `state`, where this peer is, has enough supporters."""
         weights = self._weights(recent_contributors(state.contributor_history, state.version))
@@ -94,10 +103,9 @@ class Voters:
         if self._me not in supporters:
             others[self._me] = self.abstains()
         known = [peer_id for peer_id in {*others, *supporters} if peer_id in weights or not weights]
-        places = policy.known_places()
-        if len(known) > places:  # not all have a place in a round, so those count whose turn it is
-            invited = policy.select_members(known, fragment=self._fragment, version=state.version + 1, most=places)
-            others = {peer_id: abstains for peer_id, abstains in others.items() if peer_id in invited}
+        if len(known) > policy.known_places():
+            committee = self.committee(state, known)
+            others = {peer_id: abstains for peer_id, abstains in others.items() if peer_id in committee}
         for_it = weigh(weights, supporters)
         if for_it:
             against = weigh(weights, [peer_id for peer_id, abstains in others.items() if not abstains])
