@@ -2,23 +2,26 @@
 
 Whoever starts a run has chosen its patterns, and they may lead anywhere. To everybody else the run comes from the
 network, and its text travels to other peers. There only files count that lie below a folder which the machine's owner
-has named, or the one file that he or she has named.
+has named, or the one file that he or she has named. Credentials and the like are left out (files/file_filter.py).
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
-from itertools import takewhile
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice, takewhile
 from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.data.file_patterns import EVERYTHING_BELOW, match_paths, split_pattern
+from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
 from swarm.errors import ConfigError
 from swarm.units import format_bytes, printable
 
 FROM_NETWORK = "the run comes from the network"
 MAX_PATTERNS_SHOWN = 3
+MAX_FILES = 1_000_000
+"""files and folders that one pattern may match"""
 
 
 class LocalFiles:
@@ -27,6 +30,9 @@ class LocalFiles:
     may_replace_hub = True
     """whether `hub` may name a folder of this machine"""
     _if_none = "check `files` in the run config"
+    _to_include = "to read them, use --all-files, or all_files: true in the run config"
+    _waived_if_empty = frozenset({Exclusion.IGNORED, Exclusion.IGNORED_ABOVE, Exclusion.OUTSIDE})
+    """Whoever names a folder in which every file is ignored by git, or is a link, means those files."""
 
     def __init__(self) -> None:
         self._sizes: dict[Path, int] = {}
@@ -35,17 +41,28 @@ class LocalFiles:
         """Why the text of the run may not be read; None: it may."""
         return None
 
-    def find(self, patterns: Sequence[str]) -> list[tuple[str, Path]]:
+    def find(
+        self, patterns: Sequence[str], *, all_files: bool = False, warn: Callable[[str], None] = lambda text: None
+    ) -> list[tuple[str, Path]]:
         """(name, path) of each file that matches a pattern, once, sorted by name.
 
         `patterns`: files, folders with all files in them and below, or glob patterns (`**` matches subfolders, `~` is
         the user's folder). A file's name is its path from the folder, or from the fixed part of its pattern, so that
         peers who keep the same files in different folders agree on it.
+        Credentials, dependencies, what .gitignore names and links that lead outside are left out, and `warn` is told,
+        unless the file itself is named or the run has `all_files`.
         Raises ConfigError for a pattern that matches nothing."""
         found: dict[Path, tuple[str, Path]] = {}
         for pattern in patterns:
-            top, matches = self._match(pattern)
-            readable = {path: path.resolve() for path in matches if self.may_read(path)}
+            top, matches, excluded = self._select(pattern, all_files=all_files)
+            readable = {path: path.resolve() for path in matches}
+            if excluded and not readable:
+                raise ConfigError(
+                    f"every file that matches {pattern!r} is left out", why=describe_excluded(excluded),
+                    do=self._to_include,
+                )
+            if excluded:
+                warn(f"left out {describe_excluded(excluded)}; {self._to_include}")
             if not readable:
                 raise ConfigError(
                     f"no file matches {pattern!r}",
@@ -77,6 +94,10 @@ class LocalFiles:
         """Count these files in the summary."""
         self._sizes |= {path.absolute(): path.stat().st_size for path in paths}
 
+    def found(self) -> dict[Path, int]:
+        """The size of each file that was found so far."""
+        return dict(self._sizes)
+
     def summary(self) -> str:
         """How many files were found, where, and their size; empty where there were none."""
         if not self._sizes:
@@ -84,18 +105,51 @@ class LocalFiles:
         count, home = len(self._sizes), Path.home().resolve()
         folder = Path(os.path.commonpath([path.parent for path in self._sizes]))
         where = Path("~", folder.relative_to(home)) if folder.is_relative_to(home) else folder
-        return f"{count:,} file{'' if count == 1 else 's'} in {where}, {format_bytes(sum(self._sizes.values()))}"
+        size = format_bytes(sum(self._sizes.values()))
+        return f"{count:,} file{'' if count == 1 else 's'} in {printable(str(where))}, {size}"
 
-    def _match(self, pattern: str) -> tuple[Path, Iterable[Path]]:
+    def _select(self, pattern: str, *, all_files: bool) -> tuple[Path, list[Path], dict[str, Exclusion]]:
+        """(the folder from which names count, the files to read, what is left out)"""
+        folder = self._filtered_folder(pattern, all_files=all_files)
+        if folder is None:
+            return *self._match_files(pattern, self.may_enter), {}
+
+        def select(chosen: FileFilter) -> tuple[Path, list[Path], dict[str, Exclusion]]:
+            top, matches = self._match_files(pattern, lambda path: self.may_enter(path) and chosen.allows_folder(path))
+            return top, list(filter(chosen.allows_file, matches)), chosen.excluded
+
+        top, matches, excluded = select(FileFilter(folder))
+        if matches or self._waived_if_empty.isdisjoint(excluded.values()):
+            return top, matches, excluded
+        return select(FileFilter(folder, waived=self._waived_if_empty))
+
+    def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
+        """The folder below which files are filtered; None if all that match are read."""
+        root, inner = self._locate(pattern)
+        if all_files or self.may_read(Path(root, inner)):
+            return None
+        return self.find_folder(pattern) or Path(root, split_pattern(inner)[0])
+
+    def _match_files(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, list[Path]]:
+        top, matches = self._match(pattern, may_enter)
+        paths = list(islice(matches, MAX_FILES + 1))
+        if len(paths) > MAX_FILES:
+            raise ConfigError(
+                f"{pattern!r} matches more than {MAX_FILES:,} files", why="every peer lists them at each start",
+                do="name a smaller folder, or join the files into .jsonl files with one text per line",
+            )
+        return top, list(filter(self.may_read, paths))
+
+    def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
         """(the folder from which names count, all that matches)"""
         root, inner = self._locate(pattern)
         path = Path(root, inner)
         if self.may_read(path):  # checked first: names of files may have brackets and stars
             return path.parent, [path]
         if self.find_folder(pattern) is not None:
-            return path, match_paths(path, EVERYTHING_BELOW, self.may_enter)
+            return path, match_paths(path, EVERYTHING_BELOW, may_enter)
         fixed, rest = split_pattern(inner)
-        return Path(root, fixed), match_paths(Path(root, fixed), rest, self.may_enter) if rest else []
+        return Path(root, fixed), match_paths(Path(root, fixed), rest, may_enter) if rest else []
 
     def _locate(self, pattern: str) -> tuple[str, str]:
         """(folder, the pattern from there on)"""
@@ -111,15 +165,19 @@ class FilesBelow(LocalFiles):
 
     may_replace_hub = False
     _if_none = "put the text there, or name another folder: --data FOLDER"
+    _to_include = "to read them, name the file or its own folder with --data"
+    _waived_if_empty = frozenset({Exclusion.IGNORED_ABOVE})
 
-    def __init__(self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK) -> None:
+    def __init__(
+        self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK, all_files: bool = False
+    ) -> None:
         """`folder`: or the only file; None: the owner has not named any, and no file may be read. `origin`: why the
-        owner is asked."""
+        owner is asked. `all_files`: nothing below the folder is left out."""
         super().__init__()
         named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
         self._only = named if named is not None and named.is_file() else None
         self._folder = named if named is None or self._only is None else named.parent
-        self._origin = origin
+        self._origin, self._all_files = origin, all_files
         self._patterns = [p for source in run.named_sources().values() if source.hub is None for p in source.files]
         names_by_depth = zip(*map(_folder_names, self._patterns), strict=False)
         self._num_shared = sum(1 for _ in takewhile(lambda names: len(set(names)) == 1, names_by_depth))
@@ -151,13 +209,17 @@ class FilesBelow(LocalFiles):
         path = super().find_folder(name)
         return path if path is not None and self._is_inside(path) else None
 
-    def _match(self, pattern: str) -> tuple[Path, Iterable[Path]]:
-        top, matches = super()._match(pattern)
-        found, ending = [path for path in matches if self.may_read(path)], Path(pattern).suffix
+    def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
+        """Only the owner can turn the filter off. The run cannot, neither by `all_files` nor by naming a file."""
+        return None if self._all_files or self._only is not None else self._folder
+
+    def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
+        top, matches = super()._match(pattern, may_enter)
+        found, ending = list(islice(filter(self.may_read, matches), MAX_FILES + 1)), Path(pattern).suffix
         is_one_file = len(self._patterns) == 1 and ending and not split_pattern(pattern)[1]
         if found or self._folder is None or not is_one_file or self._leads_inside(pattern):
             return top, found
-        return self._folder, match_paths(self._folder, f"*{ending}", self.may_enter)
+        return self._folder, match_paths(self._folder, f"*{ending}", may_enter)
 
     def _leads_inside(self, pattern: str) -> bool:
         full = os.path.abspath(os.path.expanduser(pattern))

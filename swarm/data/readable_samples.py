@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+import os
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.batch import Batch, Segment
-from swarm.units import printable
+from swarm.units import format_bytes, printable
 
 SAMPLE_LINES = 6
 """of each part that is shown; what is between them is left out"""
+MAX_FILES_LISTED = 200
+
+
+def format_files(sizes: Mapping[Path, int]) -> Iterator[str]:
+    """One line for each file, with its size and its path below the folder that all share."""
+    top = os.path.commonpath([path.parent for path in sizes]) if sizes else ""
+    for path in sorted(sizes)[:MAX_FILES_LISTED]:
+        yield f"  {format_bytes(sizes[path]):>8}  {printable(str(path.relative_to(top)))}"
+    if len(sizes) > MAX_FILES_LISTED:
+        yield f"  and {len(sizes) - MAX_FILES_LISTED:,} more files"
 
 
 def format_samples(batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: int) -> Iterator[str]:

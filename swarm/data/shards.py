@@ -78,7 +78,7 @@ def find_shards(
         found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
         max_tried: int | None = hub_samples.MAX_TRIED
     else:
-        found, max_tried = _find_files(source, files, patterns_together=patterns_together), None
+        found, max_tried = _find_files(source, files, warn, patterns_together=patterns_together), None
     left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
     store = None
     if source.streaming and source.hub is None and cache is not None:
@@ -105,7 +105,9 @@ def _from_beginning(
     return read()
 
 
-def _find_files(source: SourceConfig, files: LocalFiles, *, patterns_together: bool) -> list[ShardFile]:
+def _find_files(
+    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None], *, patterns_together: bool
+) -> list[ShardFile]:
     found: list[tuple[str, Path]] = []
     for patterns in [source.files] if patterns_together else [[pattern] for pattern in source.files]:
         folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
@@ -114,7 +116,7 @@ def _find_files(source: SourceConfig, files: LocalFiles, *, patterns_together: b
             files.count(tasks)
             found += [(path.stem, path) for path in tasks]
         else:
-            matches = keep_data_files(files.find(patterns), source.split)
+            matches = keep_data_files(files.find(patterns, warn=warn), source.split)
             found += [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
     return [
         ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))

@@ -81,7 +81,8 @@ def test_links_in_a_circle_end_and_a_file_keeps_its_own_name(home: Path) -> None
     (home / "notes" / "a-link").symlink_to(home / "notes" / "old")
     (home / "notes" / "old" / "up").symlink_to(home)
     (home / "notes" / "0.txt").symlink_to(home / "notes" / "a.txt")
-    found = LocalFiles().find(["notes/**/*.txt"])
+    assert [name for name, _ in LocalFiles().find(["notes/**/*.txt"])] == ["a.txt", "old/b.txt"]
+    found = LocalFiles().find(["notes/**/*.txt"], all_files=True)
     above = ["Notes/e.txt", "f.txt", "letters/d.txt", "notes-private/c.txt"]
     assert [name for name, _ in found] == ["a.txt", "old/b.txt", *(f"old/up/{name}" for name in above)]
 

@@ -1,0 +1,154 @@
+"""Which files of a folder are not training text: credentials, what .gitignore names, dependencies, and links that lead
+outside. A model can repeat what it was trained on, and shared text goes to every peer."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import os
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from pathspec import GitIgnoreSpec
+
+from swarm.data.files.credentials import CREDENTIAL_FOLDERS, holds_credentials
+from swarm.units import printable
+
+DEPENDENCY_FOLDERS = frozenset({"node_modules", "bower_components", "site-packages", "dist-packages", "__pycache__"})
+DEPENDENCY_MARKERS = ("pyvenv.cfg", "conda-meta")
+"""A folder that contains one of these is a Python environment, whatever its name."""
+VENDOR_MARKERS = ("modules.txt", "autoload.php")
+LOCK_FILE_ENDINGS = (
+    ".lock", ".lockb", ".lockfile", "-lock.json", "-lock.yaml", ".lock.json", "-shrinkwrap.json", "go.sum",
+)  # fmt: skip
+MAX_NAMES_SHOWN = 5
+
+
+class Exclusion(enum.Enum):
+    CREDENTIALS = "keys or credentials"
+    IGNORED = "named in .gitignore"
+    IGNORED_ABOVE = "named in the .gitignore of a parent folder"
+    DEPENDENCY = "dependencies or lock files"
+    OUTSIDE = "links that lead outside the folder"
+
+
+class FileFilter:
+    """Decides on the files and folders below `top`, and records those that it excludes."""
+
+    def __init__(self, top: Path, *, waived: Collection[Exclusion] = ()) -> None:
+        self._top, self._real_top, self._waived = top.absolute(), top.resolve(), waived
+        self.excluded: dict[str, Exclusion] = {}
+        """path relative to `top`, with a trailing slash for a folder -> reason"""
+        self._folders: dict[Path, bool] = {self._top: True}
+        self._rules: dict[Path, GitIgnoreSpec | None] = {}
+        self._rules_above = [] if Exclusion.IGNORED_ABOVE in waived else _rules_above(self._real_top)
+
+    def allows_file(self, path: Path) -> bool:
+        path = path.absolute()
+        return self.allows_folder(path.parent) and self._allows(path, is_folder=False)
+
+    def allows_folder(self, folder: Path) -> bool:
+        folder, unknown = folder.absolute(), []
+        while folder not in self._folders:
+            if folder == folder.parent:
+                return False
+            unknown.append(folder)
+            folder = folder.parent
+        is_allowed = self._folders[folder]
+        for child in reversed(unknown):
+            is_allowed = self._folders[child] = is_allowed and self._allows(child, is_folder=True)
+        return is_allowed
+
+    def _allows(self, path: Path, *, is_folder: bool) -> bool:
+        name = path.relative_to(self._top)
+        reason = self._reason(name, is_folder=is_folder)
+        if reason is None and (path.name == ".." or path.is_symlink()):
+            reason = self._reason_of_target(Path(os.path.realpath(path)), is_folder=is_folder)
+        if reason is not None:
+            self.excluded[name.as_posix() + "/" * is_folder] = reason
+        return reason is None
+
+    def _reason_of_target(self, target: Path, *, is_folder: bool) -> Exclusion | None:
+        """A link must not bring in what is excluded under its own name."""
+        if target.is_relative_to(self._real_top):
+            name = target.relative_to(self._real_top)
+            steps = [(name, is_folder), *((parent, True) for parent in name.parents)]
+            return next(filter(None, (self._reason(step, is_folder=kind) for step, kind in steps if step.parts)), None)
+        if Exclusion.OUTSIDE not in self._waived:
+            return Exclusion.OUTSIDE
+        is_secret = not CREDENTIAL_FOLDERS.isdisjoint(target.parts) and "annex" not in target.parts
+        return Exclusion.CREDENTIALS if is_secret or (not is_folder and holds_credentials(target)) else None
+
+    def _reason(self, name: Path, *, is_folder: bool) -> Exclusion | None:
+        path = self._top / name
+        if _is_environment(path) if is_folder else name.name.endswith(LOCK_FILE_ENDINGS):
+            return Exclusion.DEPENDENCY
+        if _is_credential_folder(path) if is_folder else holds_credentials(path):
+            return Exclusion.CREDENTIALS
+        return None if Exclusion.IGNORED in self._waived else self._ignored(name, "/" * is_folder)
+
+    def _ignored(self, name: Path, slash: str) -> Exclusion | None:
+        """As in git, the nearest .gitignore with a matching line decides."""
+        for folder in name.parents:
+            if folder not in self._rules:
+                self._rules[folder] = _read_rules(self._top / folder)
+            rules = self._rules[folder]
+            verdict = rules.check_file(name.relative_to(folder).as_posix() + slash).include if rules else None
+            if verdict is not None:
+                return Exclusion.IGNORED if verdict else None
+        for prefix, rules in self._rules_above:
+            verdict = rules.check_file((prefix / name).as_posix() + slash).include
+            if verdict is not None:
+                return Exclusion.IGNORED_ABOVE if verdict else None
+        return None
+
+
+def describe_excluded(excluded: Mapping[str, Exclusion]) -> str:
+    """Such as "keys or credentials: id_rsa; dependencies or lock files: node_modules/, yarn.lock"."""
+    parts = []
+    for reason in Exclusion:
+        names = sorted(name for name, why in excluded.items() if why is reason)
+        if names:
+            more = f" and {len(names) - MAX_NAMES_SHOWN:,} more" if len(names) > MAX_NAMES_SHOWN else ""
+            shown = ", ".join(printable(name, max_chars=80) for name in names[:MAX_NAMES_SHOWN])
+            parts.append(f"{reason.value}: {shown}{more}")
+    return "; ".join(parts)
+
+
+def _is_environment(folder: Path) -> bool:
+    markers = VENDOR_MARKERS if folder.name == "vendor" else DEPENDENCY_MARKERS
+    return folder.name in DEPENDENCY_FOLDERS or any(os.path.exists(folder / marker) for marker in markers)
+
+
+def _is_credential_folder(folder: Path) -> bool:
+    """git-annex keeps the content of large files in .git, and links to it."""
+    return folder.name in CREDENTIAL_FOLDERS and not os.path.isdir(folder / "annex")
+
+
+def _rules_above(top: Path) -> list[tuple[Path, GitIgnoreSpec]]:
+    """(path to `top`, rules) of the parent folders in the same repository, nearest first. Rules that ignore all of
+    `top` do not count, since the user has chosen that folder."""
+    found = []
+    for folder in (top, *top.parents):
+        prefix = top.relative_to(folder)
+        rules = _read_rules(folder) if folder != top else None
+        if rules and not rules.match_file(f"{prefix.as_posix()}/any-name"):
+            found.append((prefix, rules))
+        if os.path.exists(folder / ".git"):
+            return found
+    return []
+
+
+def _read_rules(folder: Path) -> GitIgnoreSpec | None:
+    path = folder / ".gitignore"
+    try:
+        content = path.read_bytes() if path.is_file() else b""
+    except OSError:
+        return None
+    encoding = "utf-16" if content.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig"
+    valid = []
+    for line in content.decode(encoding, "replace").splitlines():
+        with contextlib.suppress(ValueError):  # git also skips a malformed line and applies the others
+            GitIgnoreSpec.from_lines([line])
+            valid.append(line)
+    return GitIgnoreSpec.from_lines(valid) if valid else None
