@@ -20,17 +20,37 @@ import yaml
 from swarm.errors import ConfigError, did_you_mean
 from swarm.units import parse_count
 
+MAX_YAML_BYTES = 2**18
+MAX_YAML_DEPTH = 50
+MAX_YAML_VALUES = 50_000
+"""with every alias written out. A few lines of nested aliases can stand for billions"""
 
-class Yaml(yaml.SafeLoader):
-    """Reads 3e-4, 1.5e6 and 1e9 as numbers, which YAML 1.1 takes for text, and allows each key once."""
+
+class BoundedYaml(yaml.SafeLoader):
+    """Allows each key once, and refuses documents that are too deep or too large before their values are built."""
+
+    _depth = 0
+
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+        self._depth += 1
+        if self._depth > MAX_YAML_DEPTH:
+            raise _too_deep()
+        node = super().compose_node(parent, index)
+        self._depth -= 1
+        return node
+
+    def construct_document(self, node: yaml.Node) -> Any:
+        _check_size(node)
+        _check_keys(node)
+        return super().construct_document(node)
+
+
+class Yaml(BoundedYaml):
+    """Reads 3e-4, 1.5e6 and 1e9 as numbers, which YAML 1.1 takes for text."""
 
     def number(self, node: yaml.ScalarNode) -> float:
         value = float(node.value)
         return int(value) if value.is_integer() else value
-
-    def construct_document(self, node: yaml.Node) -> Any:
-        _check_keys(node)
-        return super().construct_document(node)
 
 
 Yaml.add_implicit_resolver(
@@ -39,35 +59,66 @@ Yaml.add_implicit_resolver(
 Yaml.add_constructor("!exponent", Yaml.number)
 
 
-def load_yaml(path: Path) -> Any:
-    """The document in a file, as UTF-8 or as UTF-16 with a byte-order mark. Raises ConfigError."""
+def load_yaml(
+    path: Path, *, kind: str = "run config", loader: type[BoundedYaml] = Yaml,
+    do: str = "see peers/runs/demo.yaml for an example",
+) -> Any:
+    """The document in a file, as UTF-8 or as UTF-16 with a byte-order mark. Raises ConfigError, which names the `kind`
+    of file and says what to `do` if it is not YAML."""
     try:
-        return yaml.load(path.read_bytes(), Loader=Yaml)
+        with path.open("rb") as file:
+            content = file.read(MAX_YAML_BYTES + 1)
+        if len(content) > MAX_YAML_BYTES:
+            raise ConfigError(f"a {kind} can have at most {MAX_YAML_BYTES:,} bytes", do="check the path")
+        return yaml.load(content, Loader=loader)
     except OSError as error:
         why = str(error.strerror or error)
-        raise ConfigError(f"cannot read the run config {path}", why=why, do="check the path") from None
+        raise ConfigError(f"cannot read the {kind} {path}", why=why, do="check the path") from None
     except ConfigError as error:
         raise ConfigError(f"{path}: {error.what}", why=error.why, do=error.do) from None
-    except (yaml.YAMLError, ValueError, TypeError, RecursionError) as error:  # not UTF-8, an impossible date, a bomb
-        why = str(error)[:500]
-        raise ConfigError(f"{path} is not YAML", why=why, do="see peers/runs/demo.yaml for an example") from None
+    except (yaml.YAMLError, ValueError, TypeError, LookupError, AttributeError, OverflowError) as error:
+        # PyYAML passes on what its constructors raise, as for an impossible date or `!!bool maybe`
+        raise ConfigError(f"{path} is not YAML", why=str(error)[:500], do=do) from None
+
+
+def _check_size(top: yaml.Node) -> None:
+    """Walks the document as if its aliases were written out, up to the limits."""
+    waiting, count = [(top, 1)], 1
+    while waiting:
+        node, depth = waiting.pop()
+        if depth > MAX_YAML_DEPTH:
+            raise _too_deep()
+        if isinstance(node, yaml.ScalarNode):
+            count += len(node.value) // 100
+        else:
+            children = node.value if isinstance(node, yaml.SequenceNode) else [n for pair in node.value for n in pair]
+            count += len(children)
+            waiting += [(child, depth + 1) for child in children]
+        if count > MAX_YAML_VALUES:
+            raise ConfigError(
+                f"it has more than {MAX_YAML_VALUES:,} values", why="each alias (*name) counts as what it stands for",
+                do="remove aliases that contain other aliases",
+            )
+
+
+def _too_deep() -> yaml.YAMLError:
+    return yaml.YAMLError(f"it is nested more than {MAX_YAML_DEPTH} levels deep: check its brackets and aliases")
 
 
 def _check_keys(top: yaml.Node) -> None:
     """Raises ConfigError for a key that is given twice in one place. YAML would drop the first without a word."""
-    waiting, seen = [("", top)], set()
+    waiting = [("", top)]
     while waiting:
         at, node = waiting.pop()
-        if id(node) in seen:  # an alias can lead in a circle
-            continue
-        seen.add(id(node))
         if isinstance(node, yaml.SequenceNode):
             waiting += [(f"{at}[{number}]", item) for number, item in enumerate(node.value)]
         elif isinstance(node, yaml.MappingNode):
             lines: dict[str, int] = {}
             for key, value in node.value:
+                if not isinstance(key, yaml.ScalarNode):  # the constructor refuses it
+                    continue
                 name, line = f"{at}.{key.value}".lstrip("."), key.start_mark.line + 1
-                if isinstance(key, yaml.ScalarNode) and name in lines:
+                if name in lines:
                     why = f"in lines {lines[name]} and {line}"
                     raise ConfigError(f"the key {name!r} is there twice", why=why, do="join them, or rename one")
                 lines[name] = line

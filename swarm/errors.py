@@ -42,7 +42,8 @@ class SwarmError(Exception):
             lines.append(f"  why:  {self.why}")
         if self.do:
             lines.append(f"  do:   {self.do}")
-        return "\n".join(lines)
+        # names of files and keys can hold escape sequences, which a terminal would obey
+        return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in "\n".join(lines))
 
 
 class ConfigError(SwarmError):

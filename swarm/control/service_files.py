@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import os
 import plistlib
+import re
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,6 +26,12 @@ class Service:
 
     def install(self, command: list[str], folder: Path) -> None:
         """Run `command` in `folder` from now on. Raises SwarmError, and then leaves no file."""
+        for word in (*command, str(folder)):
+            if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", word):  # a line break would begin another setting
+                raise SwarmError(
+                    "the service cannot be installed", why=f"{word!r} has a character that a service file cannot hold",
+                    do="rename it, or install the service from another folder",
+                )
         self.remove()
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
@@ -66,15 +73,17 @@ def service_of(home: Path, platform: str) -> Service:
 
 
 def _systemd_unit(command: list[str], folder: Path) -> bytes:
-    escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "$": "$$", "\n": "\\n"})
+    escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "$": "$$"})
     words = " ".join(f'"{word.translate(escapes)}"' for word in command)
+    # systemd continues a line that ends with a backslash, and strips spaces at its end
+    directory = str(folder).replace("%", "%%") + ("/" if str(folder).endswith(("\\", " ")) else "")
     return f"""\
 [Unit]
 Description=swarm: trains a language model together with others
 
 [Service]
 ExecStart={words}
-WorkingDirectory=-{str(folder).replace("%", "%%")}
+WorkingDirectory=-{directory}
 StandardOutput=null
 StandardError=journal
 Restart=on-failure

@@ -117,3 +117,22 @@ def test_what_is_shown_is_short():
 
 def test_keys_that_json_would_rename_are_seen():
     assert has_text_keys({"a": [{"b": 1}]}) and not has_text_keys({"a": [{1: 1}]})
+
+
+ALIASES = "a0: &a0 [x, x, x]\n" + "".join(f"a{n + 1}: &a{n + 1} [*a{n}, *a{n}, *a{n}]\n" for n in range(30))
+
+
+@pytest.mark.parametrize(("text", "says"), [
+    (ALIASES, "more than 50,000 values"), ("a: &a [*a]", "50 levels"), ("[" * 100_000, "50 levels"),
+    ("#" * 300_000, "at most 262,144 bytes"), ("a: !!bool maybe", "is not YAML"), ("[a]: 1", "is not YAML"),
+], ids=range(6))  # fmt: skip
+def test_a_document_past_a_limit_is_refused_before_it_is_built(text, says, tmp_path):
+    (tmp_path / "a.yaml").write_text(text)
+    with pytest.raises(ConfigError, match=says):
+        load_yaml(tmp_path / "a.yaml")
+
+
+def test_an_error_has_no_control_characters(tmp_path):
+    with pytest.raises(ConfigError) as caught:
+        load_yaml(tmp_path / "a\x1b[2J\r.yaml")
+    assert "a?[2J?.yaml" in str(caught.value)

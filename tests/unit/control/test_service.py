@@ -59,3 +59,12 @@ def test_the_log_does_not_grow_for_ever(tmp_path, monkeypatch):
     log.close()
     assert sum(file.stat().st_size for file in tmp_path.iterdir()) <= 3000
     assert (tmp_path / "peer.log").read_text().endswith("499 %s\n")
+
+
+@pytest.mark.parametrize("platform", ["linux", "darwin"])
+def test_a_folder_name_cannot_add_a_setting(home, tmp_path, monkeypatch, capsys, platform):
+    monkeypatch.setattr(sys, "platform", platform)
+    (tmp_path / "a\nRestart=no").mkdir()
+    monkeypatch.chdir(tmp_path / "a\nRestart=no")
+    assert service.main(["install", "--home", home]) == 1 and "cannot hold" in capsys.readouterr().err
+    assert not [*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist")]
