@@ -242,14 +242,19 @@ class RoundScheduler:
         )
 
     def _select_members(self, fragment: FragmentAverager, holders: list[str]) -> list[str]:
-        """All holders where there is room. Otherwise some that have contributed lately, and some others."""
+        """All holders where there is room. Otherwise those whose votes count, more that have contributed lately, and
+        some others."""
         version, most = fragment.ledger.state.version + 1, policy.MAX_MEMBERS - 1
-        known = [p for p in holders if fragment.applier.knows(p)]
-        others = [p for p in holders if p not in known]
+        voters: list[str] = []
+        if len(holders) > most and not fragment.applier.voters.goes_by_tokens():
+            committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
+            voters = [p for p in committee if p != self._me][:most]
+        known = [p for p in holders if p not in voters and fragment.applier.knows(p)]
+        others = [p for p in holders if p not in voters and p not in known]
         first = [p for p in holders if self._schedule(fragment).progress.any_leaving([p])]
-        chosen = policy.select_members(
+        chosen = voters + policy.select_members(
             known, first=first, fragment=fragment.index, version=version,
-            most=max(min(policy.known_places(), most), most - len(others)),
+            most=max(min(policy.known_places(), most), most - len(others)) - len(voters),
         )
         return chosen + policy.select_members(
             others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)

@@ -135,7 +135,8 @@ class Member:
         blocks: Counter[int] = Counter()
         for part in opening.parts:
             blocks[part.owner] += part.end - part.start
-        if len(able) > MAX_SHARE and max(blocks.values()) * len(able) > MAX_SHARE * self._layout.num_blocks + len(able):
+        reducers = min(len(able), policy.most_reducers(self._layout.num_blocks))
+        if reducers > MAX_SHARE and max(blocks.values()) * reducers > MAX_SHARE * self._layout.num_blocks + reducers:
             return "one member would reduce too much of it"
         return None
 

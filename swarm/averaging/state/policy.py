@@ -148,6 +148,11 @@ def most_bits(run: RunConfig) -> int:
     return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
 
 
+def most_reducers(num_blocks: int) -> int:
+    """The number of members that get parts of a fragment with `num_blocks` blocks, if enough are available."""
+    return min(num_blocks, MAX_PARTS, max(FEW_REDUCERS, num_blocks // MIN_BLOCKS_PER_REDUCER))
+
+
 def split_into_parts(num_blocks: int, reducers: Sequence[str], *, fragment: int = 0) -> list[tuple[int, int, str]]:
     """Parts of a fragment as (first block, end block, reducer). Each reducer gets the same number of consecutive
     blocks, in `PARTS_PER_REDUCER` parts if they are long enough, or in more if those would be very long.
@@ -155,8 +160,7 @@ def split_into_parts(num_blocks: int, reducers: Sequence[str], *, fragment: int 
     If there are too many reducers for the blocks, some get none. Which ones differs between fragments, but not between
     rounds, because a reducer's error feedback belongs to the parts that it had before.
     """
-    most = min(num_blocks, MAX_PARTS, max(FEW_REDUCERS, num_blocks // MIN_BLOCKS_PER_REDUCER))
-    reducers = sorted(rendezvous_order(reducers, fragment=fragment, version=0)[:most])
+    reducers = sorted(rendezvous_order(reducers, fragment=fragment, version=0)[:most_reducers(num_blocks)])
     blocks_each = num_blocks // len(reducers)
     parts_each = min(
         max(PARTS_PER_REDUCER, -(-blocks_each // MAX_PART_BLOCKS)), MAX_PARTS // len(reducers),

@@ -1,0 +1,112 @@
+"""Honest swarms get commits at sizes where not every holder is a reducer, a member or a voter."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Callable
+
+import pytest
+
+from swarm.averaging.commits.messages import Commit
+from swarm.averaging.state import policy
+from swarm.averaging.state.contributor_history import updated_history
+from swarm.averaging.state.layout import fragment_layout
+from swarm.config import RunConfig
+from swarm.model.fragments import FragmentSpec, TensorSpec
+from swarm.network.keys import Keypair
+from swarm.testing.simulated_swarm import Peer, World, play
+from tests.seeds import slow
+
+DEMO_VALUES = 250_000
+MakeRun = Callable[..., RunConfig]
+
+
+def make_swarm(run: RunConfig, *, count: int, values: int) -> list[Peer]:
+    layout = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("w", (values // 16, 16), needs_more_bits=False),)))
+    world = World(run, layout, seed=0, delay_s=0.04)
+    peers = [Peer(world, Keypair(f"{number:32}".encode())) for number in range(count)]
+    for peer in peers:
+        peer.averager.is_serving = True
+    return peers
+
+
+def exchange_statuses(peers: list[Peer]) -> None:
+    statuses = {peer.id: (peer.status(), asyncio.get_running_loop().time()) for peer in peers}
+    for peer in peers:
+        peer.heard = {peer_id: status for peer_id, status in statuses.items() if peer_id != peer.id}
+
+
+def invited_by(opener: Peer) -> list[str]:
+    return opener.averager._scheduler._select_members(opener.averager._fragments[0], list(opener.heard))
+
+
+async def one_round(peers: list[Peer]) -> Commit | None:
+    """All peers train, the first in turn opens a round, and those without a place catch up."""
+    async def beat() -> None:
+        while True:
+            await asyncio.sleep(3)
+            exchange_statuses(peers)
+
+    for peer in peers:
+        peer.learn(100)
+    exchange_statuses(peers)
+    beating, averager = asyncio.ensure_future(beat()), peers[0].averager
+    opener = peers[0].world.peers[averager._scheduler._turns(averager._fragments[0], [peer.id for peer in peers])[0]]
+    invited = invited_by(opener)
+    commit = await opener.averager._fragments[0].rounds.opener.open(
+        invited, [opener.id, *invited], crowded=len(invited) < len(peers) - 1
+    )
+    await asyncio.sleep(3)
+    for peer in peers:
+        if peer.head != opener.head:
+            await peer.averager._fragments[0].applier.catch_up(opener.id)
+    beating.cancel()
+    return commit
+
+
+@pytest.mark.parametrize(("count", "values", "format"), [
+    (18, 4096, 2), slow(31, DEMO_VALUES, 1), slow(31, DEMO_VALUES, 2), slow(40, DEMO_VALUES, 3),
+])
+def test_a_small_fragment_with_few_reducers_gets_a_commit(
+    make_run: MakeRun, count: int, values: int, format: int
+) -> None:
+    async def story() -> None:
+        commit = await one_round(make_swarm(dataclasses.replace(make_run(), format=format), count=count, values=values))
+        assert commit is not None and len(commit.contributions) == count
+        assert 2 * len({part.owner for part in commit.opening.parts}) < count
+
+    play(story())
+
+
+def test_an_opener_invites_the_peers_whose_votes_count(make_run: MakeRun, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It knows all 40 holders from earlier versions, but only 12 have contributed lately, and a round has 8 places."""
+    monkeypatch.setattr(policy, "MAX_MEMBERS", 8)
+
+    async def story() -> None:
+        peers = make_swarm(dataclasses.replace(make_run(), format=2), count=40, values=256)
+        opener, ids = peers[0], [peer.id for peer in peers]
+        exchange_statuses(peers)
+        ledger, voters = opener.averager._fragments[0].ledger, opener.averager._fragments[0].applier.voters
+        for version in range(10, 30):
+            history = updated_history((), version - 5, dict.fromkeys(ids, 100))
+            history = updated_history(history, version, dict.fromkeys(ids[-12:], 100))
+            ledger.state = dataclasses.replace(ledger.state, version=version, contributor_history=history)
+            invited = invited_by(opener)
+            assert len(set(invited)) == len(invited) == 7
+            assert voters.accept(ledger.state, [opener.id, *invited])
+
+    play(story())
+
+
+@pytest.mark.slow
+def test_400_holders_get_one_commit_after_another(make_run: MakeRun) -> None:
+    async def story() -> None:
+        run = dataclasses.replace(make_run({"total_tokens": 10**12}, tokens_per_round=10**9), format=2)
+        peers = make_swarm(run, count=400, values=256)
+        for version in (1, 2, 3):
+            commit = await one_round(peers)
+            assert commit is not None and len(commit.contributions) > 300
+            assert {peer.head[0] for peer in peers} == {version}
+
+    play(story())
