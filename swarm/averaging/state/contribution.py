@@ -76,6 +76,8 @@ class SentContribution(Contribution):
     """decodes again what was sent, fp32 [numel]"""
     quantisation_error: QuantisedVector | None = field(repr=False)
     """what was offered minus what the encoded bytes say: the next feedback, once this is in a commit"""
+    feedback: QuantisedVector | None = field(default=None, repr=False)
+    """the feedback that was added to the values before they were encoded"""
 
     def absorbed_values(self) -> torch.Tensor:
         return self.values

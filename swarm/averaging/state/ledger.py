@@ -144,7 +144,8 @@ class Ledger:
         offered = self._contributions.get(opening_id)
         if isinstance(offered, OfferedContribution):
             self._contributions[opening_id] = SentContribution(
-                opening_id, offered.version, offered.tokens, offered.values, decode_sent, quantisation_error
+                opening_id, offered.version, offered.tokens, offered.values, decode_sent, quantisation_error,
+                feedback=offered.feedback,
             )
 
     @_alone
@@ -192,7 +193,15 @@ class Ledger:
         for old in [old for old in self._passed_over if old.opening_id == opening_id]:
             self._passed_over.remove(old)
             self._contributions[opening_id] = old
-        return self._contributions.get(opening_id)
+        return self._absorbable(opening_id)
+
+    def _absorbable(self, opening_id: str) -> Contribution | None:
+        """The contribution to an opening, set aside if it contains the feedback of a commit that was undone since. That
+        error is in the drift again, so the commit must take off the drift all that was sent."""
+        contribution = self._contributions.get(opening_id)
+        if isinstance(contribution, SentContribution) and contribution.feedback is not self._feedback:
+            contribution = self._contributions[opening_id] = contribution.set_aside()
+        return contribution
 
     def _absorb(self, contribution: Contribution) -> None:
         self._work.absorb(contribution.absorbed_values(), contribution.tokens)
@@ -229,8 +238,8 @@ class Ledger:
         self._work.move(self.state.weights, state.weights)
         newly, again = [], [old for old in self._absorbed if old.opening_id in lost]
         for opening_id in absorbed:
-            contribution = self._contributions.get(opening_id)
-            if contribution is not None and contribution is not already:
+            is_new = self._contributions.get(opening_id) is not already
+            if is_new and (contribution := self._absorbable(opening_id)) is not None:
                 self._absorb(contribution)
                 newly += all_set_aside([contribution])
         for old in self._passed_over:

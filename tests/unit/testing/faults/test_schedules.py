@@ -51,6 +51,7 @@ HARD = [
     (6003, 64),  # a newcomer's only friend died, and all others were parted from it for good: it waits, as it must
     (27526, 64),  # nobody had memory for old versions, and rounds were quicker than downloads (turns.py)
     (18777, 64),  # what led to a state was asked for one version at a time, and then the state was gone (results.py)
+    (7100051, 64),  # a contribution carried the error feedback of a commit that was then undone (ledger.py)
 ]
 
 
