@@ -289,6 +289,8 @@ def canonical_json(run: RunConfig) -> bytes:
             for key in keys:
                 if document[section][key] == getattr(defaults, key):
                     del document[section][key]
+        if run.data is not None and not document["data"].get("all_files"):
+            document["data"].pop("all_files", None)
         document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}
         document["phases"] = [_non_defaults(phase) for phase in run.phases]
         if run.format == 1:
