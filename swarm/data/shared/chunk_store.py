@@ -1,0 +1,195 @@
+"""The chunks of a shared text that this machine has, in one folder.
+
+    manifest.json   the list of chunks (manifest.py)
+    DIGEST.chunk    one chunk, compressed with zlib. Peers send these bytes as they are
+
+File names are digests, so no name from the network becomes a path. A chunk is checked when it arrives and whenever it
+is read. A damaged one is deleted, and is then fetched again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import tempfile
+import threading
+import zlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from swarm.data.sample import Sample
+from swarm.data.shared.manifest import TextChunk, TextManifest, parse_manifest
+from swarm.errors import BadMessage, ConfigError, DiskFull
+
+MANIFEST_FILE, CHUNK_ENDING = "manifest.json", ".chunk"
+COMPRESSION_LEVEL = 3
+
+
+class ChunkStore:
+    """Safe from any thread."""
+
+    def __init__(self, folder: Path, manifest: TextManifest) -> None:
+        self.folder, self.manifest = folder, manifest
+        listed = {chunk.digest for chunk in manifest.chunks}
+        found = (path for path in folder.glob(f"*{CHUNK_ENDING}") if path.stem in listed)
+        self._sizes = {path.stem: path.stat().st_size for path in found}
+        """digest -> bytes on the disk, the most recently used last"""
+        self._wanted: dict[str, Sequence[TextChunk]] = {}
+        self._changed = threading.Condition()
+
+    @classmethod
+    def open(cls, folder: Path, digest: str) -> ChunkStore | None:
+        """None if the folder has no manifest with this digest. Raises ConfigError for one that cannot be parsed."""
+        try:
+            content = (folder / MANIFEST_FILE).read_bytes()
+        except OSError:
+            return None
+        return cls(folder, parse_manifest(content)) if hashlib.sha256(content).hexdigest() == digest else None
+
+    def has(self, chunk: TextChunk) -> bool:
+        return chunk.digest in self._sizes
+
+    @property
+    def num_present(self) -> int:
+        return len(self._sizes)
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self._sizes) == len(self.manifest.chunks)
+
+    @property
+    def disk_bytes(self) -> int:
+        with self._changed:
+            return sum(self._sizes.values())
+
+    def compressed(self, chunk: TextChunk) -> bytes | None:
+        """The chunk as it is sent; None if it is not here."""
+        found = self._read(chunk)
+        return None if found is None else found[0]
+
+    def samples(self, chunk: TextChunk) -> list[Sample] | None:
+        """None if the chunk is not here. Raises ConfigError if the run's own chunk does not hold samples."""
+        found = self._read(chunk)
+        if found is None:
+            return None
+        with self._changed:
+            if chunk.digest in self._sizes:
+                self._sizes[chunk.digest] = self._sizes.pop(chunk.digest)
+        return _decode_samples(found[1])
+
+    def add(self, chunk: TextChunk, compressed: bytes) -> None:
+        """Keep what a peer has sent. Raises BadMessage if it is not this chunk, and DiskFull."""
+        if _checked(chunk, compressed) is None:
+            raise BadMessage("a chunk of the shared text does not match its digest")
+        write_private(self._path(chunk.digest), compressed)
+        with self._changed:
+            self._sizes[chunk.digest] = len(compressed)
+            self._changed.notify_all()
+
+    def shrink(self, max_bytes: int) -> None:
+        """Delete the least recently used chunks until the rest fits. Wanted and held-out chunks stay."""
+        held_out = [source.held_out for source in self.manifest.sources.values() if source.held_out is not None]
+        with self._changed:
+            kept, excess = {chunk.digest for chunk in [*held_out, *self.wanted()]}, self.disk_bytes - max_bytes
+            for digest in [digest for digest in self._sizes if digest not in kept]:
+                if excess <= 0:
+                    break
+                excess -= self._sizes[digest]
+                self._delete(digest)
+
+    def want(self, source: str, chunks: Sequence[TextChunk]) -> None:
+        """Training will read these chunks of a source next, so they are fetched first."""
+        with self._changed:
+            self._wanted[source] = chunks
+
+    def wanted(self) -> list[TextChunk]:
+        with self._changed:
+            return [chunk for chunks in self._wanted.values() for chunk in chunks]
+
+    def wait_for_any(self, chunks: Iterable[TextChunk], *, timeout_s: float) -> bool:
+        """Wait until one of these chunks is here. False: the time is over."""
+        digests = {chunk.digest for chunk in chunks}
+        with self._changed:
+            return self._changed.wait_for(lambda: not digests.isdisjoint(self._sizes), timeout_s)
+
+    def _path(self, digest: str) -> Path:
+        return self.folder / f"{digest}{CHUNK_ENDING}"
+
+    def _read(self, chunk: TextChunk) -> tuple[bytes, bytes] | None:
+        """(compressed, content)"""
+        if not self.has(chunk):
+            return None
+        with contextlib.suppress(FileNotFoundError):
+            compressed = self._path(chunk.digest).read_bytes()
+            if (content := _checked(chunk, compressed)) is not None:
+                return compressed, content
+        with self._changed:
+            self._delete(chunk.digest)
+        return None
+
+    def _delete(self, digest: str) -> None:
+        self._sizes.pop(digest, None)
+        self._path(digest).unlink(missing_ok=True)
+
+
+def encode_sample(sample: Sample) -> bytes:
+    """One line of a chunk."""
+    return json.dumps(sample, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "replace") + b"\n"
+
+
+def write_chunk(folder: Path, content: bytes) -> TextChunk:
+    """Raises DiskFull."""
+    chunk = TextChunk(digest=hashlib.sha256(content).hexdigest(), size=len(content))
+    write_private(folder / f"{chunk.digest}{CHUNK_ENDING}", zlib.compress(content, COMPRESSION_LEVEL))
+    return chunk
+
+
+def max_compressed_bytes(chunk: TextChunk) -> int:
+    """Text that cannot be compressed grows a little."""
+    return chunk.size + chunk.size // 1000 + 64
+
+
+def write_private(path: Path, content: bytes) -> None:
+    """Write a file that only this user can read. It is not synced, since its digest shows damage. Raises DiskFull."""
+    temporary = None
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        descriptor, temporary = tempfile.mkstemp(prefix=".", suffix=".tmp", dir=path.parent)
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
+        os.replace(temporary, path)
+    except OSError as error:
+        if temporary is not None:
+            Path(temporary).unlink(missing_ok=True)
+        raise no_room_for_text(path.parent, error) from None
+
+
+def no_room_for_text(folder: Path, error: OSError) -> DiskFull:
+    return DiskFull(
+        f"the shared text cannot be written to {folder}", why=error.strerror or str(error),
+        do="make room there, or choose another folder with --home",
+    )
+
+
+def _checked(chunk: TextChunk, compressed: bytes) -> bytes | None:
+    """The content, if it has the chunk's digest. No more than the chunk's size is ever decompressed."""
+    decompressor = zlib.decompressobj()
+    try:
+        content = decompressor.decompress(compressed, chunk.size + 1)
+    except zlib.error:
+        return None
+    is_whole = decompressor.eof and not decompressor.unused_data and len(content) == chunk.size
+    return content if is_whole and hashlib.sha256(content).hexdigest() == chunk.digest else None
+
+
+def _decode_samples(content: bytes) -> list[Sample]:
+    with contextlib.suppress(ValueError, TypeError, RecursionError):
+        samples = [Sample(*json.loads(line)) for line in content.splitlines()]
+        if all(isinstance(field, str) for sample in samples for field in sample):
+            return samples
+    raise ConfigError(
+        "a chunk of this run's shared text does not hold samples", why="it was written by another program or version",
+        do="update swarm, or ask the person who started the run to start it again",
+    )
