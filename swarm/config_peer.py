@@ -6,6 +6,12 @@ import re
 from dataclasses import dataclass, field, replace
 
 MAX_FRAGMENTS = 256
+MODEL_OPTIONS = (
+    "lora", "chat", "learning_rate", "epochs", "text_field", "prompt_field", "expected_peers", "expected_upload",
+)
+"""Options that only have a meaning together with `model`."""
+SHARING_OPTIONS = ("private", "share_text")
+"""Options that say who can join a new run and read its text."""
 
 
 @dataclass(frozen=True)
@@ -97,13 +103,25 @@ class PeerConfig:
     compile: bool = False
     """Compile the blocks of the model with torch.compile"""
     expected_peers: int | None = None
-    """Peers that a new run's rounds are chosen for; only with `model`. Default: 4"""
+    """Has no effect on new runs. It selects among runs that were started with it; only with `model`"""
     expected_upload: int | None = None
-    """Bytes per second of the slowest upload among them; only with `model`. Default: 10 Mbit/s"""
+    """Bytes per second of the slowest upload among a new run's peers; only with `model`. Default: 10 Mbit/s"""
+    private: bool = False
+    """Only invited people can join the new run"""
+    share_text: bool = False
+    """Send the new run's text to all peers that join"""
+    learning_rate: float | None = None
+    """Peak learning rate of the new run; only with `model`. Default: chosen for the model"""
+    epochs: float | None = None
+    """Passes of the whole swarm over the text; only with `model`. Default: chosen for the text"""
+    text_field: str | None = None
+    """Column or key that holds the text, or the answer; only with `model`"""
+    prompt_field: str | None = None
+    """Column or key that holds the prompt; only with `model`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""
-        return replace(self, model=None, lora=False, chat=False, expected_peers=None, expected_upload=None)
+        return replace(self, **{key: getattr(PeerConfig, key) for key in ("model", *MODEL_OPTIONS, *SHARING_OPTIONS)})
 
     @property
     def page_port(self) -> int | None:

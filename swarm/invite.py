@@ -1,6 +1,7 @@
 """swarm invite: print the line with which a friend joins a run that is only for invited people.
 
     swarm invite                          for one person, within a week
+    swarm invite ada                      the same, and their peer is called "ada"
     swarm invite --uses 20 --expires 30d  for a group
     swarm invite --role delegate          for somebody who may invite others
 
@@ -12,14 +13,16 @@ from __future__ import annotations
 
 import argparse
 import secrets
+import shlex
 import sys
+import textwrap
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
-from swarm.installation import install_and_join
+from swarm.installation import CHECKOUT, install_and_join
 from swarm.program import CommandParser, default_home, guarded, start
 from swarm.units import DURATIONS, parse_quantity
 
@@ -40,12 +43,14 @@ def run(options: argparse.Namespace) -> int:
     from swarm.network.tickets import encode
     from swarm.train.life.access_file import own_ticket
 
+    if options.name is not None and options.uses > 1:
+        raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     home = Home.open(options.home, exclusive=False)
     config = saved_run(home, options.run_id)
     if not home.join_maddrs:
         raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
     if config.access is None or config.access.join == "open":
-        print_line(join_command(home.join_maddrs, others=home.address_book), config)
+        print_line(join_command(home.join_maddrs, others=home.address_book), config, options.name)
         print("This run is open: everybody who has the line can join, and pass it on.", file=sys.stderr)
         return 0
     keypair, key = Keypair(home.key_bytes()), secrets.token_bytes(32)
@@ -60,16 +65,53 @@ def run(options: argparse.Namespace) -> int:
             f"you cannot invite {options.role}s to {config.run_id}", why=f"only {who} can",
             do=f"ask its owner, {config.access.owner}",
         ) from None
-    print_line(join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key)), config)
-    people = "one person" if options.uses == 1 else f"{options.uses} people"
+    join = join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key))
+    print_line(join, config, options.name)
+    people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
     end = time.strftime("%Y-%m-%d %H:%M", time.localtime(until))
-    print(f"For {people}, until {end}. The owner of the run withdraws it with: swarm remove {invited}", file=sys.stderr)
+    print(f"For {people}, until {end}. The owner of the run withdraws it with:", file=sys.stderr)
+    print(f"swarm remove {invited}", file=sys.stderr)
     return 0
 
 
-def print_line(join: str, config: RunConfig) -> None:
-    print(join, flush=True)
-    print(f"\nFor somebody who has not installed swarm:\n\n{install_and_join(join, config)}\n", file=sys.stderr)
+def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
+    """Print the join command on stdout, and what else the friend needs on stderr."""
+    from swarm.network.maddr import who_can_join
+
+    if name is not None:
+        join += f" {shlex.quote(f'--name={name}')}" if name.startswith("-") else f" --name {shlex.quote(name)}"
+    reads_files = any(source.files and source.hub is None for source in config.named_sources().values())
+    data = " --data FOLDER" if reads_files and not config.share_text else ""
+    # scripts take the line apart, or add their own options, so they get it without the placeholder
+    print(join + (data if sys.stdout.isatty() else ""), flush=True)
+    notes = [who_can_join([word for word in shlex.split(join) if word.startswith("/")])]
+    if data:
+        notes.append(
+            "This run does not share its text. Your friend needs --data FOLDER at the end of the line, where FOLDER "
+            "holds their own text, or files that you send them."
+        )
+    elif config.share_text:
+        notes.append("Your friend needs no text: everyone who joins receives a copy of the run's text.")
+    for note in filter(None, notes):
+        print(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}", file=sys.stderr)
+    print(f"\n{_how_to_install(install_and_join(join + data, config))}\n", file=sys.stderr)
+
+
+def _how_to_install(command: str) -> str:
+    if command.startswith("git clone"):
+        return f"For somebody who has not installed swarm:\n\n{command}"
+    if (CHECKOUT / "scripts" / "join").is_file():
+        return (
+            f"Somebody who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
+            f"`{command.partition(' --')[0]}` with the same options installs it and joins."
+        )
+    return "Somebody who has not installed swarm first installs the same package as you did."
+
+
+def person_name(text: str) -> str:
+    if not (0 < len(text) <= 40 and text.isprintable()):
+        raise argparse.ArgumentTypeError("must be 1 to 40 visible characters")
+    return text
 
 
 def duration_s(text: str) -> float:
@@ -90,6 +132,9 @@ def number_of_people(text: str) -> int:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("invite", __doc__)
+    parser.add_argument(
+        "name", nargs="?", type=person_name, metavar="NAME", help="what the friend's peer is called"
+    )
     parser.add_argument(
         "--role", choices=("member", "delegate"), default="member", help="what they may do: take part, or invite, too"
     )

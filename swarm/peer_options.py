@@ -21,11 +21,12 @@ import configargparse
 import yaml
 
 from swarm.config import PeerConfig, RunConfig
+from swarm.config_peer import MODEL_OPTIONS, SHARING_OPTIONS
 from swarm.errors import ConfigError, did_you_mean
 from swarm.hours import parse_hours
 from swarm.pasted import plain_addresses, plain_arguments, plain_word
 from swarm.program import command_name, typos
-from swarm.units import format_bytes, maddr_problem, parse_bytes, parse_count, parse_rate, printable
+from swarm.units import format_bytes, maddr_problem, parse_bytes, parse_count, parse_number, parse_rate, printable
 from swarm.version import VERSION
 
 RUN_ID_PATTERN = r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}"
@@ -44,10 +45,6 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
         "new_swarm": ("", "start a run; others join you"),
         "run": ("FILE", "what the new swarm trains: a YAML file, or a ready-made run such as gpt-jt (default: demo)"),
         "model": ("MODEL", "or: a folder or hub id of a model that the new swarm trains on the text of --data"),
-        "lora": ("", "with --model: train small adapters, which takes less memory and traffic"),
-        "chat": ("", "with --model: the text is conversations, of which only the answers are learnt"),
-        "expected_peers": ("N", "with --model: choose the run's rounds for so many computers (default: 4)"),
-        "expected_upload": ("RATE", "with --model: and for this upload of the slowest one (default: 10mbit)"),
         "check": ("", "with --new-swarm: say what the run would read, learn and need, and start nothing"),
         "initial_peers": (_MADDR, "join a run through these peers; all else comes from the swarm"),
         "ticket": ("WORD", "your invitation, for runs that need one; the home folder remembers it"),
@@ -56,6 +53,18 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
         "until_tokens": ("N", "leave cleanly once the swarm has trained N tokens (20M is understood)"),
         "stay": ("", "when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"),
         "restart": ("", "start again, from the home folder, whatever ends this peer but you (not on Windows)"),
+    },
+    "a new run from --model and --data": {
+        "lora": ("", "train small adapters, which takes less memory and traffic"),
+        "private": ("", "only people that you invite can join (default: anyone who has a peer's address)"),
+        "share_text": ("", "send the text to everyone who joins, so that they need none of their own"),
+        "learning_rate": ("RATE", "peak learning rate, such as 2e-4 (default: chosen for the model)"),
+        "epochs": ("N", "passes over the text by all peers together, such as 3 or 0.5 (default: chosen for the text)"),
+        "chat": ("", "the text is conversations, of which only the answers are learnt (default: detected)"),
+        "text_field": ("NAME", "column or key that holds the text; with --prompt-field, the answer"),
+        "prompt_field": ("NAME", "column or key that holds the prompt, which is read but not learnt"),
+        "expected_upload": ("RATE", "upload speed of the slowest peer (default: 10mbit)"),
+        "expected_peers": ("N", "has no effect on new runs: training adapts to the peers that are there"),
     },
     "this machine": {
         "home": ("DIR", "the only folder this program writes to: identity, checkpoints, addresses"),
@@ -99,8 +108,10 @@ _CHOICES = {
 _READ: dict[str, Callable[[str], Any]] = {
     "join_timeout_s": float, "until_tokens": parse_count, "threads": parse_count, "max_memory": parse_bytes,
     "spare_disk": parse_bytes, "max_upload": parse_rate, "max_temperature": parse_count,
-    "expected_peers": parse_count, "expected_upload": parse_rate,
+    "expected_peers": parse_count, "expected_upload": parse_rate, "learning_rate": parse_number,
+    "epochs": parse_number,
 }  # fmt: skip
+_ALIASES = {"verbose": ["-v"], "learning_rate": ["--lr"]}
 
 
 MIN_MEMORY_BYTES = 750_000_000
@@ -171,10 +182,9 @@ def make_parser() -> configargparse.ArgumentParser:
 
 def _add(group: Any, key: str, metavar: str, text: str) -> None:
     field = _FIELDS[key]
-    names = [f"--{key.replace('_', '-')}"]
+    names = sorted([f"--{key.replace('_', '-')}", *_ALIASES.get(key, [])], key=lambda name: name.startswith("--"))
     variable = f"SWARM_{key.upper()}"
     if field.default is False:
-        names = ["-v", *names] if key == "verbose" else names
         group.add_argument(*names, env_var=variable, action="store_true", help=text)
     elif _is_list(key):
         # given twice, both count: losing the first silently would lose a way into the swarm
@@ -203,7 +213,7 @@ class _Parser(configargparse.ArgumentParser):  # type: ignore[misc]
     """Usage errors are ConfigErrors like all others, so that they can be tested and read the same."""
 
     def error(self, message: str) -> NoReturn:
-        option = re.match(r"argument (?:-v/)?--([a-z-]+):", message)
+        option = re.match(r"argument (?:-v/)?--([a-z-]+)[:/]", message)
         source = _sources(self, []).get(option[1].replace("-", "_"), "default") if option else "default"
         why = "" if source == "default" else f"the value is from {source}"
         hints = typos(message.split(), self._option_string_actions)
@@ -283,14 +293,19 @@ def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
     return keys
 
 
-_RUN_KEYS = {
-    key: full for key, full in _run_keys(RunConfig).items() if key not in _FIELDS and key not in ("config", "help")
-}
+_ALL_RUN_KEYS = _run_keys(RunConfig) | {"epochs": "train.total_tokens", "prompt_field": "sources.NAME.prompt_field"}
+_RUN_KEYS = {key: full for key, full in _ALL_RUN_KEYS.items() if key not in (*_FIELDS, "config", "help")}
 
 
-def _decided_by_the_swarm(name: str, asked: Any, *, origin: str) -> ConfigError:
+def _decided_by_the_swarm(name: str, asked: Any, *, origin: str, is_starting: bool = False) -> ConfigError:
+    if is_starting:
+        return ConfigError(
+            f"{origin} is a setting of the run file ({_ALL_RUN_KEYS[name]})", why="it is not an option of this command",
+            do="set it in a run file and start that: --new-swarm --run FILE. A start with --model writes such a file, "
+            "and prints its path",
+        )
     return ConfigError(
-        f"{origin}: this is decided by the swarm ({_RUN_KEYS[name]}); you asked for {asked}",
+        f"{origin}: this is decided by the swarm ({_ALL_RUN_KEYS[name]}); you asked for {asked}",
         why="all peers of a run must agree on it",
         do="leave it out; to train with another value, write it into a run config and start a swarm of your own: "
         "--new-swarm --run FILE",
@@ -303,7 +318,8 @@ def _refuse_run_settings(arguments: list[str]) -> None:
         name = flag.removeprefix("--").replace("-", "_")
         if flag.startswith("--") and name in _RUN_KEYS:
             following = [a for a in arguments[position + 1 : position + 2] if not a.startswith("--")]
-            raise _decided_by_the_swarm(name, value if equals else "".join(following) or "true", origin=flag)
+            asked = value if equals else "".join(following) or "true"
+            raise _decided_by_the_swarm(name, asked, origin=flag, is_starting="--new-swarm" in arguments)
 
 
 def _dashed(argument: str) -> str:
@@ -383,9 +399,29 @@ def _check(config: PeerConfig, sources: dict[str, str]) -> None:
         "data", "needs --model or --run", why="the demo run does not read your text",
         do="--model MODEL names the model that learns it, a folder or hub id",
     )  # fmt: skip
-    for key in ("lora", "chat", "expected_peers", "expected_upload"):
+    for key in MODEL_OPTIONS:
+        if config.model is not None or getattr(config, key) == getattr(PeerConfig, key):
+            continue
+        is_run_key = key in _ALL_RUN_KEYS and key != "lora"
+        if is_run_key and not config.new_swarm:
+            origin = said(key) if sources[key] == "flag" else sources[key].partition(" ")[2]
+            raise _decided_by_the_swarm(key, str(getattr(config, key)).removesuffix(".0"), origin=origin)
         why = "a run file has its own settings for that" if config.run else "it says how a model is trained"
-        need(config.model is not None or not getattr(config, key), key, "is only for --model", why=why)
+        do = f"set {_ALL_RUN_KEYS[key]} in the run file" if is_run_key and config.run else ""
+        need(False, key, "is only for --model", why=why, do=do)
+    for key in SHARING_OPTIONS:
+        need(
+            config.new_swarm or not getattr(config, key), key, "is only for --new-swarm",
+            why="it is decided once, by the person who starts the run", do="leave it out",
+        )
+    need(config.learning_rate is None or 0 < config.learning_rate <= 1, "learning_rate", "must be over 0 and at most 1")
+    need(config.epochs is None or 0 < config.epochs <= 1000, "epochs", "must be over 0 and at most 1000")
+    for key in ("text_field", "prompt_field"):
+        need(getattr(config, key) != "", key, "must be the name of a column or key")
+    need(
+        config.prompt_field is None or config.prompt_field != config.text_field, "prompt_field",
+        "must differ from --text-field", why=f"both are {config.text_field!r}",
+    )
     need(
         config.new_swarm or not config.check, "check", "is only for --new-swarm",
         why="it tells about a run before it starts", do="add --new-swarm, and --run FILE or --model and --data",

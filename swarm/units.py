@@ -47,6 +47,14 @@ def parse_count(text: str) -> int:
     return sign * _parse(text.strip().removeprefix("-"), _COUNT_UNITS, what="a count", example="500000 or 20M")
 
 
+def parse_number(text: str) -> float:
+    """ "2e-4" -> 0.0002. Raises ValueError."""
+    try:
+        return float(text)
+    except ValueError:
+        raise ValueError(f"{text!r} is not a number such as 3, 0.5 or 2e-4") from None
+
+
 def parse_quantity(value: object, units: Mapping[str, float], *, example: str) -> float:
     """ "100mbit" -> 1e8 with RATE_UNITS, "20ms" -> 0.02 with TIME_UNITS; 0 needs no unit. Raises ValueError."""
     match = re.fullmatch(r"([0-9]+(?:\.[0-9]+)?) ?([a-z%]*)", str(value).strip().lower())

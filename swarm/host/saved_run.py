@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 from pathlib import Path
 
 from swarm.config import RunConfig, canonical_json, run_from_json
@@ -31,3 +33,12 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
         return run_from_json(file.read_bytes(), run_id=run_id)
     except OSError as error:
         raise SwarmError(f"cannot read {file}", why=str(error), do="join again with --initial-peers") from None
+
+
+def saved_runs(home: Path) -> list[RunConfig]:
+    """All runs in a home folder whose config can be read, the most recently used one first."""
+    runs = []
+    for file in sorted(home.glob("runs/*/run.json"), key=os.path.getmtime, reverse=True):
+        with contextlib.suppress(OSError, SwarmError):
+            runs.append(run_from_json(file.read_bytes(), run_id=file.parent.name))
+    return runs

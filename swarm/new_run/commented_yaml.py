@@ -1,126 +1,125 @@
-"""A run file that explains itself: each setting with what it does, for people who want to change it."""
+"""A run config as YAML for people to edit: every key that differs from its default, and the commonly edited ones."""
 
 from __future__ import annotations
 
+import dataclasses
 import json
-import math
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any
 
-from swarm.config import RunConfig, TrainConfig
-from swarm.data.text_size import TextSize
+import yaml
 
-COMMENT_COLUMN = 40
-SettingLine = tuple[str, object, str]
-"""(key, with the spaces before it; value, None for a heading; comment)"""
+from swarm.config import RunConfig
+from swarm.config_reader import Yaml
+
+COMMENT_COLUMN = 36
+COMMENTS = {
+    "name": "the run's id begins with it",
+    "format": "version of the protocol that peers must speak",
+    "model.source": "a folder, or an id on the Hugging Face hub",
+    "model.lora": "small adapters are trained, and the model itself is frozen",
+    "model.lora.rank": "more can learn more, and costs more memory and traffic",
+    "model.lora.alpha": "scale of the adapters: twice the rank is usual",
+    "model.lora.base": "precision of the frozen model: fp32, bf16 or nf4 (4 bits)",
+    "tokenizer": "the model's own",
+    "fragments": "parts of the model; a small computer can hold some of them",
+    "access.join": "open: anyone with a peer's address; invite: see swarm invite",
+    "share_text": "true: everyone who joins receives a copy of your text",
+    "data.files": "your text",
+    "data.format": "chat: only the answers are learnt",
+    "data.text_field": "column that holds the text or the answer",
+    "data.prompt_field": "column that holds the prompt",
+    "data.held_out_percent": "never trained on, to measure the model",
+    "train.sequence_length": "tokens that the model sees at once; more needs more memory",
+    "train.batch_sequences": "sequences in one step of one peer",
+    "train.learning_rate": "if the loss jumps, a third of it; if it hardly falls, three times",
+    "train.final_learning_rate": "at the end, as a fraction of learning_rate",
+    "train.warmup_tokens": "over which the learning rate rises from 0",
+    "train.total_tokens": "length of the run, for all peers together",
+    "train.betas": "decay of AdamW's first and second moment",
+    "train.weight_decay": "of matrices and embeddings",
+    "averaging": "rounds, in which the peers combine what they have learnt",
+    "averaging.adaptive": "rounds and steps follow the peers that are there",
+    "averaging.tokens_per_round": "tokens of all peers between two rounds",
+    "averaging.max_round_s": "seconds after which a round opens with fewer tokens",
+    "averaging.bits": "for each value that is sent; fewer for slow connections",
+    "averaging.outer_momentum": "less if the loss swings with the rounds",
+}
+"""By key. The keys of `data` also apply to each of the `sources`."""
+ALWAYS_WRITTEN = {
+    "model.lora.rank", "model.lora.alpha", "model.lora.base", "access.join", "share_text", "data.held_out_percent",
+    "train.sequence_length", "train.batch_sequences", "train.learning_rate", "train.total_tokens",
+}
 
 
-def commented_yaml(run: RunConfig, size: TextSize, *, file: str) -> str:
-    """`file`: where it will be, as the user would type it."""
+def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
+    """The content of a run file that loads as exactly `run`.
+
+    `file`: its path, as the user would type it. `text_tokens`: size of the text, if it is known."""
+    comments = dict(COMMENTS)
+    if text_tokens:
+        comments["train.total_tokens"] += f"; one epoch is {text_tokens:_}"
+    path = file if re.fullmatch(r"[\w~/.-]+", file) else shlex.quote(file).replace("'~/", "~/'", 1)
     head = f"""\
-# Trains {run.model.source} on your text. Change what you like, then start a run from this file:
+# Edit this file as you like. The command that wrote it will use your changes, and so does:
 #
-#   swarm peer --new-swarm --run {file}
+#   swarm peer --new-swarm --run {" ".join(path.splitlines())}
 #
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
-# file is another run. docs/run-config.md explains these settings and all others.
+# file starts a new run from the weights in model.source. docs/run-config.md explains all settings.
 """
-    sections = [_general(run), _model(run), _text(run), _training(run, size), _rounds(run)]
-    return "\n".join([head, *("\n".join(map(_line, rows)) + "\n" for rows in sections)])
+    sections = ["\n".join(lines) for key, value in _entries(run, "") if (lines := [*_lines(key, value, "", comments)])]
+    sections.sort(key=lambda section: re.search("^ ", section, re.MULTILINE) is not None)  # single keys come first
+    return head + "".join(f"\n{section}\n" for section in sections)
 
 
-def _general(run: RunConfig) -> list[SettingLine]:
-    return [
-        ("name", run.name, "the run's id begins with it"),
-        ("format", run.format, "of the messages; from 2 on, strangers cannot replace the model"),
-    ]
+def _entries(section: Any, at: str) -> Iterator[tuple[str, Any]]:
+    """The keys of a dataclass that the file needs, with their values."""
+    for field in dataclasses.fields(section):
+        value = getattr(section, field.name)
+        default = field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+        has_keys = dataclasses.is_dataclass(value) and any(_entries(value, f"{at}{field.name}."))
+        if value != default or has_keys or _table_key(at + field.name) in ALWAYS_WRITTEN:
+            yield field.name, value
 
 
-def _model(run: RunConfig) -> list[SettingLine]:
-    lora = run.model.lora
-    adapters: list[SettingLine] = [] if lora is None else [
-        ("  lora", None, "small adapters are trained, and the model itself stays as it is"),
-        ("    rank", lora.rank, "more can learn more, and costs more memory and traffic"),
-        ("    alpha", lora.alpha, "scale of the adapters: twice the rank is usual"),
-        ("    base", lora.base, "the model in memory: nf4 (4 bits a weight), bf16 or fp32"),
-    ]
-    return [
-        ("model", None, ""), ("  source", run.model.source, "a folder, or an id on the Hugging Face hub"), *adapters,
-        ("tokenizer", run.tokenizer, "the model's own"),
-        ("fragments", run.fragments, "parts of the model; a small computer can hold some of them"),
-    ]
+def _lines(key: str, value: Any, at: str, comments: dict[str, str]) -> Iterator[str]:
+    indent, comment = "  " * at.count("."), comments.get(_table_key(at + key), "")
+    inner: list[tuple[str, Any]] = []
+    if dataclasses.is_dataclass(value):
+        inner = list(_entries(value, f"{at}{key}."))
+    elif at + key == "sources":
+        inner = list(value.items())
+    line = f"{indent}{_scalar(key)}:" if inner else f"{indent}{_scalar(key)}: {_flow(value)}"
+    if comment and len(line) > COMMENT_COLUMN:
+        yield f"{indent}# {comment}"
+    yield f"{line:<{COMMENT_COLUMN}}  # {comment}" if comment and len(line) <= COMMENT_COLUMN else line
+    for inner_key, inner_value in inner:
+        yield from _lines(inner_key, inner_value, f"{at}{key}.", comments)
 
 
-def _text(run: RunConfig) -> list[SettingLine]:
-    yours = "your text. Whoever joins has text of their own: --data FOLDER"
-    if run.data is not None:
-        return [
-            ("data", None, ""), ("  files", run.data.files, yours),
-            ("  held_out_percent", run.data.held_out_percent, "of the texts: never trained on, to measure the model"),
-        ]
-    found: list[SettingLine] = [("sources", None, "")]
-    for name, source in run.sources.items():
-        learnt = "of which only the answers are learnt" if source.format == "chat" else ""
-        found += [(f"  {name}", None, ""), ("    format", source.format, learnt), ("    files", source.files, yours)]
-        found.append(("    held_out_percent", source.held_out_percent, "never trained on, to measure the model"))
-    return found
+def _table_key(key: str) -> str:
+    return re.sub(r"^sources\.[^.]+\.", "data.", key)
 
 
-def _training(run: RunConfig, size: TextSize) -> list[SettingLine]:
-    train = run.train
-    passes = f"{train.total_tokens / max(1, size.tokens):.2g} times your text"
-    betas: SettingLine = ("  betas", train.betas, "AdamW's memory; peers need a long one for rare tokens")
-    final: SettingLine = ("  final_learning_rate", train.final_learning_rate, "at the end, as a fraction of it")
-    embeddings: list[SettingLine] = [
-        ("  embedding_epsilon", train.embedding_epsilon, "keeps many peers from underrating rare tokens"),
-        ("  embedding_rate", train.embedding_rate, "times the learning rate, which makes up for it"),
-    ]
-    return [
-        ("train", None, ""),
-        ("  sequence_length", train.sequence_length, "tokens that the model sees at once; more needs more memory"),
-        ("  batch_sequences", train.batch_sequences, "sequences in one step of one peer"),
-        ("  learning_rate", train.learning_rate, "if the loss jumps, a third of it; if it hardly falls, three times"),
-        *([] if train.final_learning_rate == TrainConfig.final_learning_rate else [final]),
-        ("  warmup_tokens", train.warmup_tokens, "over which the learning rate rises from 0"),
-        ("  total_tokens", train.total_tokens, f"of all peers together: {passes}. The run ends there"),
-        *([] if train.betas == TrainConfig.betas else [betas]),
-        *(embeddings if train.embeddings_differ else []),
-    ]
+def _flow(value: Any) -> str:
+    """`value` as YAML on one line."""
+    if dataclasses.is_dataclass(value):
+        value = dict(_entries(value, ""))
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_scalar(key)}: {_flow(item)}" for key, item in value.items()) + "}"
+    if isinstance(value, (list, tuple)):
+        return "[" + ", ".join(map(_flow, value)) + "]"
+    return _scalar(value)
 
 
-def _rounds(run: RunConfig) -> list[SettingLine]:
-    averaging = run.averaging
-    whitening: list[SettingLine] = [
-        ("  whiten", True, "evens out what each peer has learnt, so that a round can go further"),
-        ("  outer_learning_rate", averaging.outer_learning_rate, "how far; leave it out if you turn off whiten"),
-    ]
-    return [
-        ("averaging", None, "the peers put together what they have learnt"),
-        ("  tokens_per_round", averaging.tokens_per_round, "each time that they have trained so many tokens together"),
-        ("  max_round_s", averaging.max_round_s, "or after so many seconds; less needs a faster connection"),
-        ("  bits", averaging.bits, "for each value that is sent; 2 or 1 for slow connections"),
-        ("  outer_momentum", averaging.outer_momentum, "less if the loss swings with the rounds"),
-        *(whitening if averaging.whiten else []),
-    ]
-
-
-def _line(row: SettingLine) -> str:
-    key, value, comment = row
-    text = f"{key}:" if value is None else f"{key}: {_value(value)}"
-    if not comment or len(text) <= COMMENT_COLUMN:
-        return f"{text:<{COMMENT_COLUMN}}  # {comment}" if comment else text
-    return f"{' ' * (len(key) - len(key.lstrip()))}# {comment}\n{text}"
-
-
-def _value(value: object) -> str:
-    """As in YAML, with numbers as people read them."""
-    if isinstance(value, float) and value.is_integer():
-        value = int(value)
-    if isinstance(value, int) and not isinstance(value, bool):
-        return f"{value:_}" if value >= 10_000 else str(value)
-    if isinstance(value, float):
-        return f"{value:.{max(1, 1 - math.floor(math.log10(value)))}f}".rstrip("0")
-    return json.dumps(value, ensure_ascii=False) if not _is_plain(value) else str(value)
-
-
-def _is_plain(value: object) -> bool:
-    """Whether YAML reads this text as it is, without quotes."""
-    return isinstance(value, str) and value[:1].isalpha() and all(c.isalnum() or c in "-_/." for c in value)
+def _scalar(value: object) -> str:
+    if isinstance(value, str):
+        # without quotes, YAML would read a name such as `no` or `1e3` as another type
+        is_plain = re.fullmatch(r"[A-Za-z][A-Za-z0-9_/.-]*", value) and yaml.load(value, Loader=Yaml) == value
+        return value if is_plain else yaml.dump(value, default_style='"', allow_unicode=True, width=2**30).strip()
+    if type(value) is int and value >= 10_000:
+        return f"{value:_}"
+    return json.dumps(value)

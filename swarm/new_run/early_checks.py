@@ -11,6 +11,7 @@ from swarm.errors import ConfigError, did_you_mean
 from swarm.host.presets import run_file
 from swarm.installation import require
 from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.from_model import check_sharing_options
 from swarm.units import format_bytes, is_path
 
 LITTLE_TEXT_BYTES = 20_000
@@ -35,6 +36,7 @@ def check_run_file(config: PeerConfig) -> int:
     that cannot be used, or that names text which is not there."""
     file = run_file(config.run)
     run, span = load_run(file), config.fragment_span
+    check_sharing_options(config, run, str(file))
     if config.role != "trainer" or (span is not None and span[0] > 0):
         return 0  # only peers with the first fragment read text
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))

@@ -1,4 +1,4 @@
-"""A run from `--model` and `--data`: its run file in the home folder."""
+"""A run from `--model` and `--data`: the run file that the home folder has for this command, or a new one."""
 
 from __future__ import annotations
 
@@ -8,75 +8,142 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarm.config import PeerConfig, RunConfig
-from swarm.events import Check
-from swarm.host.home import Home, atomic_write
-from swarm.new_run.chosen_text import choose_text, with_tilde
+from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
+from swarm.errors import ConfigError
+from swarm.events import Check, Warning
+from swarm.host.home import Home
+from swarm.new_run.chosen_text import ChosenText, TextFingerprint, choose_text, fingerprint_of, with_tilde
+from swarm.new_run.commented_yaml import commented_yaml
+from swarm.new_run.run_files import (
+    RunFile,
+    RunOptions,
+    add_run_file,
+    is_private,
+    list_run_files,
+    matching_files,
+    options_of,
+)
 from swarm.units import format_count
 
 if TYPE_CHECKING:
     from swarm.data.text_size import TextSize
 
-RUN_FILES = "run-files"
-"""in the home folder"""
 
-
-def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check], object]) -> PeerConfig:
-    """Choose the settings of the run, and write them into the home folder. Returns the config of a peer that starts
-    from that file. Raises ConfigError for a model or text that cannot be used."""
+def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warning], object]) -> PeerConfig:
+    """Find the run file of this command, or choose settings and write one. Returns the config of a peer that starts
+    from that file. Raises ConfigError for a model, text or run file that cannot be used."""
     assert config.data is not None, "parse_peer_config asks for it"
-    emit(Check("files", choose_text(config.data).summary, 0.0))  # at once: what follows takes seconds
-    began = time.monotonic()
-    run, size = run_from_model(config)
-    from swarm.new_run.commented_yaml import commented_yaml
-    from swarm.new_run.settings import with_first_settings, with_usual_embeddings, without_whitening
-
-    def text_of(run: RunConfig, path: Path) -> str:
-        return commented_yaml(run, size, file=with_tilde(str(path)))
-
-    folder = home.path / RUN_FILES
-    folder.mkdir(exist_ok=True)
-    files = list(folder.glob(f"{run.name}*.yaml"))
-
-    def is_kept(run: RunConfig) -> bool:
-        return any(path.read_bytes() == text_of(run, path).encode() for path in files)
-
-    if files:  # after an update, the same line resumes the same run
-        whitened = [run, with_usual_embeddings(run)] if run.averaging.whiten else []
-        older = without_whitening(run) if config.expected_peers or config.expected_upload else with_first_settings(run)
-        run = next(filter(is_kept, [*whitened, older]), run)
-    file = keep_text(folder, run.name, lambda path: text_of(run, path))
-    passes = f"{run.train.total_tokens / max(1, size.tokens):.2g} times your text"
-    said = f"{with_tilde(str(file))}: {format_count(run.train.total_tokens)} tokens, {passes}"
+    text = choose_text(config.data)
+    emit(Check("files", text.summary, 0.0))  # at once: what follows takes seconds
+    began, fingerprint = time.monotonic(), fingerprint_of(text)
+    file, warnings = find_run_file(config, home.path, text, fingerprint)
+    if file is None:
+        run, size = run_from_model(config)
+        file = add_run_file(
+            home.path, run.name, lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=size.tokens),
+            options_of(config, text), fingerprint,
+        )
+        remark = f"{run.train.total_tokens / max(1, size.tokens):.2g} times your text"
+    else:
+        run, remark = load_run(file.path), "with your edits" if file.is_edited else "from an earlier start"
+    said = f"{file}: {format_count(run.train.total_tokens)} tokens, {remark}"
     emit(Check("run file", said, round(time.monotonic() - began, 1)))
-    return dataclasses.replace(config.without_model(), run=str(file), data=None)
+    for warning in warnings:
+        emit(Warning(warning))
+    return dataclasses.replace(config.without_model(), run=str(file.path), data=None)
+
+
+def find_run_file(
+    config: PeerConfig, home: Path, text: ChosenText, fingerprint: TextFingerprint
+) -> tuple[RunFile | None, list[str]]:
+    """The file that this command has written before, if there is one, and warnings about it. Raises ConfigError where
+    the file contradicts the command, or where a new file would replace one that the user has edited."""
+    options, files = options_of(config, text), list_run_files(home, text.name)
+    found = matching_files(files, options, fingerprint, home=home, expected_peers=config.expected_peers)
+    if not found:
+        _refuse_to_pass_over_edits(files, options)
+        return None, [_unused(file) for file in files if file.inputs is None]
+    file, run = found[0], load_run(found[0].path)
+    check_sharing_options(config, run, str(file))
+    edited = [other for other in files if other != file and other.is_edited and _is_for(other, options)]
+    warnings = [_unused(other) for other in dict.fromkeys([*found[1:], *edited])]
+    if change := _text_change(file, text, fingerprint):
+        warnings.append(_changed_text_warning(change, file, run))
+    return file, warnings
+
+
+def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None:
+    """Raises ConfigError where `--private` or `--share-text` is given, and the run file says otherwise. The file is not
+    overridden, because a later start from it without the option would silently be another run."""
+    for flag, is_missing, lines in (
+        ("--private", config.private and not is_private(run), "`access: {join: invite}`"),
+        ("--share-text", config.share_text and not run.share_text, "`share_text: true` and `format: 3`"),
+    ):
+        if is_missing:
+            is_ready_made = config.model is None and not Path(config.run or "").is_file()
+            do = f"copy the file, set {lines} in it, and start it with --run" if is_ready_made else f"set {lines} there"
+            raise ConfigError(
+                f"{flag} does not agree with the run file {file}", why="a run file has its own setting for that",
+                do=f"{do}, or leave out {flag}",
+            )
 
 
 def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
-    """The run that `config` asks for with its model and text, and how much text that is. Raises ConfigError."""
-    # not at the top, since it imports torch
-    from swarm.new_run.settings import USUAL_SWARM, WHITENING_PEERS, ExpectedSwarm, choose_settings, with_whitening
+    """The new run that `config` asks for with its model and text, and how much text that is. Raises ConfigError."""
+    from swarm.new_run.settings import USUAL_SWARM, choose_settings  # not at the top, since it imports torch
 
-    assert config.model is not None and config.data is not None, "parse_peer_config asks for them"
-    folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
-    model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
-    expected = ExpectedSwarm(
-        config.expected_peers or USUAL_SWARM.peers, config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+    assert config.data is not None, "parse_peer_config asks for it"
+    text = choose_text(config.data)
+    upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+    run, size = choose_settings(
+        text, options_of(config, text).model, lora=config.lora, chat=config.chat,
+        expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
+        epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
+        memory_bytes=config.max_memory,
     )
-    run, size = choose_settings(choose_text(config.data), model, lora=config.lora, chat=config.chat, expected=expected)
-    whitens = (config.expected_peers or 0) >= WHITENING_PEERS and not config.lora  # adapters gain nothing from it
-    return with_whitening(run, peers=expected.peers) if whitens else run, size
+    access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
+    return dataclasses.replace(run, access=access, share_text=config.share_text), size
 
 
-def keep_text(folder: Path, name: str, text: Callable[[Path], str]) -> Path:
-    """Write `text(path)` into a file of this folder, unless it is there already. Files with another text, which
-    somebody may have changed, are left as they are: the new one then gets a number."""
-    number = 1
-    while True:
-        path = folder / (f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml")
-        content = text(path).encode()
-        if not path.exists():
-            atomic_write(path, content)
-        if path.read_bytes() == content:
-            return path
-        number += 1
+def _is_for(file: RunFile, options: RunOptions) -> bool:
+    """Whether the file was written for the same model and text."""
+    written_for = file.inputs and (file.inputs.options.model, file.inputs.options.data)
+    return written_for == (options.model, options.data)
+
+
+def _refuse_to_pass_over_edits(files: list[RunFile], options: RunOptions) -> None:
+    for file in files:
+        if file.inputs is not None and file.is_edited and _is_for(file, options):
+            flags = ", ".join(options.differences(file.inputs.options))
+            raise ConfigError(
+                f"you have edited {file}, and this command would not use it",
+                why=f"it was written for a command that differs in {flags}",
+                do=f"make the change in that file, and start it with --new-swarm --run {file}. To have all settings "
+                "chosen again, move the file out of its folder",
+            )
+
+
+def _unused(file: RunFile) -> str:
+    return f"{file} is not used by this command. To use that file: --new-swarm --run {file}"
+
+
+def _text_change(file: RunFile, text: ChosenText, now: TextFingerprint) -> str:
+    """How the text has changed since the file was written; empty if it has not."""
+    if file.inputs is None:
+        newer = sum(path.stat().st_mtime > file.path.stat().st_mtime for path in text.paths)
+        return f"{newer:,} of {now.num_files:,} files were modified" if newer else ""
+    before = file.inputs.text
+    if before == now:
+        return ""
+    return f"still {now}, with other content" if str(before) == str(now) else f"was {before}; is {now}"
+
+
+def _changed_text_warning(change: str, file: RunFile, run: RunConfig) -> str:
+    changed = f"the text has changed since {file.path.name} was written ({change})"
+    if run.share_text:
+        return f"{changed}. Check that train.total_tokens in that file still suits it"
+    return (
+        f"{changed}. The run keeps its length: what is left of it reads the new text, and a complete run trains no "
+        "more. To train on all of it, run `swarm export FOLDER` and repeat this command with --model FOLDER. "
+        "To start again from the original weights, use another --home"
+    )

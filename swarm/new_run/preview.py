@@ -6,36 +6,52 @@ from __future__ import annotations
 import tempfile
 import textwrap
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.found_format import with_found_formats
+from swarm.data.left_out import MAX_SHOWN
 from swarm.data.local_files import FilesBelow, LocalFiles
 from swarm.data.readable_samples import format_samples
+from swarm.data.shards import find_shards
 from swarm.data.text_size import measure_text
 from swarm.data.tokenizer import load_tokenizer
 from swarm.forecast.measured import measure_hardware
 from swarm.forecast.needs import costs_of
 from swarm.forecast.outlook import forecast_stage
 from swarm.host.device import choose_device
+from swarm.host.memory import MemoryPlan
 from swarm.host.presets import run_file
-from swarm.new_run.from_model import run_from_model
-from swarm.train.holding.planner import plan_holding
+from swarm.new_run.chosen_text import choose_text, fingerprint_of
+from swarm.new_run.from_model import find_run_file, run_from_model
+from swarm.new_run.start_notes import describe_access
+from swarm.train.holding.planner import HoldingPlan, plan_holding
 from swarm.train.life.text import open_text
-from swarm.units import format_bytes, format_count, format_seconds
+from swarm.units import format_bytes, format_count, format_time_left, printable
 
-NUM_SAMPLES = 3
+NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
 
 
 def preview_run(config: PeerConfig) -> Iterator[str]:
     """The lines to print. Raises SwarmError for a run that could not start."""
-    run = load_run(run_file(config.run)) if config.model is None else run_from_model(config)[0]
+    if config.model is None:
+        run = load_run(run_file(config.run))
+    else:
+        text = choose_text(str(config.data))
+        file, warnings = find_run_file(config, Path(config.home).expanduser().absolute(), text, fingerprint_of(text))
+        run = run_from_model(config)[0] if file is None else load_run(file.path)
+        if file is not None:
+            yield from _item("run file", f"{file}, {'with your edits' if file.is_edited else 'from an earlier start'}")
+        for warning in warnings:
+            yield from _item("warning", warning)
     run, files = with_found_formats(run), LocalFiles()
     if config.model is None and config.data is not None:
         files = FilesBelow(run, Path(config.data))
     adapters = "" if run.model.lora is None else "adapters of "
     yield from _item("run", f"{run.name}: trains {adapters}{run.model.source or 'a model from random weights'}")
+    yield from _item("access", describe_access(run))
     yield from _text(run, files)
     yield from _needs(run, config)
 
@@ -44,7 +60,8 @@ def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
     tokenizer = load_tokenizer(run)
     size, total = measure_text(run, tokenizer, files), run.train.total_tokens
     if summary := files.summary():
-        yield from _item("files", summary)
+        yield from _item("files", summary + ("; sent to everyone who joins" if run.share_text else ""))
+    yield from _left_out(run, files)
     if size.tokens:
         texts = f"{size.documents:,} text{'' if size.documents == 1 else 's'}, about {format_count(size.tokens)} tokens"
         trained = f"the run trains {format_count(total)}, {total / size.tokens:.2g} times the text"
@@ -62,22 +79,53 @@ def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
     yield from format_samples(batch, tokenizer, width=PREVIEW_WIDTH)
 
 
+def _left_out(run: RunConfig, files: LocalFiles) -> Iterator[str]:
+    """The warnings that a start would give about files and rows that cannot be read."""
+    for source in run.named_sources().values():
+        if source.hub is None:
+            warnings: list[str] = []
+            shards = find_shards(source, files=files, warn=warnings.append, patterns_together=run.data is not None)
+            unused = [shard.name for shard in shards if not sum(1 for _ in shard.samples())]
+            for warning in warnings[-1:]:
+                yield from _item("warning", printable(warning, max_chars=2000))
+            if len(unused) > MAX_SHOWN:  # the warning names only the first ones
+                names = ", ".join(map(printable, unused[:MAX_FILES_NAMED]))
+                yield from _item("left out", names + (", ..." if len(unused) > MAX_FILES_NAMED else ""))
+
+
 def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     device, reason = choose_device(config.device, config.threads)
     yield from _item("device", f"{device}: {reason}")
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
-    memory, costs = plan.memory_plan, costs_of(run)
-    needed = f"up to {format_bytes(memory.main_bytes)} of {format_bytes(memory.main_limit_bytes)} that are free"
-    if memory.gpu_bytes:
-        needed += f", and {format_bytes(memory.gpu_bytes)} of {format_bytes(memory.gpu_limit_bytes)} on the GPU"
-    yield from _item("memory", f"{needed}, for {plan.description}")
+    costs = costs_of(run)
+    yield from _memory(run, plan)
     speed = forecast_stage(costs, plan, measure_hardware(device)).compute_tokens_per_s
     alone = "alone" if plan.fragment_span == (0, run.fragments) else "with others that hold the rest of the model"
-    time = f"about {format_seconds(run.train.total_tokens / speed)} {alone}, at {format_count(speed)} tokens/s"
+    time = f"about {format_time_left(run.train.total_tokens / speed)} {alone}, at {format_count(speed)} tokens/s"
     yield from _item("time", f"{time}; less with more peers")
     yield from _item("traffic", f"{format_bytes(sum(costs.round_bytes))} for each round, in both directions")
 
 
+def _memory(run: RunConfig, plan: HoldingPlan) -> Iterator[str]:
+    """What this peer needs for its own training, and what it may take beyond that to serve others."""
+    most, is_whole = plan.memory_plan, plan.fragment_span == (0, run.fragments)
+    without_room = replace(plan.planner, main_bytes=0, gpu_bytes=0)
+    needed = without_room.plan_span(plan.fragment_span, "", least=0 if is_whole else 1).memory_plan
+    gpu = f" and {format_bytes(most.gpu_limit_bytes)} on the GPU" if most.gpu_bytes else ""
+    available = f"{format_bytes(most.main_limit_bytes)}{gpu} available"
+    yield from _item("memory", f"needs {_size(needed)} ({available}) for {plan.description}")
+    if _size(most) != _size(needed):
+        use = "while it computes for peers that hold only a part of the model"
+        yield from _item("", f"optional: up to {_size(most)} in all, {use}. --max-memory limits that")
+
+
+def _size(memory: MemoryPlan) -> str:
+    gpu = f" and {format_bytes(memory.gpu_bytes)} on the GPU" if memory.gpu_bytes else ""
+    return format_bytes(memory.main_bytes) + gpu
+
+
 def _item(name: str, text: str) -> list[str]:
     margin = " " * NAME_WIDTH
-    return textwrap.wrap(text, PREVIEW_WIDTH, initial_indent=f"{name:<{NAME_WIDTH}}", subsequent_indent=margin)
+    return textwrap.wrap(
+        text, PREVIEW_WIDTH, initial_indent=f"{name:<{NAME_WIDTH}}", subsequent_indent=margin, break_on_hyphens=False
+    )

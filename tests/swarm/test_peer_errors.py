@@ -68,7 +68,8 @@ def test_a_bad_config_file_is_a_usage_error(run_peer: RunPeer, tmp_path: Path, c
     (["--initial-peers", "/ip4/1.2.3.4/tcp/5"], "bad address"),
     (["--new-swarm", "--initial-peers", DEAD], "cannot be used together"),
     (["--run", "x.yaml", "--initial-peers", DEAD], "only for --new-swarm"),
-    (["--new-swarm", "--bits", "8"], "decided by the swarm"),
+    (["--initial-peers", DEAD, "--bits", "8"], "decided by the swarm"),
+    (["--new-swarm", "--bits", "8"], "is a setting of the run file"),
     ([], "there is no run to resume"),
 ])  # fmt: skip
 def test_bad_flags_are_usage_errors(run_peer: RunPeer, tmp_path: Path, arguments: list[str], said: str) -> None:

@@ -9,12 +9,13 @@ import time
 import pytest
 
 from swarm import identity, invite
-from swarm.config import AccessConfig, PeerConfig
+from swarm.config import AccessConfig, DataConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.keys import Keypair
 from swarm.network.tickets import decode, encode
+from swarm.peer_options import parse_peer_config
 from swarm.train.life.access_file import accept_ticket, own_ticket, save_ticket
 from swarm.train.life.run_choice import with_owner
 from tests.swarm.network_support import RUN, key
@@ -186,3 +187,26 @@ def test_the_home_folder_is_that_of_the_peer(monkeypatch):
     assert str(invite.make_parser().parse_args([]).home) == PeerConfig().home
     monkeypatch.setenv("SWARM_HOME", "/elsewhere")
     assert str(invite.make_parser().parse_args([]).home) == "/elsewhere"
+
+
+@pytest.mark.parametrize("share_text", [False, True])
+def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, monkeypatch, share_text):
+    folder, run = make_home(tmp_path)
+    with Home.open(folder) as home:
+        save_run(dataclasses.replace(run, data=DataConfig(files=["notes"]), format=3, share_text=share_text), home)
+    assert invite.main(["--home", str(folder)]) == 0
+    piped = capsys.readouterr()
+    assert "--data" not in piped.out and ("--data FOLDER" in piped.err) != share_text
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert invite.main(["Ada L", "--home", str(folder)]) == 0
+    friend = parse_peer_config(shlex.split(capsys.readouterr().out)[3:], {})
+    assert (friend.name, friend.data) == ("Ada L", None if share_text else "FOLDER") and friend.ticket
+    assert "a name is for one person" in refused(capsys, invite, "ada", "--uses", "2", "--home", folder)
+
+
+def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("swarm.installation._origin", lambda: "")
+    monkeypatch.setattr(invite, "CHECKOUT", tmp_path)
+    assert invite.main(["--home", str(make_home(tmp_path)[0])]) == 0
+    said = capsys.readouterr().err
+    assert "scripts/join" not in said and "installs the same package" in said

@@ -1,153 +1,186 @@
-"""A model and a text become a run: its settings, its file in the home folder, and what it would do."""
+"""A model and a text become a run file in the home folder, and the same command finds it again."""
 
-from __future__ import annotations
-
+import json
+import os
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from swarm.config import PeerConfig, TrainConfig, load_run
-from swarm.data.readable_samples import parts_of_first
-from swarm.events import Check
+from swarm.config import PeerConfig, load_run
+from swarm.errors import ConfigError
 from swarm.host.home import Home
-from swarm.new_run.commented_yaml import commented_yaml
+from swarm.host.saved_run import save_run
+from swarm.new_run import settings
+from swarm.new_run.early_checks import check_early
 from swarm.new_run.from_model import run_from_model, write_run_file
-from swarm.new_run.preview import preview_run
-from swarm.new_run.settings import (
-    ExpectedSwarm,
-    choose_fragments,
-    choose_rounds,
-    choose_steps,
-    with_first_settings,
-    with_usual_embeddings,
-    without_whitening,
-)
-from tests.unit.asking.support import TEXT, adapted
+
+WITHOUT_INPUTS = """\
+name: letters
+format: 2
+model:
+  source: "~/model"
+tokenizer: "~/model"
+fragments: 2
+data:
+  files: ["~/letters"]
+  held_out_percent: 4
+train:
+  sequence_length: 128
+  batch_sequences: 1
+  learning_rate: 0.00005
+  warmup_tokens: 3600
+  total_tokens: 120_000
+  betas: [0.9, 0.998]
+averaging:
+  tokens_per_round: 6000
+  max_round_s: 60
+  bits: 4
+  outer_momentum: 0.65
+"""
+"""What commit 866728e writes for the `asked` fixture, without its comments."""
 
 
-@pytest.fixture
-def asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> PeerConfig:
-    """--new-swarm --model model --data letters, in a folder with both."""
-    monkeypatch.chdir(tmp_path)
-    adapted(tmp_path / "model")
-    (tmp_path / "letters").mkdir()
-    for number in range(10):
-        (tmp_path / "letters" / f"{number}.txt").write_text(f"Dear {number}, {TEXT * 50}")
-    return PeerConfig(new_swarm=True, model="model", data="letters", home=str(tmp_path / "home"))
+def start(config, **changes):
+    """(the run file that this command starts from, its line in the checklist, the warnings)"""
+    events = []
+    with Home.open(config.home) as home:
+        started = write_run_file(replace(config, **changes), home, events.append)
+    assert started == PeerConfig(new_swarm=True, run=started.run, home=config.home)
+    return Path(started.run), events[1].text, [event.text for event in events if event.kind == "warning"]
 
 
-@pytest.mark.parametrize("lora", [False, True])
-def test_the_file_is_the_run_and_says_what_each_setting_does(asked: PeerConfig, tmp_path: Path, lora: bool) -> None:
-    asked = PeerConfig(**{**vars(asked), "lora": lora})
-    said: list[Check] = []
-    with Home.open(asked.home) as home:
-        start = write_run_file(asked, home, said.append)
-        file = Path(str(start.run))
-        assert file == tmp_path / "home" / "run-files" / "letters.yaml" and str(file) in said[1].text
-        run, size = run_from_model(asked)
-        assert load_run(file) == run and run.name == "letters" and run.format == 3 and run.fragments == 2
-        assert size.documents == 10 and size.tokens == pytest.approx(10 * 50 * len(TEXT), rel=0.01)
-        assert run.train.total_tokens == pytest.approx(3 * size.tokens, rel=0.05) and run.train.sequence_length == 128
-        assert (run.model.lora is not None) == lora
-        assert (start.new_swarm, start.model, start.data, start.lora) == (True, None, None, False)
-        text = file.read_text()
-        assert f"--new-swarm --run {file}" in text and "# if the loss jumps" in text
-
-        assert write_run_file(asked, home, said.append) == start, "the same line resumes the same run"
-        file.write_text(text.replace("total_tokens", "# mine\n  total_tokens"))
-        assert str(write_run_file(asked, home, said.append).run).endswith("letters-2.yaml")
-        assert "# mine" in file.read_text()
+def put(config, name, text):
+    file = Path(config.home, "run-files", name)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text(text)
+    return file
 
 
-def test_the_preview_shows_text_samples_memory_and_time_and_writes_nothing(asked: PeerConfig, tmp_path: Path) -> None:
-    before = sorted(tmp_path.rglob("*"))
-    lines = list(preview_run(asked))
-    assert sorted(tmp_path.rglob("*")) == before and all(len(line) <= 80 for line in lines)
-    text = "\n".join(lines)
-    assert "10 texts, about 39.6k tokens" in text and text.count("\n  learnt | ") > 3 and "sample 3, 128 tokens" in text
-    assert [line.split()[0] for line in lines if line[:1].isalpha() and "sample" not in line] == [
-        "run", "files", "text", "device", "memory", "time", "traffic",
-    ]
+def edit(file, old, new):
+    assert old in file.read_text()
+    file.write_text(file.read_text().replace(old, new))
 
 
-def test_a_question_is_given_and_its_answer_is_learnt() -> None:
-    assert parts_of_first([(0, 9)]) == [(True, 9)]
-    assert parts_of_first([(4, 9), (2, 5)]) == [(False, 4), (True, 5)]
-    assert parts_of_first([(0, 1), (-3, 7), (-2, 5), (8, 8)]) == [(False, 4), (True, 4), (False, 2), (True, 3)]
+def test_the_file_is_the_run_and_says_what_each_setting_does(asked, tmp_path):
+    file, line, warnings = start(asked)
+    assert file == tmp_path / "home/run-files/letters.yaml" and not warnings
+    assert line.startswith("~/home/run-files/letters.yaml: ") and line.endswith("times your text")
+    run = load_run(file)
+    assert run == run_from_model(asked)[0] and (run.access.join, run.share_text) == ("open", False)
+    assert "--new-swarm --run ~/home/run-files/letters.yaml" in file.read_text()
+    assert "# if the loss jumps" in file.read_text()
 
 
-def test_steps_and_rounds_fit_the_amount_of_text() -> None:
-    assert choose_steps(400, most=1024) == TrainConfig(
-        sequence_length=64, batch_sequences=1, total_tokens=19_000, warmup_tokens=570
+def test_the_options_arrive_in_the_run(asked):
+    rows = [{"ask": f"What is {number}?", "say": f"It is {number}. " * 20} for number in range(100)]
+    Path("pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    asked = replace(
+        asked, data="pairs.jsonl", lora=True, private=True, share_text=True, learning_rate=1.2345e-5, epochs=7.0,
+        text_field="say", prompt_field="ask",
     )
-    large = choose_steps(30_000_000, most=1024)
-    assert (large.sequence_length, large.batch_sequences, large.total_tokens) == (1024, 8, 90_000_000)
-    assert choose_steps(400, most=512, least=100).sequence_length == 128, "a chat stays whole"
-    rounds = choose_rounds(large, round_bytes={4: 1_000_000})
-    assert rounds.tokens_per_round == 660_000 and rounds.max_round_s == 60
-    assert choose_rounds(large, round_bytes={4: 67_000_000}).max_round_s == 540, "a home connection needs the time"
+    run, (chosen, size) = load_run(start(asked)[0]), run_from_model(asked)
+    [source] = run.sources.values()
+    assert run == chosen and run.access.join == "invite" and run.share_text and run.model.lora is not None
+    assert (run.train.learning_rate, source.text_field, source.prompt_field) == (1.2345e-5, "say", "ask")
+    assert run.train.total_tokens == pytest.approx(7 * size.tokens, rel=0.05)
 
 
-def test_a_large_model_has_more_fragments_and_a_small_one_not_more_than_layers() -> None:
-    sizes = {(2, 10**6): 2, (30, 135 * 10**6): 4, (28, 6 * 10**9): 28}
-    assert {size: choose_fragments(*size) for size in sizes} == sizes
+def test_the_same_command_finds_its_file_whatever_would_be_chosen_now(asked, monkeypatch):
+    commands = [{}, {"lora": True}, {"private": True}, {"epochs": 2.0}]
+    files = [start(asked, **changes)[0] for changes in commands]
+    assert [file.stem for file in files] == ["letters", "letters-2", "letters-3", "letters-4"]
+    monkeypatch.delattr(settings, "choose_settings")
+    assert [start(asked, **changes)[::2] for changes in commands] == [(file, []) for file in files]
+    monkeypatch.chdir("letters")
+    assert start(asked, model="../model", data="~/letters", expected_peers=8)[0] == files[0]
 
 
-@pytest.mark.parametrize("upload, bits", [(12_500_000, 4), (1_250_000, 2), (750_000, 1), (50_000, 1)])
-def test_a_thinner_line_gets_fewer_bits(upload, bits):
-    sizes = {4: 67_000_000, 2: 34_000_000, 1: 22_000_000}
-    assert choose_rounds(TrainConfig(), round_bytes=sizes, expected=ExpectedSwarm(4, upload)).bits == bits
+def test_an_edited_file_is_used_and_never_passed_over(asked):
+    file = start(asked)[0]
+    edit(file, "join: open", "join: invite")
+    assert start(asked)[0] == file and start(asked)[1].endswith("with your edits")
+    with pytest.raises(ConfigError, match=r"you have edited ~/home/run-files/letters\.yaml") as caught:
+        start(asked, epochs=2.0)
+    assert "differs in --epochs" in caught.value.why and "--run ~/home/run-files/letters.yaml" in caught.value.do
+    edit(file, "total_tokens:", "totl_tokens:")
+    with pytest.raises(ConfigError, match=r"letters\.yaml: unknown key 'train\.totl_tokens'"):
+        start(asked)
 
 
-def test_each_of_more_peers_gets_as_many_steps():
-    assert [choose_steps(2_200_000, most=1024, peers=peers).batch_sequences for peers in (1, 4, 16)] == [8, 8, 2]
-    train = TrainConfig(sequence_length=100, batch_sequences=1, total_tokens=10**8)
-    assert choose_rounds(train, round_bytes={4: 1}, expected=ExpectedSwarm(16, 10**6)).tokens_per_round == 32_000
+def test_an_edited_file_of_another_command_is_mentioned(asked):
+    plain, adapters = start(asked)[0], start(asked, lora=True)[0]
+    edit(adapters, "join: open", "join: invite")
+    file, _, [warning] = start(asked)
+    assert file == plain and "letters-2.yaml is not used by this command" in warning
 
 
-def test_a_run_that_an_older_version_chose_is_resumed_unless_another_is_asked_for(asked):
-    run, size = run_from_model(asked)
+def test_a_run_is_never_open_if_the_command_says_private(asked):
+    file = start(asked, private=True)[0]
+    assert check_early(PeerConfig(new_swarm=True, run=str(file), private=True)) == ""
+    edit(file, "join: invite", "join: open")
+    with pytest.raises(ConfigError, match="--private does not agree with the run file"):
+        start(asked, private=True)
+    for options, advice in [
+        ({"run": str(file), "private": True}, "set `access: {join: invite}` there"),
+        ({"run": str(file), "share_text": True}, "set `share_text: true`"), ({"private": True}, "copy the file"),
+    ]:
+        with pytest.raises(ConfigError, match="does not agree with the run file") as caught:
+            check_early(PeerConfig(new_swarm=True, **options))
+        assert advice in caught.value.do
+
+
+def test_changed_text_is_reported_and_the_run_is_kept(asked):
+    file = start(asked)[0]
+    os.utime("letters/0.txt")
+    assert start(asked)[2] == []
+    edit(Path("letters/0.txt"), "Dear", "Deer")
+    assert "still 10 files, 39.6 kB, with other content" in start(asked)[2][0]
+    Path("letters/new.txt").write_text("News. " * 10_000)
+    found, _, [warning] = start(asked)
+    assert found == file and "was 10 files, 39.6 kB; is 11 files, 99.6 kB" in warning and "swarm export" in warning
+
+
+def test_changed_shared_text_gets_settings_of_its_own_unless_the_file_is_edited(asked):
+    asked = replace(asked, share_text=True)
+    first = start(asked)[0]
+    Path("letters/new.txt").write_text("News. " * 10_000)
+    second = start(asked)[0]
+    assert load_run(second).train.total_tokens > load_run(first).train.total_tokens
+    Path("letters/new.txt").unlink()
+    assert start(asked)[::2] == (first, [])
+    edit(first, "join: open", "join: invite")
+    Path("letters/9.txt").unlink()
+    file, _, [warning] = start(asked)
+    assert file == first and "train.total_tokens" in warning
+
+
+def test_a_file_without_stored_inputs_is_recognised_by_its_content(asked):
+    file = put(asked, "letters.yaml", WITHOUT_INPUTS)
+    for options in ({}, {"expected_peers": 8}, {"expected_upload": 10**6}):
+        assert start(asked, **options)[::2] == (file, [])
+    assert file.read_text() == WITHOUT_INPUTS
+    for options in ({"lora": True}, {"private": True}, {"learning_rate": 1e-4}):
+        other, _, [warning] = start(asked, **options)
+        assert other != file and "letters.yaml is not used by this command" in warning
+    os.utime("letters/3.txt", (file.stat().st_mtime + 5,) * 2)
+    assert "1 of 10 files were modified" in start(asked)[2][0]
+
+
+def test_of_several_such_files_the_one_that_the_command_has_started_is_used(asked):
+    edited = put(asked, "letters.yaml", WITHOUT_INPUTS + "access: {join: invite}\n")
+    plain = put(asked, "letters-2.yaml", WITHOUT_INPUTS)
+    whitened = put(asked, "letters-3.yaml", WITHOUT_INPUTS + "  whiten: true\n")
     with Home.open(asked.home) as home:
-        file = home.path / "run-files" / "letters.yaml"
-        file.parent.mkdir()
-        file.write_text(commented_yaml(with_first_settings(run), size, file=str(file)))
-        assert "betas" not in file.read_text() and run.train.betas == (0.9, 0.998)
-        assert write_run_file(asked, home, print).run == str(file)
-        other = write_run_file(PeerConfig(**{**vars(asked), "expected_peers": 1}), home, print)
-        assert load_run(other.run).averaging.tokens_per_round == 2_600 and other.expected_peers is None
+        for run in map(load_run, (plain, whitened)):
+            save_run(replace(run, model=replace(run.model, source="ada/model")), home)
+    file, _, warnings = start(asked)
+    assert file == plain and any("--run ~/home/run-files/letters.yaml" in warning for warning in warnings)
+    assert start(asked, expected_peers=4)[0] == whitened
+    assert start(asked, private=True)[0] == edited
 
 
-@pytest.mark.parametrize("peers, lora, whitens", [
-    (None, False, False), (3, False, False), (4, False, True), (8, False, True), (8, True, False),
-])
-def test_four_expected_peers_that_train_all_weights_whiten(asked, peers, lora, whitens):
-    asked = PeerConfig(**{**vars(asked), "expected_peers": peers, "lora": lora})
-    with Home.open(asked.home) as home:
-        run = load_run(write_run_file(asked, home, print).run)
-    assert run == run_from_model(asked)[0]
-    assert (run.averaging.whiten, run.averaging.outer_learning_rate) == ((True, 2.5) if whitens else (False, None))
-    assert run.train.embeddings_differ == (whitens and peers == 8)
-
-
-@pytest.mark.parametrize("older", [with_usual_embeddings, without_whitening])
-def test_a_run_of_many_peers_that_began_with_usual_embeddings_is_resumed(asked, older):
-    asked = PeerConfig(**{**vars(asked), "expected_peers": 8})
-    run, size = run_from_model(asked)
-    with Home.open(asked.home) as home:
-        file = home.path / "run-files" / "letters.yaml"
-        file.parent.mkdir()
-        file.write_text(commented_yaml(older(run), size, file=str(file)))
-        assert "embedding" not in file.read_text() and write_run_file(asked, home, print).run == str(file)
-
-
-def test_a_run_that_began_without_whitening_is_resumed(asked):
-    with Home.open(asked.home) as home:
-        began = write_run_file(asked, home, print).run
-        assert write_run_file(PeerConfig(**{**vars(asked), "expected_peers": 4}), home, print).run == began
-
-
-def test_a_whitened_run_is_resumed_after_a_plain_one_in_the_same_home(asked):
-    four = PeerConfig(**{**vars(asked), "expected_peers": 4})
-    with Home.open(asked.home) as home:
-        first, plain, again = (write_run_file(config, home, print).run for config in (four, asked, four))
-    assert first == again != plain
+def test_damaged_inputs_do_not_lose_the_run(asked):
+    file = start(asked, lora=True, private=True)[0]
+    file.with_suffix(".inputs.json").write_text('{"options": ')
+    assert start(asked, lora=True, private=True)[0] == file

@@ -1,0 +1,191 @@
+"""The run files that `--model` has written into a home folder, and which of them a command means.
+
+    run-files/letters.yaml         the run config, which the user may edit
+    run-files/letters.inputs.json  the options and the text that it was written for
+
+A command finds its file by these inputs, so it resumes the same run whatever settings a later version would choose.
+A file without stored inputs is recognised by its content.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import itertools
+import json
+import os
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.config_reader import dataclass_from_dict
+from swarm.errors import ConfigError
+from swarm.host.home import atomic_write
+from swarm.host.saved_run import saved_runs
+from swarm.new_run.chosen_text import ChosenText, TextFingerprint, with_tilde
+
+RUN_FILES = "run-files"
+"""Folder in the home folder."""
+_WHITENED_FROM_PEERS, _EMBEDDINGS_FROM_PEERS = 4, 8
+"""Values of `--expected-peers` from which files without stored inputs have these settings."""
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """The options of a command that decide which run it starts."""
+
+    model: str
+    data: str
+    lora: bool = False
+    chat: bool = False
+    private: bool = False
+    share_text: bool = False
+    learning_rate: float | None = None
+    epochs: float | None = None
+    text_field: str | None = None
+    prompt_field: str | None = None
+    expected_upload: int | None = None
+
+    def differences(self, other: RunOptions) -> list[str]:
+        """The flags whose values differ."""
+        return [f"--{key.replace('_', '-')}" for key, value in vars(self).items() if value != getattr(other, key)]
+
+
+@dataclass(frozen=True)
+class StoredInputs:
+    options: RunOptions
+    text: TextFingerprint
+    file_digest: str
+    """SHA-256 of the run file as it was written"""
+
+
+@dataclass(frozen=True)
+class RunFile:
+    path: Path
+    inputs: StoredInputs | None
+
+    def __str__(self) -> str:
+        return with_tilde(str(self.path))
+
+    @property
+    def is_edited(self) -> bool:
+        """False where that is not known."""
+        return self.inputs is not None and self.inputs.file_digest != _digest(self.path.read_bytes())
+
+
+def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
+    assert config.model is not None, "only for commands with --model"
+    folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
+    values = {field.name: getattr(config, field.name) for field in dataclasses.fields(RunOptions)}
+    model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
+    return RunOptions(**values | {"model": _normalised(model), "data": _normalised(text.pattern)})
+
+
+def list_run_files(home: Path, name: str) -> list[RunFile]:
+    """The files for texts of this name, in the order in which they were written."""
+    numbered = {}
+    for path in (home / RUN_FILES).glob(f"{name}*.yaml"):
+        if (match := re.fullmatch(rf"{name}(?:-([0-9]+))?", path.stem)) and path.is_file():
+            numbered[path] = int(match[1] or 1)
+    return [RunFile(path, _read_inputs(path)) for path in sorted(numbered, key=numbered.__getitem__)]
+
+
+def add_run_file(
+    home: Path, name: str, content: Callable[[Path], str], options: RunOptions, text: TextFingerprint
+) -> RunFile:
+    """Write `content(path)` and its inputs under the first name that is free. Raises HomeError."""
+    folder = home / RUN_FILES
+    folder.mkdir(exist_ok=True)
+    paths = (folder / (f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml") for number in itertools.count(1))
+    path = next(path for path in paths if not path.exists())
+    written = content(path).encode()
+    inputs = StoredInputs(options, text, _digest(written))
+    # the inputs first: without their run file they are ignored, so a crash between the two writes does no harm
+    atomic_write(_inputs_path(path), json.dumps(dataclasses.asdict(inputs), indent=1).encode())
+    atomic_write(path, written)
+    return RunFile(path, inputs)
+
+
+def matching_files(
+    files: list[RunFile], options: RunOptions, text: TextFingerprint, *, home: Path, expected_peers: int | None
+) -> list[RunFile]:
+    """The files that a command with these options may mean, the most likely one first. Raises ConfigError where only a
+    file that cannot be read may be meant."""
+    stored = [(file, file.inputs.text) for file in files if file.inputs is not None and file.inputs.options == options]
+    if options.share_text:  # other text is another run in any case, so it gets settings of its own
+        return [file for file, of in stored if of == text] or [file for file, _ in stored if file.is_edited][-1:]
+    if stored:
+        return [file for file, _ in stored]
+    return _matching_by_content([file for file in files if file.inputs is None], options, home, expected_peers or 0)
+
+
+def _matching_by_content(files: list[RunFile], options: RunOptions, home: Path, peers: int) -> list[RunFile]:
+    runs, errors = {}, []
+    for file in reversed(files):
+        try:
+            runs[file] = load_run(file.path)
+        except ConfigError as error:
+            errors.append(error)
+    found = [file for file, run in runs.items() if _describes(run, options)]
+    if errors and not found:
+        raise errors[0]
+    started = [_settings(run) for run in saved_runs(home)]
+
+    def rank(file: RunFile) -> tuple[bool, bool, bool, int]:
+        run, settings = runs[file], _settings(runs[file])
+        return (
+            settings not in started,
+            run.averaging.whiten != (peers >= _WHITENED_FROM_PEERS and not options.lora),
+            run.train.embeddings_differ != (peers >= _EMBEDDINGS_FROM_PEERS and not options.lora),
+            started.index(settings) if settings in started else 0,
+        )
+
+    return sorted(found, key=rank)
+
+
+def _describes(run: RunConfig, options: RunOptions) -> bool:
+    """Whether a run config has the model, the text and the kind of training that the options ask for."""
+    sources = run.named_sources()
+    files = [_normalised(pattern) for source in sources.values() for pattern in source.files]
+    return (
+        _normalised(run.model.source or "") == options.model and files == [options.data]
+        and (run.model.lora is not None) == options.lora and ("chats" in sources) == options.chat
+        and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
+        and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
+        and all(options.text_field in (None, source.text_field) for source in sources.values())
+        and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())
+    )
+
+
+def is_private(run: RunConfig) -> bool:
+    return run.access is not None and run.access.join == "invite"
+
+
+def _normalised(name: str) -> str:
+    """One spelling for a path, from whichever folder the command was given. A hub id stays as it is."""
+    return with_tilde(os.path.normpath(os.path.expanduser(name))) if name.startswith(("/", "~")) else name
+
+
+def _settings(run: RunConfig) -> tuple[object, ...]:
+    """What a run file and the run that was started from it have in common."""
+    return run.name, run.model.lora, run.named_sources(), run.train, run.averaging, is_private(run)
+
+
+def _read_inputs(run_file: Path) -> StoredInputs | None:
+    """None where they are missing or damaged."""
+    try:
+        document = json.loads(_inputs_path(run_file).read_bytes())
+        inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")
+    except (OSError, ValueError, ConfigError):
+        return None
+    return inputs
+
+
+def _inputs_path(run_file: Path) -> Path:
+    return run_file.with_suffix(".inputs.json")
+
+
+def _digest(content: bytes) -> str:
+    return hashlib.sha256(content).hexdigest()

@@ -1,0 +1,114 @@
+"""What the starter of a run is told once its id is known: who can join, and whether earlier training is unused."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from swarm.config import PeerConfig, RunConfig, load_run, run_from_json
+from swarm.errors import SwarmError
+from swarm.events import Check, Warning
+from swarm.host.home import Home
+from swarm.host.presets import run_file
+from swarm.host.saved_run import saved_runs
+from swarm.model.hf_folder import RUN_FILE
+from swarm.new_run.chosen_text import with_tilde
+from swarm.new_run.run_files import is_private
+from swarm.program import default_home, start_words
+from swarm.train.storage.checkpoint import MANIFEST
+from swarm.units import format_count
+
+MAX_CHANGES_SHOWN = 3
+_DERIVED_KEYS = {
+    "text_digest": "the shared text", "tokenizer_digest": "the tokenizer", "model.config": "the model",
+    "initial_digests": "the initial weights", "base_digests": "the frozen model",
+}
+"""Keys that the starting peer fills in, and what a change in them means to a user."""
+
+
+def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Check | Warning]:
+    """Events for a peer that has started `run` with `config`, which is the config that the user gave."""
+    yield Check("access", describe_access(run), 0.0)
+    if trained_tokens(home, run):
+        return
+    for earlier in saved_runs(home.path):
+        if _is_related(earlier, run) and (tokens := trained_tokens(home, earlier)):
+            if not _starts_from_export(config, earlier):
+                yield from _restart_notes(config, run, earlier, tokens, home)
+            return
+
+
+def describe_access(run: RunConfig) -> str:
+    if is_private(run):
+        return "private: only people that you invite can join"
+    text = ", and gets your text" if run.share_text else ""
+    return f"open: anyone who has the address can join{text} (see --private)"
+
+
+def trained_tokens(home: Home, run: RunConfig) -> int:
+    """Tokens in the newest checkpoint of a run; 0 if it has none."""
+    folder = home.run_folder(run.run_id, make=False)
+    for manifest in sorted(folder.glob(f"checkpoints/[0-9]*/{MANIFEST}"), reverse=True):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            return max(int(fragment["tokens"]) for fragment in json.loads(manifest.read_bytes())["fragments"])
+    return 0
+
+
+def _is_related(earlier: RunConfig, run: RunConfig) -> bool:
+    """Whether a user could take `run` for a continuation of `earlier`."""
+    same_start = (earlier.initial_digests, earlier.base_digests) == (run.initial_digests, run.base_digests)
+    return earlier.name == run.name or (same_start and earlier.named_sources() == run.named_sources())
+
+
+def _starts_from_export(config: PeerConfig, earlier: RunConfig) -> bool:
+    with contextlib.suppress(OSError, SwarmError):
+        source = config.model or load_run(run_file(config.run)).model.source or ""
+        return run_from_json((Path(source).expanduser() / RUN_FILE).read_bytes()).run_id == earlier.run_id
+    return False
+
+
+def _restart_notes(
+    config: PeerConfig, run: RunConfig, earlier: RunConfig, tokens: int, home: Home
+) -> Iterator[Warning]:
+    is_default = home.path == default_home().expanduser().absolute()
+    where = f"--run-id {earlier.run_id}" + ("" if is_default else f" --home {shlex.quote(str(home.path))}")
+    folder = f"./{earlier.run_id}"
+    if config.model is not None:
+        then = f"repeat this command with --model {folder}"
+    else:
+        then = f"set model.source to {folder} in {with_tilde(str(run_file(config.run)))} and start it again"
+    yield Warning(
+        f"this is a new run: it does not use the {format_count(tokens)} tokens that {earlier.run_id} has trained, and "
+        f"friends need a new line. Changed: {_changes(earlier, run)}"
+    )
+    yield Warning(f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`")
+    yield Warning(f"to go on from its weights, run `{start_words('export')} {folder} {where}`, then {then}")
+
+
+def _changes(earlier: RunConfig, run: RunConfig) -> str:
+    before, after = (dict(_flattened(dataclasses.asdict(one), "")) for one in (earlier, run))
+    keys = [key for key in before | after if before.get(key) != after.get(key) and key not in ("nonce", "access.owner")]
+    settings = [
+        f"{key} {_shown(before.get(key))} -> {_shown(after.get(key))}" for key in keys if key not in _DERIVED_KEYS
+    ]
+    changes = settings or [_DERIVED_KEYS[key] for key in keys] or ["its owner or its nonce"]
+    more = len(changes) - MAX_CHANGES_SHOWN
+    return ", ".join(changes[:MAX_CHANGES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+
+
+def _flattened(document: dict[str, Any], at: str) -> Iterator[tuple[str, Any]]:
+    for key, value in document.items():
+        if isinstance(value, dict) and at + key not in _DERIVED_KEYS:
+            yield from _flattened(value, f"{at}{key}.")
+        else:
+            yield at + key, value
+
+
+def _shown(value: object) -> str:
+    text = "none" if value is None else value if isinstance(value, str) else json.dumps(value)
+    return text if len(text) <= 40 else f"...{text[-37:]}"

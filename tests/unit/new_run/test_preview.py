@@ -1,0 +1,44 @@
+"""What `--check` says about a run."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+from swarm.data.readable_samples import parts_of_first
+from swarm.host.home import Home
+from swarm.new_run.from_model import write_run_file
+from swarm.new_run.preview import preview_run
+from swarm.units import parse_bytes
+
+
+def test_the_preview_shows_text_samples_memory_and_time_and_writes_nothing(asked, tmp_path):
+    before = sorted(tmp_path.rglob("*"))
+    lines = list(preview_run(asked))
+    assert sorted(tmp_path.rglob("*")) == before and all(len(line) <= 80 for line in lines)
+    text = "\n".join(lines)
+    assert "10 texts, about 39.6k tokens" in text and text.count("\n  learnt | ") > 3
+    assert re.search(r"sample 3, \d+ tokens", text) and re.search(r"time +about [\d.]+ (s|min|h) alone", text)
+    assert [line.split()[0] for line in lines if line[:1].isalpha() and "sample" not in line] == [
+        "run", "access", "files", "text", "device", "memory", "time", "traffic",
+    ]
+    needed, most = re.search(r"needs ([\d.]+ \w+).*optional: up to ([\d.]+ \w+)", text, re.DOTALL).groups()
+    assert parse_bytes(needed) < parse_bytes(most) and "open: anyone" in text
+
+
+def test_the_preview_is_of_the_edited_file_and_names_the_files_that_are_left_out(asked):
+    pictures = [f"picture-{number}.png" for number in range(4)]
+    for name in pictures:
+        Path("letters", name).write_bytes(b"\x89PNG\0\0" * 100)
+    asked = replace(asked, share_text=True)
+    with Home.open(asked.home) as home:
+        file = Path(write_run_file(asked, home, lambda event: None).run)
+    file.write_text(file.read_text().replace("join: open", "join: invite"))
+    text = " ".join(" ".join(preview_run(asked)).split())
+    assert "letters.yaml, with your edits" in text and "access private" in text and "sent to everyone" in text
+    assert "left out 4 of 14 files" in text and ", ".join(pictures) in text
+
+
+def test_a_question_is_given_and_its_answer_is_learnt() -> None:
+    assert parts_of_first([(0, 9)]) == [(True, 9)]
+    assert parts_of_first([(4, 9), (2, 5)]) == [(False, 4), (True, 5)]
+    assert parts_of_first([(0, 1), (-3, 7), (-2, 5), (8, 8)]) == [(False, 4), (True, 4), (False, 2), (True, 3)]

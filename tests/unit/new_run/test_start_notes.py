@@ -1,0 +1,77 @@
+"""A start says who can join, and never drops earlier training without saying how to keep it."""
+
+import json
+import re
+import shlex
+from dataclasses import replace
+
+import pytest
+
+from swarm import export
+from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, canonical_json
+from swarm.host.home import Home
+from swarm.host.saved_run import save_run
+from swarm.new_run.start_notes import start_notes
+from swarm.peer_options import parse_peer_config
+
+FIRST = RunConfig(name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=3)
+CHANGED = replace(FIRST, train=TrainConfig(learning_rate=1e-4))
+ONE_LINE = PeerConfig(new_swarm=True, model="ada/model", data="notes")
+
+
+@pytest.fixture
+def home(tmp_path):
+    with Home.open(tmp_path / "my home") as opened:
+        yield opened
+
+
+def store(home, run, tokens):
+    folder = save_run(run, home) / "checkpoints" / "000001"
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "manifest.json").write_text(json.dumps({"fragments": [{"tokens": tokens}]}))
+
+
+def warnings(home, run, config=ONE_LINE):
+    save_run(run, home)
+    return [event.text for event in start_notes(config, run, home) if event.kind == "warning"]
+
+
+@pytest.mark.parametrize(("changes", "said"), [
+    ({}, "open: anyone who has the address can join (see --private)"),
+    ({"access": AccessConfig(), "share_text": True}, "open: anyone who has the address can join, and gets your text"),
+    ({"access": AccessConfig(join="invite")}, "private: only people that you invite"),
+])
+def test_the_start_says_who_can_join(home, changes, said):
+    [check] = start_notes(ONE_LINE, replace(FIRST, **changes), home)
+    assert check.name == "access" and check.text.startswith(said)
+
+
+def test_a_changed_run_says_what_is_not_used_and_gives_commands_that_parse(home):
+    store(home, FIRST, 73_000)
+    what, resume, go_on = warnings(home, CHANGED)
+    assert f"does not use the 73k tokens that {FIRST.run_id} has trained" in what
+    assert what.endswith("Changed: train.learning_rate 0.001 -> 0.0001")
+    resumed = parse_peer_config(shlex.split(re.search("swarm peer (.*)`", resume)[1]), {})
+    assert resumed == PeerConfig(run_id=FIRST.run_id, home=str(home.path))
+    options = export.make_parser().parse_args(shlex.split(re.search("swarm export (.*)`", go_on)[1]))
+    assert (options.run_id, options.home) == (FIRST.run_id, home.path) and go_on.endswith(f"--model ./{options.out}")
+    assert "set model.source to ./notes-" in warnings(home, CHANGED, PeerConfig(new_swarm=True, run="notes.yaml"))[2]
+
+
+def test_changed_shared_text_and_a_changed_name_count_as_changes(home):
+    shared = replace(FIRST, share_text=True, text_digest="a" * 64)
+    store(home, shared, 1)
+    assert warnings(home, replace(shared, text_digest="b" * 64))[0].endswith("Changed: the shared text")
+    assert warnings(home, replace(shared, name="other"))[0].endswith("Changed: name notes -> other")
+
+
+def test_there_is_no_warning_where_no_training_is_dropped(home, tmp_path):
+    store(home, FIRST, 0)
+    assert warnings(home, CHANGED) == [], "nothing was trained"
+    store(home, FIRST, 5)
+    assert warnings(home, FIRST) == [], "the same run"
+    assert warnings(home, replace(FIRST, name="poems", data=DataConfig(files=["poems"]))) == [], "an unrelated run"
+    (tmp_path / "run.json").write_bytes(canonical_json(FIRST))
+    assert warnings(home, CHANGED, replace(ONE_LINE, model=str(tmp_path))) == [], "it starts from the export"
+    store(home, CHANGED, 5)
+    assert warnings(home, CHANGED) == [], "it is resumed"
