@@ -1,7 +1,7 @@
 """swarm invite: print the line with which a friend joins a run that is only for invited people.
 
     swarm invite                          for one person, within a week
-    swarm invite ada                      the same, and their peer is called "ada"
+    swarm invite ada                      the same, with a name for their peer
     swarm invite --uses 20 --expires 30d  for a group
     swarm invite --role delegate          for somebody who may invite others
 
