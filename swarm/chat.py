@@ -25,7 +25,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import SwarmError
-from swarm.inference.model_options import add_options, at_least_zero, check_options, positive
+from swarm.inference.model_options import add_options, at_least_zero, check_options, chosen_checkpoint, positive
 from swarm.program import CommandParser, guarded, start
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ def run(options: argparse.Namespace) -> int:
     with _ends_at_once(), opened_model.open_model(
         options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
         device=options.device, join_timeout_s=options.join_timeout_s, say=_print_stderr,
+        which=chosen_checkpoint(options),
     ) as asked:
         if options.plain:
             asked = dataclasses.replace(asked, prompt_format=dataclasses.replace(asked.prompt_format, is_chat=False))

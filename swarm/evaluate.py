@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.inference.model_options import add_options, check_options, positive
+from swarm.inference.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.installation import require
 from swarm.program import CommandParser, guarded, start
 
@@ -51,6 +51,7 @@ def run(options: argparse.Namespace) -> int:
     with opened_model.open_model(
         options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
         device=options.device, join_timeout_s=options.join_timeout_s, say=_print_stderr,
+        which=chosen_checkpoint(options),
     ) as asked:
         found = evaluate(asked, options)
     if options.card:

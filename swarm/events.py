@@ -146,7 +146,13 @@ class Validation(Event):
     questions: int = 0
     """0 for plain text"""
     samples: list[dict[str, str]] = field(default_factory=list)
-    """`prompt` and `text`: what the model writes after the same prompts each time"""
+    """`prompt` and `text`: what the model writes after the same prompts each time. Empty if there was no time"""
+    targets: int = 0
+    """tokens over which `loss` is the mean"""
+    held_out: str = ""
+    """digest of the text; only results with the same one can be compared"""
+    weights_time: float = 0.0
+    """seconds since 1970 at which these were the swarm's newest weights; 0 if that is not known"""
 
 
 @dataclass(frozen=True)

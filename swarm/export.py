@@ -3,8 +3,8 @@
     swarm export my-model                               of your peer
     swarm export my-model --initial-peers /ip4/203...   of any swarm
 
-From a home folder it takes the newest checkpoint; the peer may run or not. From a live swarm it downloads and checks
-the model as a newcomer does.
+From a home folder it takes the newest checkpoint, or the best one if the run is complete and has overfitted; the peer
+may run or not. From a live swarm it downloads and checks the model as a newcomer does.
 
 AutoModelForCausalLM.from_pretrained("my-model") then loads it without any code of ours. Its model card (README.md) says
 what it was trained on and how to use it.
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError
+from swarm.inference.model_options import add_checkpoint_options, chosen_checkpoint
 from swarm.program import CommandParser, default_home, guarded, start
 
 if TYPE_CHECKING:
@@ -59,14 +60,15 @@ def run(options: argparse.Namespace) -> int:
             join_timeout_s=options.join_timeout_s, with_base=not options.adapter,
         )
     else:
-        path = global_weights.best_checkpoint(options.home, options.run_id) if options.best else options.home
         found = global_weights.from_folder(
-            path, run_id=options.run_id, base=options.base, with_base=not options.adapter, say=say
+            options.home, run_id=options.run_id, base=options.base, with_base=not options.adapter, say=say,
+            which=chosen_checkpoint(options),
         )
     result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter)
     if not options.json:
-        versions = ", ".join(map(str, result["versions"]))
-        print(f"{result['run_id']}: {result['tokens']:,} tokens, versions {versions}, written to {result['folder']}")
+        versions, which = ", ".join(map(str, result["versions"])), " (the best checkpoint)" if found.is_best else ""
+        what = f"{result['tokens']:,} tokens{which}, versions {versions}"
+        print(f"{result['run_id']}: {what}, written to {result['folder']}")
     if options.evaluate:
         result |= evaluate_export(found.run, options.out, options.prompt, found.files)
         if not options.json:
@@ -94,6 +96,7 @@ def write(
         "versions": [state.version for state in found.states],
         "digests": [state.digest for state in found.states],
         "names": found.names,
+        "is_best": found.is_best,
         "folder": str(out.expanduser().resolve()),
     }
 
@@ -179,9 +182,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--base", metavar="DIR",
         help="folder with the frozen model of a run with adapters, where it is neither on the hub nor known to --home",
     )
-    parser.add_argument(
-        "--best", action="store_true", help="the checkpoint that did best on held-out text, and not the newest one"
-    )
+    add_checkpoint_options(parser)
     parser.add_argument(
         "--adapter", action="store_true",
         help="write only the adapters of a run that trains adapters, for PEFT, vLLM or llama.cpp",

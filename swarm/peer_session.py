@@ -152,6 +152,7 @@ class PeerSession:
                 config = write_run_file(config, self._home, bus.emit)
             peer = stack.enter_context(contextlib.closing(Participant(config, self._home, bus)))
             peer.join(on_run=self._keep_journal)
+        self._dashboard.recall_validations(peer.entry.folder)
         self._dashboard.watch(peer)
         return peer
 

@@ -9,7 +9,9 @@ import shutil
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import Literal
 
 import torch
 
@@ -34,9 +36,15 @@ from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.life import report, run_choice
 from swarm.train.life.contributor_book import read_names
 from swarm.train.storage import checkpoint
+from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import JOURNAL_FILE
+from swarm.ui.status import validation_line
 
 Say = Callable[[str], None]
+Which = Literal["newest", "best", "auto"]
+"""auto: the newest checkpoint, unless the run is complete and the best one is clearly better"""
+BEST_BY_DEFAULT_FORMAT = 3
+"""scripts rely on getting the newest checkpoint of a run in an older format"""
 
 
 @dataclass(frozen=True)
@@ -55,6 +63,8 @@ class GlobalWeights:
     """where the peer whose folder this is finds the run's text"""
     base: str | None = None
     """folder of the frozen base of a run with adapters, if it is not on the hub"""
+    is_best: bool = False
+    """this is the checkpoint that did best on held-out text"""
 
     def model(self) -> CausalModel:
         """A plain transformers model with these weights; adapters are merged into the layers that they adapt."""
@@ -78,10 +88,11 @@ class GlobalWeights:
 
 
 def from_folder(
-    path: Path, *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say
+    path: Path, *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say,
+    which: Which = "newest",
 ) -> GlobalWeights:
-    """The newest complete checkpoint in a home folder, in a run's folder, or in its `checkpoints`; or the checkpoint
-    that `path` names (.../checkpoints/000042). `say` gets messages for the user.
+    """A checkpoint in a home folder, in a run's folder, or in its `checkpoints`; or the checkpoint that `path` names
+    (.../checkpoints/000042). `say` gets messages for the user.
 
     `base`: folder of the frozen base of a run with adapters, if it is not the one that the peer used. `with_base`
     False: the base is not read, since only the adapters are needed. Raises SwarmError."""
@@ -90,14 +101,15 @@ def from_folder(
         if (run_folder / "run.json").is_file() and not (folder / "runs").is_dir():
             run = _read_run(run_folder / "run.json")
             only = folder if (folder / checkpoint.MANIFEST).is_file() else None
-            return _newest(run, run_folder, only=only, base=base, with_base=with_base, say=say)
-    return from_home(path, run_id=run_id, base=base, with_base=with_base, say=say)
+            return _saved(run, run_folder, only or which, base=base, with_base=with_base, say=say)
+    return from_home(path, run_id=run_id, base=base, with_base=with_base, say=say, which=which)
 
 
 def from_home(
-    path: Path, *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say
+    path: Path, *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say,
+    which: Which = "newest",
 ) -> GlobalWeights:
-    """The newest complete checkpoint in a home folder. Raises SwarmError."""
+    """A checkpoint in a home folder. Raises SwarmError."""
     home = Home.open(path, exclusive=False)
     if run_id is None and home.last_run_id is None:
         raise HomeError(
@@ -105,23 +117,7 @@ def from_home(
             do="give the --home of a peer that has, or --initial-peers to ask a live swarm",
         )
     run = saved_run(home, run_id)
-    return _newest(run, home.run_folder(run.run_id), only=None, base=base, with_base=with_base, say=say)
-
-
-def best_checkpoint(path: Path, run_id: str | None = None) -> Path:
-    """The checkpoint that did best on held-out text, of a home folder or a run's folder. Raises SwarmError."""
-    folder = path.expanduser()
-    if not (folder / "run.json").is_file():
-        home = Home.open(folder, exclusive=False)
-        folder = home.run_folder(saved_run(home, run_id).run_id)
-    found = sorted((folder / checkpoint.BEST_FOLDER).glob("[0-9]*"))
-    if not found:
-        raise StateError(
-            f"there is no best checkpoint in {folder}",
-            why="a peer keeps one if it holds the whole model, and a round has made it better on its held-out text",
-            do="leave out --best to get the newest one",
-        )
-    return found[-1]
+    return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say)
 
 
 def from_swarm(
@@ -195,22 +191,28 @@ def _names(run: RunConfig) -> HeldModel:
     return HeldModel(model, Stage(model, 0, fragments[-1].blocks[1]), fragments, fragments, layouts, {})
 
 
-def _newest(
-    run: RunConfig, run_folder: Path, *, only: Path | None, base: str | None, with_base: bool, say: Say
+def _saved(
+    run: RunConfig, run_folder: Path, which: Which | Path, *, base: str | None, with_base: bool, say: Say
 ) -> GlobalWeights:
-    folder = run_folder / "checkpoints"
     run_choice.check_has_base(run, base)
     base = base or run_choice.resolve_base_folder(run, run_folder, None)
     held = held_model.build_held_model(run, weights_from=base) if with_base else _names(run)
     numels = {index: layout.numel for index, layout in held.layouts.items()}
     num_buffers = outer_step.num_buffers(run)
-    if only is not None:
-        saved: checkpoint.Checkpoint | None = checkpoint.load(
-            only, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers
-        )
+    newest_in = partial(
+        checkpoint.load_newest, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
+    )
+    folder = run_folder / (checkpoint.BEST_FOLDER if which == "best" else "checkpoints")
+    saved: checkpoint.Checkpoint | None
+    if isinstance(which, Path):
+        saved = checkpoint.load(which, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers)
     else:
-        saved = checkpoint.load_newest(
-            folder, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
+        saved = newest_in(folder)
+    if saved is None and which == "best":
+        raise StateError(
+            f"there is no best checkpoint in {run_folder}",
+            why="a peer keeps one if it holds the whole model and has measured it on held-out text after a round",
+            do="leave out --best to get the newest one",
         )
     if saved is None:
         raise StateError(
@@ -224,7 +226,19 @@ def _newest(
             why=f"that peer holds {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
             do="ask the live swarm with --initial-peers",
         )
+    is_best, record = which == "best", read_validations(run_folder)
+    if which == "auto" and record is not None and record.prefers_best:
+        is_complete = min(state.tokens for state in saved.states) >= run.train.total_tokens
+        is_wanted = is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
+        best = newest_in(run_folder / checkpoint.BEST_FOLDER) if is_wanted else None
+        saved, is_best = best or saved, best is not None
+        say(
+            f"the checkpoint after {record.best.swarm_tokens:,} tokens did better on held-out text"
+            f" ({validation_line(record.best)}) than the one after {record.newest.swarm_tokens:,}"
+            f" ({validation_line(record.newest)}): "
+            + ("using the better one; --newest gives the last one" if is_best else "--best gives the better one")
+        )
     return GlobalWeights(
         run, held, saved.states, journal_names(run_folder / JOURNAL_FILE), read_names(run_folder),
-        run_choice.noted_files(run, run_folder) or LocalFiles(), base,
+        run_choice.noted_files(run, run_folder) or LocalFiles(), base, is_best,
     )

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
@@ -69,12 +72,27 @@ def make_held_out_batches(
                 run, tokenizer, vocabulary=vocabulary, objective=objective, sequences=sequences, files=files
             ).items()
         }
-    found = split_documents(find_documents(run.data, files=files), run.data)
-    held_out = ((text.sample.text, text.is_first) for text in found if text.is_held_out)
-    tokens = join_tokens(tokenise_parts(held_out, tokenizer))
-    count = max(DEFAULT_ROWS_PER_SOURCE, sequences)
+    tokens, count = held_out_tokens(run, tokenizer, files=files), max(DEFAULT_ROWS_PER_SOURCE, sequences)
     rows = held_out_windows(tokens, sequence_length=run.train.sequence_length, num_sequences_max=count)
     return {("data", CAUSAL): rows.slice_rows(slice(sequences))}
+
+
+def held_out_tokens(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, files: LocalFiles | None, cache: Path | None = None,
+    max_chars: float = math.inf,
+) -> torch.Tensor:
+    """The held-out documents of a run with `data`, end to end. Reading stops after `max_chars` of them. Raises
+    ConfigError."""
+    def parts() -> Iterator[tuple[str, bool]]:
+        chars = 0
+        for text in split_documents(find_documents(run.data, cache=cache, files=files), run.data):
+            if text.is_held_out:
+                yield text.sample.text, text.is_first
+                chars += len(text.sample.text)
+                if chars >= max_chars:
+                    return
+
+    return join_tokens(tokenise_parts(parts(), tokenizer))
 
 
 def losses(

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import argparse
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from swarm.program import default_home
+
+if TYPE_CHECKING:
+    from swarm.inference.global_weights import Which
 
 BASE = "folder with the frozen model of a run with adapters (default: the one that its peer used)"
 
@@ -13,8 +17,9 @@ BASE = "folder with the frozen model of a run with adapters (default: the one th
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "target", nargs="?", type=Path, metavar="TARGET",
-        help="an export, a peer's home folder, or a checkpoint (~/.swarm)",
+        help="an export, a model on the hub, a peer's home folder, or a checkpoint (~/.swarm)",
     )
+    add_checkpoint_options(parser)
     parser.add_argument(
         "--initial-peers", nargs="+", metavar="MADDR", help="or peers of a live swarm: from a join line"
     )
@@ -24,6 +29,20 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
     )
+
+
+def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
+    """--best and --newest, also of `swarm.export`."""
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--best", action="store_true", help="the checkpoint that did best on held-out text")
+    group.add_argument(
+        "--newest", action="store_true", help="the newest checkpoint, even if a complete run has a clearly better one"
+    )
+
+
+def chosen_checkpoint(options: argparse.Namespace) -> Which:
+    """Callers may pass options of their own making, which lack the newer ones."""
+    return "best" if getattr(options, "best", False) else "newest" if getattr(options, "newest", False) else "auto"
 
 
 def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:

@@ -18,6 +18,7 @@ from swarm.errors import ConfigError, one_line
 from swarm.host.device import choose_device
 from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
+from swarm.inference.global_weights import GlobalWeights, Which
 from swarm.inference.local_model import LocalModel
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
@@ -54,13 +55,18 @@ class OpenedModel:
 @contextlib.contextmanager
 def open_model(
     path: Path | None, *, initial_peers: list[str] | None = None, run_id: str | None = None, base: str | None = None,
-    device: str = "auto", join_timeout_s: float = 20.0, say: Callable[[str], None],
+    device: str = "auto", join_timeout_s: float = 20.0, say: Callable[[str], None], which: Which = "auto",
 ) -> Iterator[OpenedModel]:
     """The model in `path`: an export (or any model folder in Hugging Face layout), a home folder, a run's folder, or a
     checkpoint. Without `path`, the live swarm of `initial_peers`.
 
     `device` is for a model on this machine; `base` is the folder of the frozen base, for a checkpoint of adapters.
     Raises SwarmError."""
+    if which == "best" and (path is None or not path.expanduser().is_dir() or _is_model_folder(path.expanduser())):
+        raise ConfigError(
+            "--best is for a home folder", why="each peer keeps what did best on its own held-out text",
+            do="leave out --best, or give a peer's home folder",
+        )
     if initial_peers:
         with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s) as observer:
             yield _live(observer, say)
@@ -73,8 +79,8 @@ def open_model(
             do="check the path, start a peer first, or ask a live swarm: --initial-peers MADDR",
         )
     chosen, _ = choose_device(device, 0)
-    if not (folder / "config.json").is_file():
-        yield _checkpoint(folder, run_id, base, chosen, say)
+    if not _is_model_folder(folder):
+        yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), chosen)
         return
     if base is not None:
         raise ConfigError(
@@ -82,6 +88,10 @@ def open_model(
             do="leave it out",
         )
     yield _export(folder, chosen)
+
+
+def _is_model_folder(folder: Path) -> bool:
+    return (folder / "config.json").is_file()
 
 
 def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
@@ -95,15 +105,13 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
     )
 
 
-def _checkpoint(
-    folder: Path, run_id: str | None, base: str | None, device: torch.device, say: Callable[[str], None]
-) -> OpenedModel:
-    found = global_weights.from_folder(folder, run_id=run_id, base=base, say=say)
+def _checkpoint(found: GlobalWeights, device: torch.device) -> OpenedModel:
     run, model = found.run, _on(found.model(), device)
     tokenizer, vocabulary = load_tokenizer(run, base=found.base), embedding_rows(model)
     return OpenedModel(
-        f"a checkpoint of {run.run_id} after {found.tokens:,} tokens", LocalModel(model), tokenizer, vocabulary,
-        prompt_format_of_run(run, tokenizer, vocabulary), run, found.tokens, files=found.files,
+        f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
+        LocalModel(model), tokenizer, vocabulary, prompt_format_of_run(run, tokenizer, vocabulary), run, found.tokens,
+        files=found.files,
         facts={"run_id": run.run_id, "trained_tokens": found.tokens, "digests": [s.digest for s in found.states]},
     )
 

@@ -1,39 +1,61 @@
-"""Measures the swarm's model while a peer trains, and keeps the checkpoint that did best.
+"""Measures the swarm's model while a peer trains, keeps the checkpoint that did best, and warns of overfitting.
 
-A lower training loss can be a worse model, as when a small text is learnt by heart. What counts here is the number of
-right answers to held-out questions, and then the held-out loss. The global weights are measured, which an export has,
-on a thread of its own and in a model that shares all other tensors with the one that trains.
+A lower training loss can be a worse model, as when a small text is memorised. So the global weights, which an export
+has, are measured on held-out text: at the start, after each tenth of the run, and in between as a small share of the
+time allows. This happens on a thread of its own, in a model that shares all other tensors with the one that trains.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import logging
 import math
 import threading
 import time
+from collections import deque
 from pathlib import Path
+from typing import NamedTuple
 
-from swarm.averaging.spares.keeper import WRITTEN_BYTES_PER_S
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
+from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
-from swarm.events import Check, Validation, Warning
-from swarm.host.home import atomic_write
+from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.memory import FP32_BYTES
 from swarm.inference.validation_set import ValidationSet
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.program import start_words
 from swarm.train.life.participant import Participant
+from swarm.train.life.run_choice import noted_folder
 from swarm.train.loop.trainer import lower_thread_priority
-from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, write_checkpoint
-from swarm.train.storage.validation_record import VALIDATION_FILE, ValidationRecord, read_validations
+from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, load_newest, write_checkpoint
+from swarm.train.storage.validation_record import (
+    ValidationRecord,
+    extend_curve,
+    is_better,
+    is_clearly_better,
+    read_validations,
+    write_validations,
+)
+from swarm.units import format_count
 
-VALIDATION_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
-LAST_VALIDATION_S, ABANDON_S = 900.0, 30.0
+MILESTONES = 10
+"""equal parts of a run, after each of which the model is measured"""
+EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
+"""for measurements between two milestones"""
+SAMPLE_TIME_SHARE = 0.02
+"""for samples between the first and the last measurement"""
+GUEST_TIME_SHARE = 0.1
+"""a peer that has joined others skips milestones while measuring has taken more of its time"""
+BEST_BYTES_PER_S = 50e3
+"""limits how often a measurement between two milestones writes a best checkpoint: 4.3 GB a day"""
+MAX_WAITING_BYTES = 1_000_000_000
+BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
+"""after training: for milestones that still wait, and for the final weights; when closing: for the thread"""
+OVERFITTING = "overfitting"
 
 log = logging.getLogger(__name__)
 
@@ -42,18 +64,41 @@ class _Abandoned(Exception):
     """The peer ends."""
 
 
+class _Snapshot(NamedTuple):
+    states: list[GlobalState]
+    time: float
+    """seconds since 1970"""
+
+    @property
+    def tokens(self) -> int:
+        return min((state.tokens for state in self.states), default=0)
+
+
 class Validator:
     """From the start of a peer's training to `close`. Does nothing at a peer that cannot measure the model."""
 
     def __init__(self, participant: Participant) -> None:
         self._peer = participant
         self._wake, self._is_closed = threading.Event(), False
+        self._finished_at: float | None = None
+        self._began = self._written_at = time.monotonic()
+        self._busy_s = self._sampling_s = 0.0
+        self._is_overfitting = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
-        if self._can_measure():
-            self._thread.start()
+        self._room = self._snapshots_that_fit()
+        if not self._room:
+            return
+        self._is_starter = participant.config.new_swarm or noted_folder(participant.entry.folder) == "/"
+        first = self._snapshot()  # before the text is read, so that a new run is measured at its very start
+        self._milestone = self._milestone_of(first)
+        self._waiting: deque[_Snapshot | None] = deque([first], maxlen=max(2, self._room - 1))
+        """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
+        participant.bus.listen(self._on_event)
+        self._thread.start()
 
     def finish(self) -> None:
         """Training is over: measure once more, and wait for it."""
+        self._finished_at = time.monotonic()
         self._wake.set()
         if self._thread.is_alive():
             self._thread.join(LAST_VALIDATION_S)
@@ -64,21 +109,42 @@ class Validator:
         if self._thread.is_alive():
             self._thread.join(ABANDON_S)
 
-    def _can_measure(self) -> bool:
-        plan = self._peer.plan
-        if self._peer.config.no_validation or plan is None or plan.fragment_span != (0, self._peer.run.fragments):
-            return False
+    def _snapshots_that_fit(self) -> int:
+        """A state stays in memory until it is measured, while rounds make newer ones. 0: this peer cannot measure."""
+        peer, plan = self._peer, self._peer.plan
+        if peer.config.no_validation or plan is None or plan.fragment_span != (0, peer.run.fragments):
+            return 0
+        # Metal crashes when two threads compute (pytorch issue 197805)
+        if any(tensor.is_mps for tensor in peer.tensors(0).values()):
+            return 0
+        memory, size = plan.memory_plan, _state_bytes(self._snapshot().states)
+        logits = 2 * FP32_BYTES * peer.run.train.sequence_length * plan.planner.sizes[-1].logits
+        free = memory.main_limit_bytes - memory.main_bytes - logits
+        if free < size or (memory.gpu_bytes and memory.gpu_bytes + size + logits > memory.gpu_limit_bytes):
+            return 0
+        return max(1, min(MILESTONES + 1, int(min(free, MAX_WAITING_BYTES) // size)))
+
+    def _snapshot(self) -> _Snapshot:
         assert self._peer.averager is not None
-        run, memory = self._peer.run, plan.memory_plan
-        # the state that is measured stays in memory while rounds make newer ones
-        logits = run.train.sequence_length * plan.planner.sizes[-1].logits
-        needed = _state_bytes(self._peer.averager.states()) + 2 * FP32_BYTES * logits
-        return (
-            memory.main_bytes + needed <= memory.main_limit_bytes
-            and (not memory.gpu_bytes or memory.gpu_bytes + needed <= memory.gpu_limit_bytes)
-            # Metal crashes when two threads compute (pytorch issue 197805)
-            and not any(tensor.is_mps for tensor in self._peer.tensors(0).values())
-        )
+        return _Snapshot(self._peer.averager.states(), round(time.time(), 1))
+
+    def _milestone_of(self, snapshot: _Snapshot) -> int:
+        return MILESTONES * snapshot.tokens // self._peer.run.train.total_tokens
+
+    def _on_event(self, event: Event) -> None:
+        """Notes the weights at a milestone as soon as its round is applied. The last one is left to `finish`."""
+        if not isinstance(event, Round) or self._is_closed or not self._thread.is_alive():
+            return
+        snapshot = self._snapshot()
+        before, self._milestone = self._milestone, self._milestone_of(snapshot)
+        if not before < self._milestone < MILESTONES:
+            return
+        if self._is_starter or len(self._peer.alive_statuses) <= 1 or self._may_spend(self._busy_s, GUEST_TIME_SHARE):
+            self._waiting.append(snapshot if self._room > 2 else None)
+            self._wake.set()
+
+    def _may_spend(self, spent_s: float, share: float) -> bool:
+        return spent_s <= share * (time.monotonic() - self._began)
 
     def _run(self) -> None:
         lower_thread_priority()
@@ -90,32 +156,83 @@ class Validator:
             reason = error.summary if isinstance(error, SwarmError) else one_line(error)
             if not self._is_closed:
                 self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
+        finally:
+            self._waiting.clear()
 
     def _measure_forever(self) -> None:
-        peer, entry, averager = self._peer, self._peer.entry, self._peer.averager
-        assert averager is not None
-        states = averager.states()  # before the text is read, so that a new run is measured at its very start
+        peer, entry = self._peer, self._peer.entry
         held_out = ValidationSet(peer.run, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache")
-        measured, is_last = list[str](), False
-        while True:
-            began, digests = time.monotonic(), [state.digest for state in states]
+        self._measure_best_again(held_out)
+        measured, pause_s, is_last = list[str](), SHORTEST_PAUSE_S, False
+        while not is_last:
+            snapshot, is_extra, is_last = self._next(pause_s)
+            began, digests = time.monotonic(), [state.digest for state in snapshot.states]
             if digests != measured:
-                measured, tokens = digests, min(state.tokens for state in states)
-                result = held_out.measure(self._model(states), swarm_tokens=tokens, between=self._check_open)
-                try:
-                    keep_if_best(entry.folder, result, states, held_out=held_out.digest)
-                except HomeError as error:
-                    peer.bus.emit(Warning(f"the best checkpoint was not written: {error.summary}"))
-                peer.bus.emit(result)
-            if is_last:
-                return
-            writing_s = _state_bytes(states) / WRITTEN_BYTES_PER_S
-            del states
-            is_last = self._wake.wait(
-                max(SHORTEST_PAUSE_S, writing_s, (time.monotonic() - began) / VALIDATION_TIME_SHARE)
-            )
+                with_samples = is_last or self._may_spend(self._sampling_s, SAMPLE_TIME_SHARE)
+                result = self._measure(held_out, snapshot, with_samples=with_samples)
+                allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)
+                may_write = not is_extra or _state_bytes(snapshot.states) <= allowed_bytes
+                self._record(result, snapshot.states if may_write else None)
+                measured = digests if may_write else []
+                self._busy_s += time.monotonic() - began
+                pause_s = max(SHORTEST_PAUSE_S, (time.monotonic() - began) / EXTRA_TIME_SHARE)
+            del snapshot
+
+    def _next(self, pause_s: float) -> tuple[_Snapshot, bool, bool]:
+        """Waits for the next weights to measure: (they, whether only the pause is over, whether they are the last)."""
+        deadline = time.monotonic() + pause_s
+        while True:
+            self._wake.clear()
             self._check_open()
-            states = averager.states()
+            now, finished_at = time.monotonic(), self._finished_at
+            if self._waiting and (finished_at is None or now < finished_at + BACKLOG_S):
+                return self._waiting.popleft() or self._snapshot(), False, False
+            if finished_at is not None or now >= deadline:
+                return self._snapshot(), finished_at is None, finished_at is not None
+            self._wake.wait(deadline - now)
+
+    def _measure(self, held_out: ValidationSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
+        model = self._model(snapshot.states)
+        result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._check_open)
+        began = time.monotonic()
+        samples = held_out.samples(model, between=self._check_open) if with_samples else []
+        self._sampling_s += time.monotonic() - began if with_samples else 0.0
+        return dataclasses.replace(result, samples=samples, weights_time=snapshot.time)
+
+    def _measure_best_again(self, held_out: ValidationSet) -> None:
+        """Results on different texts cannot be compared. So if the text has changed, the record begins anew with the
+        best checkpoint, which stays until a later one does better on the new text."""
+        folder, record = self._peer.entry.folder, read_validations(self._peer.entry.folder)
+        if record is not None and record.held_out == held_out.digest:
+            return
+        states = self._snapshot().states
+        saved = load_newest(
+            folder / BEST_FOLDER, numels={state.fragment: state.weights.numel() for state in states},
+            num_fragments=len(states), num_buffers=len(states[0].buffers),
+        )
+        del states
+        if saved is not None:
+            result = self._measure(held_out, _Snapshot(saved.states, 0.0), with_samples=False)
+            with contextlib.suppress(HomeError):  # the next result reports a full disk
+                write_validations(folder, ValidationRecord(held_out.digest, result, result, result, (result,)))
+            self._peer.bus.emit(result)
+
+    def _record(self, result: Validation, states: list[GlobalState] | None) -> None:
+        emit = self._peer.bus.emit
+        try:
+            record = keep_if_best(self._peer.entry.folder, result, states, run=self._peer.run)
+        except HomeError as error:
+            record = None
+            emit(Warning(f"the best checkpoint was not written: {error.summary}"))
+        emit(result)
+        if record is None:
+            return
+        if record.best is result:
+            self._written_at = time.monotonic()
+        if is_overfitting(record) != self._is_overfitting:
+            self._is_overfitting = not self._is_overfitting
+            recovered = Warning("the model is no longer worse on held-out text than before", OVERFITTING, is_over=True)
+            emit(overfitting_warning(record) if self._is_overfitting else recovered)
 
     def _check_open(self) -> None:
         if self._is_closed:
@@ -134,17 +251,46 @@ def _state_bytes(states: list[GlobalState]) -> int:
     return sum(state.weights.nbytes * (1 + len(state.buffers)) for state in states)
 
 
-def keep_if_best(folder: Path, result: Validation, states: list[GlobalState], *, held_out: str) -> None:
-    """Note a result in a run's folder, with its `states` if it is the best so far. `held_out`: digest of the text that
-    it was measured on; results on another text are forgotten. Raises HomeError."""
+def keep_if_best(
+    folder: Path, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
+) -> ValidationRecord | None:
+    """Note a result in a run's folder, with its `states` if it is the best so far. Without `states` it is only noted.
+    Returns the new record, or None for a loss that is not finite. Raises HomeError.
+
+    The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach."""
     if not math.isfinite(result.loss):
-        return
+        return None
     record = read_validations(folder)
-    if record is None or record.held_out != held_out:
-        record = ValidationRecord(held_out, result, result, result)
-    if record.best is result or (result.right, -result.loss) > (record.best.right, -record.best.loss):
-        if result.swarm_tokens:
+    if record is None or record.held_out != result.held_out:
+        best, curve = None, extend_curve((), result)
+    else:
+        best, curve = record.best, extend_curve(record.curve, result)
+    if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
+        if states is not None and result.swarm_tokens:
             write_checkpoint(folder / BEST_FOLDER, Checkpoint(states), num_fragments=len(states), keep=1)
-        record = dataclasses.replace(record, best=result)
-    record = dataclasses.replace(record, newest=result)
-    atomic_write(folder / VALIDATION_FILE, json.dumps(dataclasses.asdict(record), indent=1).encode())
+        best = result
+    record = ValidationRecord(result.held_out, curve[0], best, result, curve)
+    write_validations(folder, record)
+    return record
+
+
+def _stays_best(best: Validation, result: Validation, run: RunConfig) -> bool:
+    competes = best.swarm_tokens > 0 and run.phase_at(best.swarm_tokens - 1) >= run.phase_at(result.swarm_tokens - 1)
+    return competes and is_better(best, result)
+
+
+def is_overfitting(record: ValidationRecord) -> bool:
+    """Whether the last two results are both clearly worse than the best one. A single one may be chance."""
+    best, last = record.best, record.curve[-2:]
+    is_worse = [one.swarm_tokens > best.swarm_tokens and is_clearly_better(best, one) for one in last]
+    return best.swarm_tokens > 0 and is_worse == [True, True]
+
+
+def overfitting_warning(record: ValidationRecord) -> Warning:
+    best, newest = record.best, record.newest
+    return Warning(
+        f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens (loss"
+        f" {best.loss:.3f}, now {newest.loss:.3f}). That checkpoint is kept, so you can stop here and use it:"
+        f" {start_words('export')} FOLDER --best",
+        OVERFITTING,
+    )

@@ -71,12 +71,17 @@ class Dashboard:
 
     def recall(self, folder: Path) -> None:
         """Begin with what a run's folder says of the last time, so that a paused peer shows how far it is."""
-        self._run_id, record, last = folder.name, read_validations(folder), last_progress(folder)
-        for result in () if record is None else (record.first, record.best, record.newest):
-            self(result)
+        self._run_id, last = folder.name, last_progress(folder)
+        self.recall_validations(folder)
         if last is not None:
             idle = dataclasses.replace(last, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1)
             self._status = apply_event(self._status, idle)
+
+    def recall_validations(self, folder: Path) -> None:
+        """Begin with the held-out curve in a run's folder."""
+        record = read_validations(folder)
+        with self._lock:
+            self._status = dataclasses.replace(self._status, validations=() if record is None else record.curve)
 
     def document(self) -> dict[str, Any]:
         """The data that the page shows, ready for JSON."""

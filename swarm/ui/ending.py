@@ -9,7 +9,7 @@ from swarm.config import RunConfig
 from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.program import default_home, start_words
-from swarm.train.storage.validation_record import read_validations
+from swarm.train.storage.validation_record import ValidationRecord, is_clearly_better, read_validations
 from swarm.ui.status import validation_line
 
 
@@ -20,19 +20,31 @@ def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] =
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
     record = read_validations(home.run_folder(run.run_id))
     if record is not None:
-        summary.append("On text that was held out:")
-        for at, result in {one.swarm_tokens: one for one in (record.first, record.best, record.newest)}.items():
-            mark = " (the best)" if result == record.best != record.newest else ""
-            summary.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")
-        if not swarm and 0 < record.best.swarm_tokens < record.newest.swarm_tokens:
+        summary += held_out_summary(record)
+        if not swarm and record.prefers_best:
+            summary.append("The model got worse towards the end, so the command below exports the best checkpoint.")
             source += " --best"
     steps = {
         "export it": f"{start_words('export')} {out}{source}",
         "try it": f"{start_words('chat')} {out}",
-        "share it": f"hf upload {out} {out}",
+        "share it": f"hf upload --private {out} {out}",
         "train on": f"{start_words('peer')} --new-swarm --model {out} --data FOLDER{where}",
     }
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
+    summary.append("The model can repeat its training text, and its README.md names the text's files and the peers.")
     return Complete(summary, steps)
+
+
+def held_out_summary(record: ValidationRecord) -> list[str]:
+    """The first result, the last one, and the best one if it is clearly better."""
+    first, chosen = record.first, record.best if record.prefers_best else record.newest
+    size = f" ({chosen.targets:,} tokens)" if chosen.targets else ""
+    lines = [f"On text that was held out{size}:"]
+    for at, result in {one.swarm_tokens: one for one in (first, chosen, record.newest)}.items():
+        mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""
+        lines.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")
+    if not first.swarm_tokens and is_clearly_better(first, chosen):
+        lines.append("Training has made the model worse on this text. Try a lower learning rate, or more text.")
+    return lines

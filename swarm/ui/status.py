@@ -9,11 +9,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
+from swarm.train.storage.validation_record import extend_curve
 from swarm.units import format_bytes, format_count, format_time_left, printable
 
 KEPT_ROUNDS = 8
 KEPT_WARNINGS = 4
-KEPT_VALIDATIONS = 20
 WARNING_SHOWN_S = 600.0
 """for a warning without a topic, which tells of something that has happened"""
 LOSS_EXPLAINED = "The loss says how badly the model guesses the next token. Lower is better."
@@ -33,7 +33,7 @@ class UiState:
     """the last few that are not over, each with its time, oldest first"""
     activity: Activity = field(default_factory=lambda: Activity("starting"))
     validations: tuple[Validation, ...] = ()
-    """the first and the last few"""
+    """the curve of the held-out loss"""
     complete: Complete | None = None
     left: str | None = None
     """why this peer left"""
@@ -62,8 +62,7 @@ def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
     if isinstance(event, Activity):
         return replace(status, activity=event)
     if isinstance(event, Validation):
-        first, *later = (*(one for one in status.validations if one.swarm_tokens != event.swarm_tokens), event)
-        return replace(status, validations=(first, *later[-KEPT_VALIDATIONS:]))
+        return replace(status, validations=extend_curve(status.validations, event))
     if isinstance(event, Complete):
         return replace(status, complete=event, activity=Activity("complete"))
     if isinstance(event, Left):

@@ -1,14 +1,24 @@
-"""What a peer has measured of a run's model on its held-out text (swarm/inference/validator.py)."""
+"""What a peer has measured of a run's model on its held-out text (swarm/inference/validator.py), and which of two
+results is the better one."""
 
 from __future__ import annotations
 
+import dataclasses
 import json
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.events import Validation
+from swarm.host.home import atomic_write
 
 VALIDATION_FILE = "validation.json"
+MAX_CURVE_POINTS = 200
+RESULTS_WITH_SAMPLES = 12
+"""the newest results that keep their samples; the first one always does"""
+CLEAR_LOSS_SHARE = 0.01
+"""a smaller relative difference of two losses does not matter, however many tokens they were measured on"""
 
 
 @dataclass(frozen=True)
@@ -17,13 +27,67 @@ class ValidationRecord:
     """digest of the text"""
     first: Validation
     best: Validation
+    """of the checkpoint in `best/`; of the run's start until a trained model was measured"""
     newest: Validation
+    curve: tuple[Validation, ...] = ()
+    """results from `first` to `newest`"""
+
+    @property
+    def prefers_best(self) -> bool:
+        """Whether there is a best checkpoint that is clearly better than the newest weights that were measured."""
+        return self.best.swarm_tokens > 0 and is_clearly_better(self.best, self.newest)
+
+
+def is_better(earlier: Validation, later: Validation, *, loss_margin: float = 0.0) -> bool:
+    """Whether the earlier of two results on the same text is the better one.
+
+    The loss decides, because a count of right answers is noisy. The count decides if it differs by more than two
+    standard errors. It also protects a later model that gives more right answers in a task that is mostly solved: a
+    classifier's loss rises with its confidence while its accuracy still improves."""
+    if not math.isfinite(later.loss):
+        return True
+    lead, rate = earlier.right - later.right, (earlier.right + later.right) / max(1, 2 * later.questions)
+    if abs(lead) > 2 * math.sqrt(2 * later.questions * max(0.0, rate * (1 - rate))):
+        return lead > 0
+    if lead < 0 and 2 * later.right >= later.questions:
+        return False
+    return earlier.loss + loss_margin < later.loss
+
+
+def is_clearly_better(earlier: Validation, later: Validation) -> bool:
+    """`is_better` by more than the noise of a small text. The margin is the standard error of a difference of two
+    losses that varies by one nat from token to token."""
+    noise = 1 / math.sqrt(later.targets) if later.targets else 0.0
+    return is_better(earlier, later, loss_margin=max(noise, CLEAR_LOSS_SHARE * earlier.loss))
+
+
+def extend_curve(curve: Sequence[Validation], result: Validation) -> tuple[Validation, ...]:
+    """The curve with a new last point. Results on another text are dropped, as are those of weights that the swarm has
+    gone back from. A full curve loses the point where it is densest."""
+    points = [one for one in curve if one.held_out == result.held_out and one.swarm_tokens < result.swarm_tokens]
+    points.append(result)
+    if len(points) > MAX_CURVE_POINTS:
+        inner = range(1, len(points) - 1)
+        del points[min(inner, key=lambda index: points[index + 1].swarm_tokens - points[index - 1].swarm_tokens)]
+    for index in [index for index, one in enumerate(points) if index and one.samples][:-RESULTS_WITH_SAMPLES]:
+        points[index] = dataclasses.replace(points[index], samples=[])
+    return tuple(points)
 
 
 def read_validations(folder: Path) -> ValidationRecord | None:
     """Of a run's folder. None if nothing was measured, or the file is damaged."""
     try:
         found = json.loads((folder / VALIDATION_FILE).read_bytes())
-        return ValidationRecord(found["held_out"], *(Validation(**found[key]) for key in ("first", "best", "newest")))
+        first, best, newest, *curve = (
+            Validation(**{"held_out": found["held_out"], **one})
+            for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))
+        )
+        known = {one.swarm_tokens: one for one in (first, best, newest)}  # files of older versions have no curve
+        return ValidationRecord(found["held_out"], first, best, newest, tuple(curve or known.values()))
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def write_validations(folder: Path, record: ValidationRecord) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / VALIDATION_FILE, json.dumps(dataclasses.asdict(record)).encode())

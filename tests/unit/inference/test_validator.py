@@ -1,47 +1,208 @@
-"""The best checkpoint is the one with the most right answers, and then the lowest held-out loss."""
+"""When a peer measures its model, which checkpoint it keeps, and which one the commands then use."""
 
+import contextlib
+import dataclasses
 import json
 import math
+import shlex
+from types import SimpleNamespace
 
 import pytest
+import torch
 
-from swarm import export
+from swarm import chat, evaluate, export
 from swarm.data.local_files import LocalFiles
-from swarm.events import Validation
+from swarm.data.tokenizer import load_tokenizer
+from swarm.events import Bus, Round, Validation, Warning
+from swarm.host.home import Home
+from swarm.inference import validator
+from swarm.inference.held_out_evaluation import held_out_report
+from swarm.inference.local_model import LocalModel
 from swarm.inference.validation_set import ValidationSet
-from swarm.inference.validator import keep_if_best
-from swarm.train.storage.validation_record import read_validations
-from tests.unit.asking.support import make_home, make_weights, moved, recipe
+from swarm.inference.validator import Validator, is_overfitting, keep_if_best
+from swarm.train.holding.model_sharing import tensors_of
+from swarm.train.storage.validation_record import (
+    MAX_CURVE_POINTS,
+    extend_curve,
+    is_better,
+    is_clearly_better,
+    read_validations,
+)
+from swarm.ui.ending import ending_of
+from tests.unit.asking.support import GPTJ, make_home, make_weights, moved, recipe
+
+
+def result(tokens, loss, right=0, questions=0, targets=400):
+    return Validation(tokens, loss, right, questions, targets=targets, held_out="a")
+
+
+def note(folder, weights, *results):
+    for one in results:
+        keep_if_best(folder, one, [moved(state, tokens=one.swarm_tokens) for state in weights.states], run=weights.run)
+    return read_validations(folder)
+
+
+@pytest.mark.parametrize(("earlier", "later", "wins", "wins_clearly"), [
+    ((2.0, 0, 0), (1.9, 0, 0), False, False),
+    ((2.0, 0, 0), (2.03, 0, 0), True, False),
+    ((1.95, 0, 15), (2.85, 1, 15), True, True),  # one lucky answer does not save a model that has memorised its text
+    ((1.0, 9, 15), (0.9, 6, 15), False, False),  # three of 15 answers are noise
+    ((1.0, 80, 100), (0.9, 72, 100), False, False),
+    ((1.0, 80, 100), (0.9, 55, 100), True, True),
+    ((0.2, 110, 150), (0.4, 113, 150), False, False),  # a classifier that has become confident
+    ((2.0, 0, 0), (math.nan, 0, 0), True, True),
+])
+def test_the_loss_decides_unless_the_answers_differ_by_more_than_noise(earlier, later, wins, wins_clearly):
+    earlier, later = result(10, *earlier), result(20, *later)
+    assert (is_better(earlier, later), is_clearly_better(earlier, later)) == (wins, wins_clearly)
+
+
+def test_a_long_curve_keeps_its_ends_and_few_samples():
+    curve = ()
+    for tokens in range(1000):
+        curve = extend_curve(curve, dataclasses.replace(result(tokens, 1.0), samples=[{"prompt": "", "text": ""}]))
+    tokens = [one.swarm_tokens for one in curve]
+    assert len(curve) == MAX_CURVE_POINTS and (tokens[0], tokens[-1]) == (0, 999)
+    assert max(after - before for before, after in zip(tokens, tokens[1:], strict=False)) <= 10
+    assert curve[0].samples and curve[-1].samples and sum(bool(one.samples) for one in curve) <= 13
+    assert extend_curve(curve, result(3, 2.0))[-1].swarm_tokens == 3, "after a rollback"
+
+
+def test_a_record_of_the_released_version_is_read(tmp_path):
+    first, best, newest = ({"swarm_tokens": tokens, "loss": loss} for tokens, loss in ((0, 5), (10, 2), (20, 3)))
+    (tmp_path / "validation.json").write_text(json.dumps(dict(held_out="a", first=first, best=best, newest=newest)))
+    record = read_validations(tmp_path)
+    assert [(one.loss, one.held_out) for one in record.curve] == [(5, "a"), (2, "a"), (3, "a")] and record.prefers_best
 
 
 def test_the_best_is_kept_and_exported(tmp_path, capsys):
     weights = make_weights(tmp_path)
     folder = make_home(tmp_path / "home", weights)
     command = [str(tmp_path / "out"), "--home", str(tmp_path / "home"), "--best", "--json"]
-
-    def best_after(tokens, loss, right, held_out="a"):
-        states = [moved(state, tokens=tokens) for state in weights.states]
-        keep_if_best(folder, Validation(tokens, loss, right, 10), states, held_out=held_out)
-        return read_validations(folder).best.swarm_tokens
-
-    assert best_after(0, 5.0, 0) == 0
+    note(folder, weights, result(0, 5.0))
     assert export.main(command) == 1 and "no best checkpoint" in capsys.readouterr().err
-    assert best_after(10, 2.0, 7) == 10
-    assert best_after(20, 1.5, 7) == 20
-    assert best_after(30, 1.0, 6) == 20, "a lower loss, and a worse model"
-    assert best_after(40, math.nan, 9) == 20
+    record = note(folder, weights, result(10, 2.0), result(20, 1.5), result(30, 1.8), result(40, math.nan))
+    assert not is_overfitting(record) and is_overfitting(note(folder, weights, result(50, 1.9)))
     assert export.main(command) == 0 and json.loads(capsys.readouterr().out)["tokens"] == 20
-    assert len(list((folder / "best").iterdir())) == 1 and read_validations(folder).first.loss == 5.0
-    assert best_after(50, 9.0, 0, held_out="b") == 50, "results on another text say nothing"
+    assert len(list((folder / "best").iterdir())) == 1 and record.first.loss == 5.0
 
 
-@pytest.mark.parametrize("has_tasks", [False, True])
-def test_the_same_weights_give_the_same_result(tmp_path, has_tasks):
-    weights = make_weights(tmp_path, **(recipe(tmp_path) if has_tasks else {}))
-    one, other = (
-        ValidationSet(weights.run, files=LocalFiles(), base=None, cache=None).measure(
-            weights.held.model, swarm_tokens=0, between=lambda: None
-        ) for _ in range(2)
-    )
-    assert one == other and one.loss == pytest.approx(math.log(300), rel=0.03)
-    assert (one.questions > 0) == has_tasks and one.right == 0 and len(one.samples) == 3
+def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
+    weights = make_weights(tmp_path, **recipe(tmp_path))
+    assert note(tmp_path, weights, result(1000, 1.0), result(2000, 3.0), result(3000, 4.0)).best.swarm_tokens == 2000
+
+
+@pytest.mark.parametrize(("run_format", "tokens", "last_loss", "expected"), [
+    (3, 100_000, 3.0, 20), (3, 100_000, 2.01, 100_000), (3, 50_000, 3.0, 50_000), (2, 100_000, 3.0, 100_000),
+], ids=["overfitted", "within noise", "not complete", "older format"])
+def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, run_format, tokens, last_loss, expected):
+    weights, home = make_weights(tmp_path, tokens=tokens, format=run_format), tmp_path / "home"
+    note(make_home(home, weights), weights, result(0, 5.0), result(20, 2.0), result(tokens, last_loss))
+
+    def answer(command, *words):
+        assert command.main([*map(str, words), "--json"]) == 0
+        out, err = capsys.readouterr()
+        return json.loads(out), err
+
+    exported, said = answer(export, tmp_path / "out", "--home", home)
+    assert exported["tokens"] == expected and exported["is_best"] == ("--newest" in said) == (expected == 20)
+    assert ("--best" in said) == (last_loss == 3.0 and expected != 20)
+    with Home.open(home) as opened:
+        steps = ending_of(weights.run, opened, tokens=tokens).next_steps
+    assert ("--best" in shlex.split(steps["export it"])) == (last_loss == 3.0) and "--private" in steps["share it"]
+    if expected == 20:
+        assert answer(evaluate, home, "--sequences", 1)[0]["trained_tokens"] == 20
+        assert answer(chat, home, "--prompt", "a", "--max-tokens", 1)[0]["trained_tokens"] == 20
+        assert answer(chat, home, "--prompt", "a", "--max-tokens", 1, "--newest")[0]["trained_tokens"] == tokens
+        assert answer(export, tmp_path / "out", "--home", home, "--newest")[0]["tokens"] == tokens
+        assert chat.main([str(tmp_path / "out"), "--best"]) == 2
+
+
+@pytest.mark.parametrize(("has_tasks", "vocabulary"), [(False, 300), (True, 300), (True, 1024)])
+def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, vocabulary):
+    """From 1024 tokens on, logits are computed for targets only."""
+    changes = {**recipe(tmp_path), "phases": [{"objective": "answers"}]} if has_tasks else {}
+    weights = make_weights(tmp_path, model={"config": {**GPTJ, "vocab_size": vocabulary}}, **changes)
+    run, model = weights.run, weights.model()
+    held_out = ValidationSet(run, files=LocalFiles(), base=None, cache=None)
+    found = held_out.measure(model, swarm_tokens=0, between=lambda: None)
+    report = held_out_report(run, LocalModel(model), load_tokenizer(run), vocabulary=vocabulary)
+    assert found.loss == pytest.approx(report["nats_per_token"], abs=1e-4) and found.targets == report["tokens"]
+    assert (found.questions > 0) == has_tasks and found.right == 0
+    samples = held_out.samples(model, between=lambda: None)
+    assert len(samples) == 3 and samples == held_out.samples(model, between=lambda: None)
+
+
+class Peer:
+    """As much of a `Participant` as a validator uses. Its rounds take no time."""
+
+    def __init__(self, tmp_path, weights, *, new_swarm=True, others=0):
+        self.run, self.bus, self.events, self._start = weights.run, Bus(), [], weights.states
+        self.bus.listen(self.events.append)
+        self.config = SimpleNamespace(no_validation=False, new_swarm=new_swarm)
+        self.home = SimpleNamespace(path=tmp_path)
+        self.entry = SimpleNamespace(folder=tmp_path, files=LocalFiles(), base_folder=None)
+        self.plan = SimpleNamespace(
+            fragment_span=(0, 2), planner=SimpleNamespace(sizes=[SimpleNamespace(logits=300)]),
+            memory_plan=SimpleNamespace(main_bytes=0, main_limit_bytes=10**9, gpu_bytes=0),
+        )
+        self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
+        self.averager = SimpleNamespace(states=lambda: self._states)
+        self.commit(0)
+
+    def commit(self, tokens, noise=0.0):
+        """`noise` on the weights makes the model worse."""
+        dice = torch.Generator().manual_seed(0)
+        self._states = [
+            dataclasses.replace(one, tokens=tokens, weights=one.weights + noise * torch.randn(
+                one.weights.shape, generator=dice
+            )) for one in self._start
+        ]
+        self.bus.emit(Round(0, 1, "", 1, 1, 0, 0, 0.0))
+
+    def train(self, *rounds):
+        with contextlib.closing(Validator(self)) as running:
+            for one in rounds:
+                self.commit(*one)
+            running.finish()
+        return [event for event in self.events if isinstance(event, Validation)]
+
+
+@pytest.fixture
+def no_samples(monkeypatch):
+    monkeypatch.setattr(ValidationSet, "samples", lambda *_, **__: [])
+
+
+def test_even_the_quickest_run_is_measured_after_each_tenth_and_overfitting_is_told_once(tmp_path, no_samples):
+    peer = Peer(tmp_path, make_weights(tmp_path), others=3)
+    results = peer.train(*((2_500 * step, max(0, step - 16) / 20) for step in range(1, 41)))
+    assert [one.swarm_tokens for one in results] == list(range(0, 100_001, 10_000))
+    assert list(read_validations(tmp_path).curve) == results and all(one.weights_time for one in results)
+    [warning] = [event for event in peer.events if isinstance(event, Warning)]
+    assert warning.topic == "overfitting" and "at 40k tokens" in warning.text and "--best" in warning.text
+
+
+def test_a_peer_that_has_joined_others_skips_milestones_for_which_it_has_no_time(tmp_path, no_samples, monkeypatch):
+    monkeypatch.setattr(validator, "GUEST_TIME_SHARE", -1.0)
+    weights, rounds = make_weights(tmp_path), [(50_000,), (100_000,)]
+    assert len(Peer(tmp_path, weights, new_swarm=False, others=1).train(*rounds)) == 2
+    assert len(Peer(tmp_path, weights, new_swarm=False).train(*rounds)) == 3
+
+
+def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_path, no_samples):
+    weights = make_weights(tmp_path)
+    Peer(tmp_path, weights).train((10_000, 0.0), (20_000, 1.0))
+
+    def restart(tokens):
+        peer = Peer(tmp_path, weights)
+        peer.commit(tokens, 1.0)
+        peer.train()
+        record, [manifest] = read_validations(tmp_path), tmp_path.glob("best/*/manifest.json")
+        assert record.best.swarm_tokens == json.loads(manifest.read_text())["fragments"][0]["tokens"] == 10_000
+        return record
+
+    before = restart(30_000)
+    assert [one.swarm_tokens for one in before.curve] == [0, 10_000, 20_000, 30_000]
+    (tmp_path / "text.txt").write_text("Another text altogether. " * 500)
+    after = restart(40_000)
+    assert after.held_out != before.held_out and [one.swarm_tokens for one in after.curve] == [10_000, 40_000]
