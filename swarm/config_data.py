@@ -68,6 +68,9 @@ class DataConfig:
     held_out_percent: float = 4.0
     """Percent of the documents that no peer trains on, so that they can measure the model. Chosen by the hash of their
     names"""
+    all_files: bool = False
+    """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
+    that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
 
 
 @dataclass(frozen=True)
@@ -107,6 +110,9 @@ class SourceConfig:
     held_out_percent: float = 1.0
     """Percent of the documents or examples that no peer trains on, so that they can measure the model. Chosen by the
     hash of their names"""
+    all_files: bool = False
+    """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
+    that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
 
 
 @dataclass(frozen=True)

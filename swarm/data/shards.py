@@ -116,7 +116,7 @@ def _find_files(
             files.count(tasks)
             found += [(path.stem, path) for path in tasks]
         else:
-            matches = keep_data_files(files.find(patterns, warn=warn), source.split)
+            matches = keep_data_files(files.find(patterns, all_files=source.all_files, warn=warn), source.split)
             found += [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
     return [
         ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))

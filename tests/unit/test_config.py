@@ -83,6 +83,8 @@ def test_the_hash_of_a_known_config_never_changes():
     assert document.pop("base_digests") == [] and document["model"].pop("lora") is None, "these as well"
     assert document["train"]["optimizer"] == "adamw" and document.pop("format") == 1, "and this"
     assert document.pop("access") is None and document.pop("nonce") == document.pop("tokenizer_digest") == ""
+    assert document["data"].pop("all_files") is False
+    assert (document.pop("share_text"), document.pop("text_digest")) == (False, "")
     for key in LATER_TRAIN:
         del document["train"][key]
     for key in LATER_AVERAGING:

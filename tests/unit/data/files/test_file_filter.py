@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.config import SourceConfig, run_from_dict
+from swarm.config import SourceConfig, canonical_json, run_from_dict
 from swarm.data import local_files
 from swarm.data.local_files import FilesBelow, LocalFiles
 from swarm.data.readable_samples import format_files
@@ -120,3 +120,12 @@ def test_the_files_that_are_read_are_listed_as_plain_text():
     files = LocalFiles()
     files.find(["p"])
     assert [line.split() for line in format_files(files.found())] == [["3", "B", "a?[2J.txt"], ["1", "B", "sub/b.txt"]]
+
+
+def test_the_run_key_reads_all_files_and_is_no_part_of_other_run_ids():
+    write({"p/a.txt": "a", "p/yarn.lock": "a"})
+    assert len(find_shards(SourceConfig(files=["p"], all_files=True))) == 2
+    for all_files in (False, True):
+        data = {"files": ["p"], "all_files": all_files}
+        run = run_from_dict({"name": "t", "model": {"config": {"model_type": "gptj"}}, "data": data}, origin="t.yaml")
+        assert (b"all_files" in canonical_json(run)) == all_files
