@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 from collections.abc import Callable
 
@@ -12,6 +13,7 @@ from swarm.host.home import Home
 from swarm.installation import install_and_join
 from swarm.network.maddr import join_command, who_can_join
 from swarm.network.network import Network
+from swarm.program import default_home, start_words
 from swarm.train.life.arrive import SwarmEntry
 from swarm.train.life.run_choice import what_friends_add
 
@@ -29,7 +31,9 @@ class JoinLine:
             return
         with contextlib.suppress(HomeError):  # a full disk; only `swarm invite` needs them
             self._home.remember_join_maddrs(maddrs)
-        invite = shlex.join(["python", "-m", "swarm.invite", "--home", str(self._home.path)])
+        invite = start_words("invite")
+        if self._home.path != default_home().expanduser().absolute() or "SWARM_HOME" in os.environ:
+            invite += f" --home {shlex.quote(str(self._home.path))}"  # it is typed in another terminal
         self._emit((NewAddress if self._told else Ready)(
             run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
             invite="" if network.membership.is_open else invite, to_add=what_friends_add(run),
