@@ -15,13 +15,14 @@ import re
 import sys
 import typing
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 from typing import Any, NoReturn
 
 import configargparse
-import yaml
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.config_peer import MODEL_OPTIONS, SHARING_OPTIONS
+from swarm.config_reader import BoundedYaml, load_yaml
 from swarm.errors import ConfigError, did_you_mean
 from swarm.hours import parse_hours
 from swarm.pasted import plain_addresses, plain_arguments, plain_word
@@ -220,16 +221,13 @@ class _Parser(configargparse.ArgumentParser):  # type: ignore[misc]
         raise ConfigError(message, why=why, do=" ".join([*hints, f"see {self.prog} --help"]))
 
 
-class _Yaml(yaml.SafeLoader):
+class _Yaml(BoundedYaml):
     """Whole numbers stay text, which is what ConfigArgParse wants: YAML reads 1:3 as 63, in base 60, and not as the
-    fragments from 1 to before 3. So do `on` and `off`, which it takes for true and false."""
+    fragments from 1 to before 3. So do words such as `no` and `on`, which it takes for false and true."""
 
     yaml_implicit_resolvers = {
-        first: [
-            (tag, pattern) for tag, pattern in resolvers
-            if tag != "tag:yaml.org,2002:int" and not (tag == "tag:yaml.org,2002:bool" and first in "oO")
-        ]
-        for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+        first: [(tag, pattern) for tag, pattern in resolvers if not tag.endswith((":int", ":bool"))]
+        for first, resolvers in BoundedYaml.yaml_implicit_resolvers.items()
     }
 
 
@@ -240,15 +238,15 @@ class _ConfigFile(configargparse.ConfigFileParser):  # type: ignore[misc]
         return "YAML, one option a line"
 
     def parse(self, stream: io.TextIOBase) -> dict[str, str | list[str]]:
-        origin = str(getattr(stream, "name", "the config file"))
-        try:
-            document = yaml.load(stream, Loader=_Yaml)
-        except (yaml.YAMLError, UnicodeDecodeError) as error:
-            raise ConfigError(f"{origin} is not YAML", why=str(error), do="write one `key: value` a line") from None
+        origin = str(getattr(stream, "name", ""))
+        document = load_yaml(Path(origin), kind="config file", loader=_Yaml, do="write one `key: value` a line")
         if document is None:
             return {}
         if not isinstance(document, dict):
             raise ConfigError(f"{origin} must be keys and values", why=f"got {type(document).__name__}")
+        names = [f"{key}".replace("_", "-") for key in document]
+        if twice := [name for name in names if names.count(name) > 1]:
+            raise ConfigError(f"{origin}: the key {twice[0]!r} is there twice", do="remove one of its two spellings")
         return {
             f"{key}".replace("_", "-"): _spelled(value, origin=origin, key=f"{key}")
             for key, value in document.items()

@@ -76,6 +76,11 @@ def format_count(count: float) -> str:
     return _scale(count, ["", "k", "M", "B", "T"], space="")
 
 
+def format_ratio(ratio: float) -> str:
+    """2.96 -> "3", 0.254 -> "0.25", 1432.1 -> "1,432"."""
+    return f"{ratio:,.0f}" if ratio >= 10 else f"{float(f'{ratio:.2g}'):f}".rstrip("0").rstrip(".")
+
+
 def format_seconds(seconds: float) -> str:
     """70 -> "1:10", 3670 -> "1:01:10"; "?" for an unknown time."""
     if not math.isfinite(seconds):

@@ -49,6 +49,8 @@ def choose_text(data: str) -> ChosenText:
     try:
         found = files.find([str(path)])
     except ConfigError as error:
+        if not error.what.startswith("no file matches"):
+            raise
         raise ConfigError(
             f"there is no file in {data}" if path.is_dir() else f"there is no file or folder {data}", why=error.why,
             do="check --data: it is the text that the new run trains on",

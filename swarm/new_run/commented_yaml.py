@@ -13,6 +13,7 @@ import yaml
 
 from swarm.config import RunConfig
 from swarm.config_reader import Yaml
+from swarm.units import printable
 
 COMMENT_COLUMN = 36
 COMMENTS = {
@@ -65,7 +66,7 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
     head = f"""\
 # Edit this file as you like. The command that wrote it will use your changes, and so does:
 #
-#   swarm peer --new-swarm --run {" ".join(path.splitlines())}
+#   swarm peer --new-swarm --run {printable(path, max_chars=5000)}
 #
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
 # file starts a new run from the weights in model.source. docs/run-config.md explains all settings.

@@ -23,7 +23,7 @@ from swarm.new_run.run_files import (
     matching_files,
     options_of,
 )
-from swarm.units import format_count
+from swarm.units import format_count, format_ratio
 
 if TYPE_CHECKING:
     from swarm.data.text_size import TextSize
@@ -43,7 +43,7 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
             home.path, run.name, lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=size.tokens),
             options_of(config, text), fingerprint,
         )
-        remark = f"{run.train.total_tokens / max(1, size.tokens):.2g} times your text"
+        remark = f"{format_ratio(run.train.total_tokens / max(1, size.tokens))} times your text"
     else:
         run, remark = load_run(file.path), "with your edits" if file.is_edited else "from an earlier start"
     said = f"{file}: {format_count(run.train.total_tokens)} tokens, {remark}"

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import tempfile
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +13,7 @@ from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.found_format import with_found_formats
 from swarm.data.left_out import MAX_SHOWN
 from swarm.data.local_files import FilesBelow, LocalFiles
-from swarm.data.readable_samples import format_samples
+from swarm.data.readable_samples import format_files, format_samples
 from swarm.data.shards import find_shards
 from swarm.data.text_size import measure_text
 from swarm.data.tokenizer import load_tokenizer
@@ -28,7 +28,7 @@ from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.start_notes import describe_access
 from swarm.train.holding.planner import HoldingPlan, plan_holding
 from swarm.train.life.text import open_text
-from swarm.units import format_bytes, format_count, format_time_left, printable
+from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
 PREVIEW_WIDTH, NAME_WIDTH = 80, 9
@@ -61,36 +61,38 @@ def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
     size, total = measure_text(run, tokenizer, files), run.train.total_tokens
     if summary := files.summary():
         yield from _item("files", summary + ("; sent to everyone who joins" if run.share_text else ""))
-    yield from _left_out(run, files)
+        yield from format_files(files.found())
     if size.tokens:
         texts = f"{size.documents:,} text{'' if size.documents == 1 else 's'}, about {format_count(size.tokens)} tokens"
-        trained = f"the run trains {format_count(total)}, {total / size.tokens:.2g} times the text"
+        trained = f"the run trains {format_count(total)}, {format_ratio(total / size.tokens)} times the text"
         yield from _item("text", f"{texts}; {trained}")
-    yield ""
+    warnings: list[str] = []
+    unreadable = _read_all(run, files, warnings.append)
     with tempfile.TemporaryDirectory() as cache:
         stream = open_text(
-            run, reader="preview", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=lambda text: None,
+            run, reader="preview", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=warnings.append,
             files=files,
         )
         try:
             batch = stream.next_batch(NUM_SAMPLES)
         finally:
             stream.close()
+    for warning in dict.fromkeys(warnings):
+        yield from _item("warning", printable(warning, max_chars=2000))
+    if len(unreadable) > MAX_SHOWN:  # the warning names only the first ones
+        names = ", ".join(map(printable, unreadable[:MAX_FILES_NAMED]))
+        yield from _item("left out", names + (", ..." if len(unreadable) > MAX_FILES_NAMED else ""))
+    yield ""
     yield from format_samples(batch, tokenizer, width=PREVIEW_WIDTH)
 
 
-def _left_out(run: RunConfig, files: LocalFiles) -> Iterator[str]:
-    """The warnings that a start would give about files and rows that cannot be read."""
-    for source in run.named_sources().values():
-        if source.hub is None:
-            warnings: list[str] = []
-            shards = find_shards(source, files=files, warn=warnings.append, patterns_together=run.data is not None)
-            unused = [shard.name for shard in shards if not sum(1 for _ in shard.samples())]
-            for warning in warnings[-1:]:
-                yield from _item("warning", printable(warning, max_chars=2000))
-            if len(unused) > MAX_SHOWN:  # the warning names only the first ones
-                names = ", ".join(map(printable, unused[:MAX_FILES_NAMED]))
-                yield from _item("left out", names + (", ..." if len(unused) > MAX_FILES_NAMED else ""))
+def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) -> list[str]:
+    """Read every file on this machine to its end, which a few samples would not. Returns those that have no text."""
+    return [
+        shard.name for source in run.named_sources().values() if source.hub is None
+        for shard in find_shards(source, files=files, warn=warn, patterns_together=run.data is not None)
+        if not sum(1 for _ in shard.samples())
+    ]
 
 
 def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:

@@ -6,6 +6,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.peer_options import parse_peer_config, peer_command
 from swarm.restart import resume_config
+from swarm.units import format_ratio
 
 NEW = "--new-swarm --model m --data d"
 
@@ -39,3 +40,18 @@ def test_mistakes_are_explained(line, said):
     with pytest.raises(ConfigError) as caught:
         parse_peer_config(line.split(), {})
     assert said in str(caught.value)
+
+
+def test_a_config_file_keeps_words_as_text_and_each_key_once(tmp_path):
+    file = tmp_path / "peer.yaml"
+    file.write_text("name: no\nprivate: yes\nlearning_rate: 1e-5\n", encoding="utf-16")
+    config = parse_peer_config([*NEW.split(), "--config", str(file)], {})
+    assert (config.name, config.private, config.learning_rate) == ("no", True, 1e-5)
+    for second in ("max-upload", "max_upload"):
+        file.write_text(f"max-upload: 1MB\n{second}: 9MB\n")
+        with pytest.raises(ConfigError, match="is there twice"):
+            parse_peer_config(["--config", str(file)], {})
+
+
+def test_passes_over_the_text_have_no_exponent():
+    assert [format_ratio(n) for n in (2.96, 0.254, 9.99, 140.2, 0.00002)] == ["3", "0.25", "10", "140", "0.00002"]

@@ -35,7 +35,7 @@ def test_the_preview_is_of_the_edited_file_and_names_the_files_that_are_left_out
     file.write_text(file.read_text().replace("join: open", "join: invite"))
     text = " ".join(" ".join(preview_run(asked)).split())
     assert "letters.yaml, with your edits" in text and "access private" in text and "sent to everyone" in text
-    assert "left out 4 of 14 files" in text and ", ".join(pictures) in text
+    assert text.count("left out 4 of 14 files") == 1 and "4 kB 9.txt" in text and ", ".join(pictures) in text
 
 
 def test_a_question_is_given_and_its_answer_is_learnt() -> None:
