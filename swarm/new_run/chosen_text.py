@@ -29,6 +29,8 @@ class ChosenText:
     """how many files, where, and their size"""
     num_bytes: int
     paths: tuple[Path, ...] = ()
+    all_files: bool = False
+    """as the key of a run config"""
 
 
 @dataclass(frozen=True)
@@ -43,11 +45,11 @@ class TextFingerprint:
         return f"{self.num_files:,} file{'' if self.num_files == 1 else 's'}, {format_bytes(self.num_bytes)}"
 
 
-def choose_text(data: str) -> ChosenText:
+def choose_text(data: str, *, all_files: bool = False) -> ChosenText:
     """Raises ConfigError for a path that does not exist or has no text."""
     path, files = Path(data).expanduser().absolute(), LocalFiles()
     try:
-        found = files.find([str(path)])
+        found = files.find([str(path)], all_files=all_files)
     except ConfigError as error:
         if not error.what.startswith("no file matches"):
             raise
@@ -60,7 +62,7 @@ def choose_text(data: str) -> ChosenText:
         raise ConfigError(f"there is no text in {data}", why="its files are empty", do="name another folder or file")
     fixed, _ = split_pattern(str(path))
     name, paths = run_name(fixed.name.partition(".")[0]), tuple(file for _, file in found)
-    return ChosenText(name, with_tilde(str(path)), files.summary(), num_bytes, paths)
+    return ChosenText(name, with_tilde(str(path)), files.summary(), num_bytes, paths, all_files)
 
 
 def fingerprint_of(text: ChosenText) -> TextFingerprint:
