@@ -97,6 +97,8 @@ class Progress(Event):
     """None while nothing trains"""
     memory_bytes: int = 0
     """main memory that this process takes"""
+    download_bytes_sent: int = 0
+    """the part of `bytes_sent` that others downloaded to join or catch up: weights, tokenizer and shared text"""
 
 
 @dataclass(frozen=True)

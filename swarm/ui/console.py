@@ -173,10 +173,10 @@ class PlainView:
         pass
 
     def _write_status(self) -> None:
-        line = status_line(self._status)
-        if line and line != self._shown:  # repeated numbers at the end would look like progress
-            self._shown = line
-            self._write(line)
+        figures = status_line(self._status, wall_time=0.0)  # without the age, which changes by itself
+        if figures and figures != self._shown:  # repeated numbers at the end would look like progress
+            self._shown = figures
+            self._write(status_line(self._status))
 
     def _warn(self, text: str, now: float) -> None:
         """Show the same warning at most once a minute, so that one dead peer does not fill the screen."""

@@ -14,7 +14,7 @@ from swarm.train.storage.validation_record import read_validations
 from swarm.ui.console import friend_line
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
-from swarm.ui.status import UiState, apply_event, detail_lines, headline
+from swarm.ui.status import UiState, age_of, apply_event, detail_lines, headline
 from swarm.units import format_layers, printable
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ METRICS = {
     "tokens_per_s": ("tokens_per_second", "Speed of the swarm"),
     "peers": ("peers", "Peers that are alive"),
     "bytes_sent": ("sent_bytes_total", "Bytes sent to other peers"),
+    "download_bytes_sent": ("download_sent_bytes_total", "Bytes of those that others downloaded to join or catch up"),
     "bytes_received": ("received_bytes_total", "Bytes received from other peers"),
     "memory_bytes": ("memory_bytes", "Main memory of this peer"),
 }
@@ -111,6 +112,8 @@ class Dashboard:
         if status.progress is not None:
             values += [(name, text, getattr(status.progress, key)) for key, (name, text) in METRICS.items()]
         values += [("held_out_loss", "Loss on held-out text", result.loss) for result in status.validations[-1:]]
+        if status.counted_share is not None:
+            values.append(("counted_ratio", "Share of this peer's recent work that counted", status.counted_share))
         return "".join(
             f"# HELP swarm_{name} {text}\n# TYPE swarm_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
             f"swarm_{name} {value}\n" for name, text, value in values
@@ -149,6 +152,8 @@ def page_data(
         "headline": headline(status), "activity": status.activity.as_json(),
         "friend": friend_line(ready) if ready else None, "maddrs": ready.maddrs if ready else [],
         "validations": [result.as_json() for result in status.validations],
+        "held_out_age": age_of(status.validations[-1]) if status.validations else "",
+        "counted": status.counted_share,
         "complete": status.complete and status.complete.as_json(),
         "run_id": ready.run_id if ready else "", "left": status.left,
         "join": ready.join if ready and not ready.invite else "",
@@ -171,7 +176,8 @@ def page_data(
 
 def times_less(now: Progress | None) -> float | None:
     """How many times as much data parallelism would have sent; None where it would have sent less, or nothing is
-    known."""
-    if now is None or not now.bytes_sent or now.data_parallel_bytes < now.bytes_sent:
+    known. Downloads are left out, since newcomers need them with either method."""
+    if now is None:
         return None
-    return now.data_parallel_bytes / now.bytes_sent
+    sent = now.bytes_sent - now.download_bytes_sent
+    return now.data_parallel_bytes / sent if 0 < sent <= now.data_parallel_bytes else None

@@ -6,6 +6,8 @@ has its fields in the same order.
 
 from __future__ import annotations
 
+import math
+import time
 from dataclasses import dataclass, field, replace
 
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
@@ -14,6 +16,7 @@ from swarm.units import format_bytes, format_count, format_time_left, printable
 
 KEPT_ROUNDS = 8
 KEPT_WARNINGS = 4
+COUNTED_ROUNDS = 20
 WARNING_SHOWN_S = 600.0
 """for a warning without a topic, which tells of something that has happened"""
 LOSS_EXPLAINED = "The loss says how badly the model guesses the next token. Lower is better."
@@ -34,6 +37,8 @@ class UiState:
     activity: Activity = field(default_factory=lambda: Activity("starting"))
     validations: tuple[Validation, ...] = ()
     """the curve of the held-out loss"""
+    counted: tuple[float, ...] = ()
+    """`Round.counted` of the last rounds to which this peer contributed"""
     complete: Complete | None = None
     left: str | None = None
     """why this peer left"""
@@ -41,6 +46,11 @@ class UiState:
     @property
     def warnings(self) -> tuple[str, ...]:
         return tuple(warning.text for _, warning in self.warned)
+
+    @property
+    def counted_share(self) -> float | None:
+        """How much of this peer's recent contributions went into the model, from 0 to 1; None before the first."""
+        return sum(self.counted) / len(self.counted) if self.counted else None
 
 
 def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
@@ -55,7 +65,10 @@ def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
         return replace(status, progress=event, warned=warned, version=max([status.version, *event.versions]))
     if isinstance(event, Round):
         rounds = (*status.rounds, event)[-KEPT_ROUNDS:]
-        return replace(status, rounds=rounds, version=max(status.version, event.version))
+        counted = status.counted
+        if event.counted is not None and math.isfinite(event.counted):
+            counted = (*counted, min(1.0, max(0.0, event.counted)))[-COUNTED_ROUNDS:]
+        return replace(status, rounds=rounds, counted=counted, version=max(status.version, event.version))
     if isinstance(event, Warning):
         others = tuple((at, one) for at, one in status.warned if (one.topic or one.text) != (event.topic or event.text))
         return replace(status, warned=others if event.is_over else (*others, (now, event))[-KEPT_WARNINGS:])
@@ -94,23 +107,46 @@ def validation_line(result: Validation) -> str:
     return f"loss {result.loss:.3f}{right}"
 
 
-def detail_lines(status: UiState) -> list[str]:
-    """The figures of a panel, as fields with two spaces between them."""
+def age_of(result: Validation, wall_time: float | None = None) -> str:
+    """Such as `3 min ago`; empty if it is not known. `wall_time`: seconds since 1970 (default: now)."""
+    if not result.weights_time:
+        return ""
+    seconds = (time.time() if wall_time is None else wall_time) - result.weights_time
+    return "just now" if seconds < 5 else f"{format_time_left(seconds)} ago"
+
+
+def counted_fields(status: UiState) -> list[str]:
+    share = status.counted_share
+    return [] if share is None else [f"counted {100 * share:.0f} %"]
+
+
+def held_out_lines(status: UiState, wall_time: float | None = None) -> list[str]:
+    """The newest result with its age, and the first one."""
+    if not status.validations:
+        return []
+    first, newest = status.validations[0], status.validations[-1]
+
+    def place(result: Validation) -> str:
+        return f"at {format_count(result.swarm_tokens)} tokens" if result.swarm_tokens else "at the start"
+
+    when = ", ".join(filter(None, [place(newest), age_of(newest, wall_time)]))
+    before = [] if first is newest else [f"held out {place(first)}: {validation_line(first)}"]
+    return [f"held out {when}: {validation_line(newest)}", *before]
+
+
+def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
+    """The figures of a panel, as fields with two spaces between them. `wall_time`: as in `age_of`."""
     now, lines = status.progress, []
     if now is not None:
         lines += [
             f"loss {now.loss:.3f}  {format_count(now.tokens_per_s)} tok/s  peers {now.peers}  round {status.version}",
             f"tokens {format_count(max(now.trained_tokens, now.swarm_tokens))}  "
-            f"in rounds {format_count(now.swarm_tokens)}  mine {format_count(now.tokens)}",
+            f"in rounds {format_count(now.swarm_tokens)}  mine {format_count(now.tokens)}"
+            + "".join(f"  {one}" for one in counted_fields(status)),
             f"up {format_bytes(now.bytes_sent)}  down {format_bytes(now.bytes_received)}"
             + (f"  memory {format_bytes(now.memory_bytes)}" if now.memory_bytes else ""),
         ]
-    if status.validations:
-        first, newest = status.validations[0], status.validations[-1]
-        when = f"at {format_count(first.swarm_tokens)} tokens" if first.swarm_tokens else "at first"
-        before = "" if first is newest else f"  ({when}: {validation_line(first)})"
-        lines.append(f"held out: {validation_line(newest)}{before}")
-    return lines
+    return lines + held_out_lines(status, wall_time)
 
 
 def fold_fields(line: str, width: int) -> str:
@@ -125,12 +161,13 @@ def fold_fields(line: str, width: int) -> str:
     return "\n".join(lines)
 
 
-def status_line(status: UiState) -> str:
+def status_line(status: UiState, wall_time: float | None = None) -> str:
     """Such as `round 118  loss 3.412  tokens 1.2M (mine 300k)  8.1k tok/s  peers 14  up 1.2 MB  down 1.1 MB`. Empty
-    before the first progress."""
+    before the first progress. `wall_time`: as in `age_of`."""
     now = status.progress
     if now is None:
         return ""
+    held_out = [f"held out {one.loss:.3f} {age_of(one, wall_time)}".rstrip() for one in status.validations[-1:]]
     return "  ".join(
         [
             f"round {status.version}",
@@ -141,6 +178,8 @@ def status_line(status: UiState) -> str:
             f"up {format_bytes(now.bytes_sent)}",
             f"down {format_bytes(now.bytes_received)}",
             *outlook_fields(status),
+            *counted_fields(status),
+            *held_out,
         ]
     )
 
@@ -150,4 +189,5 @@ def round_line(event: Round) -> str:
         f"round {event.version} of fragment {event.fragment}  {event.contributors} contributed "
         f"{format_count(event.tokens)} tokens  {event.seconds:.1f} s  up {format_bytes(event.bytes_sent)}  "
         f"down {format_bytes(event.bytes_received)}  {event.digest[:12]}"
+        + ("" if event.counted is None else f"  counted {100 * event.counted:.0f} %")
     )

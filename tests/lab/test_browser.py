@@ -2,11 +2,12 @@
 
 import contextlib
 import shutil
+import time
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from swarm.events import Activity, Progress, Validation, Warning
+from swarm.events import Activity, Progress, Round, Validation, Warning
 from tests.unit.ui.test_page import make_page, peer
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")]
@@ -62,6 +63,18 @@ def test_the_keyboard_does_it_all(browser):
                 tab.keyboard.press(key)
             expect(tab.locator(place)).to_have_text(text)
     assert commands == ["pause", "resume", "finish"]
+
+
+def test_the_held_out_curve_and_the_share_that_counted_are_shown(browser):
+    with contextlib.closing(make_page()) as page, browser.new_page() as tab:
+        for tokens, loss in ((0, 3.0), (20_000, 1.5), (40_000, 2.0)):
+            page.dashboard(Validation(tokens, loss, weights_time=time.time() - 600))
+        page.dashboard(Round(0, 1, "ab", 2, 100, 0, 0, 1.0, counted=0.4))
+        tab.goto(page.url)
+        expect(tab.get_by_role("img", name="held-out loss curve")).to_be_visible()
+        expect(tab.locator("#held")).to_contain_text("lowest: 1.500 at 20.0k")
+        expect(tab.locator("#checked")).to_contain_text("2.000at 40.0k tokens, 10 min ago")
+        expect(tab.locator("#counted")).to_have_text("40 %")
 
 
 def test_another_site_neither_reads_nor_steers_even_with_the_link(browser):

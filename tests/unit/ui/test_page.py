@@ -140,6 +140,8 @@ def test_how_much_less_is_said_only_where_it_says_something(run):
     more = type(now)(**{**vars(now), "data_parallel_bytes": 250 * now.bytes_sent})
     assert times_less(more) == 250
     assert page_data(apply_event(UiState(), more), [], {})["times_less"] == 250
+    joins = {"bytes_sent": 100 * now.bytes_sent, "download_bytes_sent": 99 * now.bytes_sent}
+    assert times_less(type(now)(**{**vars(more), **joins})) == 250, "newcomers' downloads do not count"
 
 
 def test_a_crowd_is_shown_in_part():

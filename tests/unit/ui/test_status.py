@@ -5,8 +5,17 @@ import functools
 
 import pytest
 
-from swarm.events import Event, Warning
-from swarm.ui.status import KEPT_ROUNDS, KEPT_WARNINGS, UiState, apply_event, round_line, status_line
+from swarm.events import Event, Validation, Warning
+from swarm.ui.status import (
+    KEPT_ROUNDS,
+    KEPT_WARNINGS,
+    UiState,
+    apply_event,
+    detail_lines,
+    headline,
+    round_line,
+    status_line,
+)
 
 
 def reduced(*events):
@@ -80,3 +89,31 @@ def test_a_warning_goes_when_it_is_over_or_old(run):
     assert apply_event(status, run.progress(), 60).warnings == ("once", "nobody has it")
     assert apply_event(status, run.progress(), 3600).warnings == ("nobody has it",)
     assert apply_event(status, Warning("somebody has it", "layers", is_over=True)).warnings == ("once",)
+
+
+def test_the_held_out_loss_is_shown_with_its_age(run):
+    status = reduced(run.progress(), Validation(0, 5.0, 0, 15), Validation(40_000, 1.95, 3, 15, weights_time=1000.0))
+    assert status_line(status, 1180.0) == f"{run.LINE}  held out 1.950 3 min ago"
+    assert detail_lines(status, 1002.0)[-2:] == [
+        "held out at 40k tokens, just now: loss 1.950, 3 of 15 answers right",
+        "held out at the start: loss 5.000, 0 of 15 answers right",
+    ]
+
+
+def test_results_on_another_text_are_not_shown_together():
+    results = [Validation(0, 5.0, held_out="a"), Validation(9, 1.0, held_out="b")]
+    assert reduced(*results).validations == (results[1],)
+
+
+def test_the_share_that_counted_is_a_mean_over_recent_own_contributions(run):
+    def after(*shares):
+        return reduced(run.progress(), *(dataclasses.replace(run.committed(), counted=share) for share in shares))
+
+    assert status_line(after(None)) == run.LINE
+    assert status_line(after(1.0, None, 0.5)) == f"{run.LINE}  counted 75 %"
+    assert detail_lines(after(*[0.0] * 50, *[1.0] * 20))[1].endswith("mine 300k  counted 100 %")
+    assert after(1.5, float("nan")).counted_share == 1.0
+
+
+def test_progress_never_passes_100_percent(run):
+    assert "100 % done" in headline(reduced(dataclasses.replace(run.progress(), trained_tokens=150, total_tokens=100)))
