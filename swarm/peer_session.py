@@ -182,6 +182,7 @@ class PeerSession:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             peer.leave()
             if reason:
+                reason = peer.leave_reason() or reason  # with the tokens of the last round
                 with contextlib.suppress(CalledOff), self._stop.at_once():
                     validator.finish()
         if peer.is_complete():

@@ -61,6 +61,9 @@ def new_folder(folder: Path) -> Iterator[Path]:
         yield fresh
         names = sorted(path.name for path in fresh.iterdir())
         (fresh / MARKER).write_text("\n".join(names) + "\n", encoding="utf-8")
+        for name in names:  # safetensors makes its files private, whatever the umask
+            if (fresh / name).is_file():
+                shutil.copymode(fresh / MARKER, fresh / name)
         if folder.exists():
             _remove(old)
             folder.rename(old)

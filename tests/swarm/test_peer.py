@@ -214,7 +214,8 @@ def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path)
     assert {"ready", "round", "progress"} <= {event["event"] for event in events}
     assert re.fullmatch("the swarm has trained [0-9]+ tokens", events[-1]["reason"])
     [*_, newest] = sorted((tmp_path / "home" / "runs").glob("*/checkpoints/*/manifest.json"))
-    assert min(entry["tokens"] for entry in json.loads(newest.read_text())["fragments"]) >= 3_000
+    tokens = min(entry["tokens"] for entry in json.loads(newest.read_text())["fragments"])
+    assert tokens >= 3_000 and events[-1]["reason"] == f"the swarm has trained {tokens} tokens"
 
 
 @pytest.mark.slow

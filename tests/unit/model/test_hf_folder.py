@@ -77,6 +77,7 @@ def test_plain_transformers_reads_it_bit_for_bit(name: str, tmp_path: Path) -> N
         "tokenizer.json",
         "tokenizer_config.json",
     } <= names
+    assert len({path.stat().st_mode for path in folder.iterdir()}) == 1
 
 
 @pytest.mark.slow
