@@ -1,4 +1,4 @@
-"""swarm chat: talk to an export, a checkpoint, or a live swarm.
+"""swarm chat: talk to an export, a checkpoint, a model on the hub, or a live swarm.
 
     swarm chat my-model                              line by line, until Ctrl+D
     swarm chat my-model --prompt "Who are you?"      one answer

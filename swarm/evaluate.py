@@ -1,7 +1,8 @@
-"""swarm evaluate: measure a model, from an export, a checkpoint, or a live swarm.
+"""swarm evaluate: measure a model, from an export, a checkpoint, the hub, or a live swarm.
 
     swarm evaluate my-model                              loss
     swarm evaluate ~/.swarm --tasks                      and the run's tasks
+    swarm evaluate EleutherAI/pythia-14m --data notes    the original, to compare
     swarm evaluate my-model --raft raft/ --card          RAFT
     swarm evaluate --initial-peers /ip4/203.0.113.7/...  of a live swarm
 
@@ -25,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.inference.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.installation import require
-from swarm.program import CommandParser, guarded, start
+from swarm.program import CommandParser, default_home, guarded, start
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 def main(argv: Sequence[str] | None = None) -> int:
     parser = make_parser()
     options = parser.parse_args(argv)
+    if options.target is None and not options.initial_peers:
+        options.target = options.home
     check_options(parser, options)
     if options.card and options.target is None:
         parser.error("--card writes into an export: give it as TARGET")
@@ -53,6 +56,8 @@ def run(options: argparse.Namespace) -> int:
         device=options.device, join_timeout_s=options.join_timeout_s, say=_print_stderr,
         which=chosen_checkpoint(options),
     ) as asked:
+        if asked.run is None and (options.tasks or not options.no_held_out):
+            asked, options = with_held_out_text(asked, options)
         found = evaluate(asked, options)
     if options.card:
         evaluation_report.write_into_card(options.target, found)
@@ -61,6 +66,51 @@ def run(options: argparse.Namespace) -> int:
     else:
         print("\n".join([f"{asked.what}, {found['seconds']} s", "", *evaluation_report.report_lines(found)]))
     return 0
+
+
+def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple[OpenedModel, argparse.Namespace]:
+    """Gives a model that is from no run the text on which its fine-tuned version is measured: that of the peer's run,
+    if it began with this model; otherwise what a new run would hold out of --data. Raises ConfigError."""
+    from swarm.config import PeerConfig
+    from swarm.inference.prompt_format import prompt_format_of_run
+    from swarm.new_run.from_model import run_from_model
+
+    source = options.target.as_posix()
+    stored = run_started_from(source, options)
+    if stored is not None:
+        config, files = stored
+        _print_stderr(f"measuring on the text that the run {config.run_id} holds out")
+    elif options.data is not None:
+        config, _ = run_from_model(PeerConfig(new_swarm=True, model=source, data=options.data))
+        files = asked.files
+        _print_stderr(f"measuring on the part of {options.data} that a new run would hold out")
+    else:
+        return asked, options
+    prompt_format = prompt_format_of_run(config, asked.tokenizer, asked.vocabulary)
+    return (
+        dataclasses.replace(asked, run=config, files=files, prompt_format=prompt_format),
+        argparse.Namespace(**{**vars(options), "data": None}),
+    )
+
+
+def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfig, LocalFiles] | None:
+    """The run in the home folder with its files, if it began with this model and --data names no other text."""
+    from swarm.host.home import Home
+    from swarm.host.saved_run import saved_run
+    from swarm.train.life.run_choice import noted_files, noted_folder
+
+    if not options.home.expanduser().is_dir():
+        return None
+    home = Home.open(options.home, exclusive=False)
+    if options.run_id is None and home.last_run_id is None:
+        return None
+    config = saved_run(home, options.run_id)
+    folder = home.run_folder(config.run_id)
+    files = noted_files(config, folder)
+    named = [noted_folder(folder), *(pattern for one in config.named_sources().values() for pattern in one.files)]
+    places = {Path(name).expanduser().resolve() for name in named if name}
+    is_same_text = options.data is None or Path(options.data).expanduser().resolve() in places
+    return (config, files) if config.model.source == source and files is not None and is_same_text else None
 
 
 def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
@@ -75,7 +125,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     if asked.run is None and options.tasks:
         raise ConfigError(
             "--tasks asks for examples of a run's own tasks", why=f"{asked.what} does not say which run it is from",
-            do="give an export of swarm export, or a home folder",
+            do="give an export of swarm export or a home folder, or name the tasks with --data",
         )
     if options.lm_eval and asked.folder is None:
         raise ConfigError(
@@ -117,6 +167,8 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
             warnings.append(
                 "lm-evaluation-harness uses a causal mask; this model was trained to read prompts in both directions"
             )
+    if asked.run is None and not options.no_held_out and options.raft is None and not options.lm_eval:
+        warnings.append("nothing was measured, since the model is from no known run: name a text with --data")
     return found | {"warnings": warnings, "seconds": round(time.monotonic() - began, 2)}
 
 
@@ -186,6 +238,10 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--data", metavar="FOLDER", help="where the run's text is on this machine (a live swarm's peers can read it)"
+    )
+    parser.add_argument(
+        "--home", type=Path, default=default_home(), metavar="DIR",
+        help="for a model on the hub: use the held-out text of this peer's run, if it began with that model (~/.swarm)",
     )
     parser.add_argument("--no-held-out", action="store_true", help="leave out the loss on held-out text")
     parser.add_argument("--tasks", action="store_true", help="ask held-out examples of the run's tasks and chats")

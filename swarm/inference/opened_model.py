@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,7 +12,7 @@ from typing import Any
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
-from swarm.config import RunConfig, run_from_json
+from swarm.config import DataConfig, ModelConfig, RunConfig, run_from_json
 from swarm.data.local_files import FilesBelow, LocalFiles
 from swarm.data.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, one_line
@@ -22,13 +23,14 @@ from swarm.inference.global_weights import GlobalWeights, Which
 from swarm.inference.local_model import LocalModel
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
-from swarm.model.architecture import architecture, max_positions
+from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.fragments import embedding_rows
 from swarm.model.hf_folder import RUN_FILE
 from swarm.observer import Observer
 
 SEQUENCE_LENGTH_DEFAULT = 1024
 """for a model whose config has no number of positions"""
+LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError)
 
 
 @dataclass(frozen=True)
@@ -57,8 +59,8 @@ def open_model(
     path: Path | None, *, initial_peers: list[str] | None = None, run_id: str | None = None, base: str | None = None,
     device: str = "auto", join_timeout_s: float = 20.0, say: Callable[[str], None], which: Which = "auto",
 ) -> Iterator[OpenedModel]:
-    """The model in `path`: an export (or any model folder in Hugging Face layout), a home folder, a run's folder, or a
-    checkpoint. Without `path`, the live swarm of `initial_peers`.
+    """The model in `path`: an export (or any model folder in Hugging Face layout), a home folder, a run's folder, a
+    checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
 
     `device` is for a model on this machine; `base` is the folder of the frozen base, for a checkpoint of adapters.
     Raises SwarmError."""
@@ -73,13 +75,15 @@ def open_model(
         return
     assert path is not None
     folder = path.expanduser()
-    if not folder.is_dir():
+    is_on_hub = is_hub_id(path)
+    if not folder.is_dir() and not is_on_hub:
         raise ConfigError(
-            f"there is no folder {folder}", why="TARGET is an export, a home folder or a checkpoint",
+            f"there is no folder {folder}",
+            why="TARGET is an export, a home folder, a checkpoint, or OWNER/NAME of a model on the hub",
             do="check the path, start a peer first, or ask a live swarm: --initial-peers MADDR",
         )
     chosen, _ = choose_device(device, 0)
-    if not _is_model_folder(folder):
+    if not is_on_hub and not _is_model_folder(folder):
         yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), chosen)
         return
     if base is not None:
@@ -87,7 +91,12 @@ def open_model(
             "--base is for a home folder or a checkpoint", why=f"{folder} is a model that has its base in it",
             do="leave it out",
         )
-    yield _export(folder, chosen)
+    yield _from_hub(path.as_posix(), chosen) if is_on_hub else _export(folder, chosen)
+
+
+def is_hub_id(path: Path) -> bool:
+    """Whether it has the form OWNER/NAME. If OWNER is a folder here, it is a path, even one that is mistyped."""
+    return re.fullmatch(r"\w[\w.-]*/\w[\w.-]*", path.as_posix(), re.ASCII) is not None and not path.parent.exists()
 
 
 def _is_model_folder(folder: Path) -> bool:
@@ -119,17 +128,33 @@ def _checkpoint(found: GlobalWeights, device: torch.device) -> OpenedModel:
 def _export(folder: Path, device: torch.device) -> OpenedModel:
     model, tokenizer = load_export(folder)
     vocabulary, run = embedding_rows(model), run_of_export(folder)
-    if run is None:
-        length = max_positions(model.config) or SEQUENCE_LENGTH_DEFAULT
-        prompt_format = make_prompt_format(
-            tokenizer, sequence_length=length, objective=CAUSAL, vocabulary=vocabulary, is_chat=True
-        )
-    else:
-        prompt_format = prompt_format_of_run(run, tokenizer, vocabulary)
+    prompt_format = _usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
         f"the model in {folder}", LocalModel(_on(model, device)), tokenizer, vocabulary, prompt_format, run,
         folder=folder,
         facts={"folder": str(folder.resolve()), **({} if run is None else {"run_id": run.run_id})},
+    )
+
+
+def _from_hub(name: str, device: torch.device) -> OpenedModel:
+    # refuses what a peer would refuse, such as models that need code from the hub
+    architecture(RunConfig(name="hub", model=ModelConfig(source=name), data=DataConfig(stdlib=True)))
+    try:
+        # half precision is slow on a CPU, and exports, with which the model is compared, are in fp32
+        model, tokenizer = _load(name, dtype=torch.float32 if device.type == "cpu" else "auto")
+    except LOAD_ERRORS as error:
+        raise hub_error(name, error) from None
+    return OpenedModel(
+        f"the model {name}", LocalModel(_on(model, device)), tokenizer, embedding_rows(model),
+        _usual_format(model, tokenizer), facts={"model": name},
+    )
+
+
+def _usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> PromptFormat:
+    """For a model that is from no known run."""
+    length = max_positions(model.config) or SEQUENCE_LENGTH_DEFAULT
+    return make_prompt_format(
+        tokenizer, sequence_length=length, objective=CAUSAL, vocabulary=embedding_rows(model), is_chat=True
     )
 
 
@@ -141,17 +166,20 @@ def _on(model: PreTrainedModel, device: torch.device) -> PreTrainedModel:
 
 def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     """(model, tokenizer) of an export, loaded with transformers alone. Raises ConfigError."""
-    path = str(folder.expanduser())
     try:
-        model = AutoModelForCausalLM.from_pretrained(path, trust_remote_code=False)
-        tokenizer = AutoTokenizer.from_pretrained(path, trust_remote_code=False)
-        if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # what transformers makes where there are no files
-            raise ValueError("there is no tokenizer in it that has an end-of-text token")
-    except (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError) as error:
+        return _load(str(folder.expanduser()))
+    except LOAD_ERRORS as error:
         raise ConfigError(
             f"cannot load the model in {folder}", why=one_line(error),
             do="give a folder that swarm export or save_pretrained has written, the tokenizer's files in it too",
         ) from None
+
+
+def _load(source: str, **options: Any) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
+    model = AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False, **options)
+    tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # what transformers makes where there are no files
+        raise ValueError("there is no tokenizer in it that has an end-of-text token")
     return model, tokenizer
 
 
