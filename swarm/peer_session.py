@@ -164,7 +164,11 @@ class PeerSession:
     def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Returns why the peer has left, and the exit code."""
         from swarm.inference.validator import Validator
+        from swarm.new_run.start_notes import start_notes
 
+        if self._config.new_swarm:
+            for note in start_notes(self._config, peer.run, self._home):
+                self._bus.emit(note)
         if peer.is_complete():
             peer.write_checkpoint()
             if self._config.stay:

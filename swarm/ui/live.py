@@ -55,7 +55,8 @@ class LiveView:
         elif isinstance(event, Complete):
             self._console.print(Text(f"\n{ending_block(event)}"), soft_wrap=True)
         elif isinstance(event, Warning) and not event.is_over and event.text not in before.warnings:
-            self._console.print(Text(f"{time.strftime('%H:%M')} {printable(event.text)}", "yellow"))
+            # the terminal wraps it, so that a command in it can be copied
+            self._console.print(Text(f"{time.strftime('%H:%M')} {printable(event.text)}", "yellow"), soft_wrap=True)
         elif isinstance(event, Progress) and before.progress is None:
             self._console.print(Text(LOSS_EXPLAINED, "dim"))
         elif isinstance(event, Round) and self._verbose:

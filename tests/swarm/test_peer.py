@@ -168,7 +168,8 @@ def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
             assert kinds.count("ready") == kinds.count("left") == 1 and kinds[-1] == "left"
             checks = [e["name"] for e in ears.of(peer, "check")]
             assert checks.pop() == "leaving"
-            checks = [name for name in checks if name not in ("page", "text")]
+            assert ("access" in checks) == (peer is first), "the starter is told who can join"
+            checks = [name for name in checks if name not in ("page", "text", "access")]
             assert checks[:6] == ["device", "network", "reachable", "memory", "state", "training"]
             assert checks[6:] in ([], ["reachable"]), "the first peer can ask only once there is another one"
             assert kinds[0] == "check", "the checklist comes first"
