@@ -5,6 +5,7 @@
     scripts/faults.py --count 100000     more
     scripts/faults.py --protected        in runs in which those who have trained decide (format 2)
     scripts/faults.py --liar             the same, with a stranger who tells lies
+    scripts/faults.py --long             absences that outlast what peers remember; up to 40 peers, all formats
     scripts/faults.py --seed 42          one, with a log of what happened
 
 After each it is checked that all peers agree (I1), that every token is in one commit, in its peer's drift, or died with
@@ -20,8 +21,12 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TYPE_CHECKING
 
 from swarm.program import guarded, start
+
+if TYPE_CHECKING:
+    from swarm.testing.faults.story import Outcome
 
 PROGRESS_S = 10.0
 MOST_PLACES = 64
@@ -87,28 +92,39 @@ def spread(seconds: list[float]) -> str:
         f"longest {ordered[-1]:.0f} s"
 
 
-def play_one(seed: int, *, places: int = MOST_PLACES, protected: bool = False, liar: bool = False) -> Played:
+def _outcome(seed: int, *, places: int, protected: bool, liar: bool, long: bool, notes: bool = False) -> Outcome:
+    from swarm.testing.faults.long_schedule import draw_long
     from swarm.testing.faults.schedule import draw
     from swarm.testing.faults.story import outcome_of
 
-    outcome = outcome_of(draw(seed, places=places, protected=protected, liar=liar))
+    schedule = draw_long(seed, liar=liar) if long else draw(seed, places=places, protected=protected, liar=liar)
+    return outcome_of(schedule, notes=notes)
+
+
+def play_one(
+    seed: int, *, places: int = MOST_PLACES, protected: bool = False, liar: bool = False, long: bool = False
+) -> Played:
+    outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long)
     return Played(
         seed, outcome.problem, outcome.commits, outcome.tokens_trained, outcome.tokens_lost, outcome.simulated_s,
         outcome.going_on_s, outcome.settling_s,
     )
 
 
-def play_many(first: int, count: int, *, processes: int, places: int, protected: bool, liar: bool) -> int:
+def play_many(
+    first: int, count: int, *, processes: int, places: int, protected: bool, liar: bool, long: bool = False
+) -> int:
     began = said = time.monotonic()
     total = Sum()
     context = multiprocessing.get_context("spawn")
-    play, seeds = partial(play_one, places=places, protected=protected, liar=liar), range(first, first + count)
+    play = partial(play_one, places=places, protected=protected, liar=liar, long=long)
     with context.Pool(processes, initializer=_quiet) as pool:
-        for one in pool.imap_unordered(play, seeds, chunksize=AT_ONCE):
+        for one in pool.imap_unordered(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
             total.add(one)
             if one.problem:
                 print(f"seed {one.seed}: {one.problem}", flush=True)
                 again = f"--seed {one.seed}" + (f" --places {places}" if places < MOST_PLACES else "")
+                again += " --long" if long else ""
                 again += " --liar" if liar else " --protected" if protected else ""
                 print(f"  see it again: scripts/faults.py {again}", flush=True)
             if time.monotonic() - said > PROGRESS_S:
@@ -121,12 +137,9 @@ def play_many(first: int, count: int, *, processes: int, places: int, protected:
     return 1 if total.failed else 0
 
 
-def play_with_log(seed: int, *, places: int, protected: bool, liar: bool) -> int:
-    from swarm.testing.faults.schedule import draw
-    from swarm.testing.faults.story import outcome_of
-
+def play_with_log(seed: int, *, places: int, protected: bool, liar: bool, long: bool = False) -> int:
     _quiet()
-    outcome = outcome_of(draw(seed, places=places, protected=protected, liar=liar), notes=True)
+    outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long, notes=True)
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
     print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens died")
@@ -140,8 +153,11 @@ def _quiet() -> None:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    options = make_parser().parse_args(argv)
-    kind = {"places": options.places, "protected": options.protected, "liar": options.liar}
+    parser = make_parser()
+    options = parser.parse_args(argv)
+    if options.long and (options.protected or options.places != MOST_PLACES):
+        parser.error("--long draws the format and the places itself: leave out --protected and --places")
+    kind = {"places": options.places, "protected": options.protected, "liar": options.liar, "long": options.long}
     if options.seed is not None:
         return guarded(lambda: play_with_log(options.seed, **kind))
     return guarded(lambda: play_many(options.first, options.count, processes=options.processes, **kind))
@@ -156,6 +172,7 @@ def make_parser() -> argparse.ArgumentParser:
                         help=f"in a round; with 2 most swarms are crowds ({MOST_PLACES})")
     parser.add_argument("--protected", action="store_true", help="runs in which those who have trained decide")
     parser.add_argument("--liar", action="store_true", help="the same, with a stranger who tells lies")
+    parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")
     parser.add_argument("--seed", type=_natural, help="only this one, with a log")
     return parser
 

@@ -8,8 +8,9 @@ This peer and others abstain for `ABSTAIN_S` after they were asleep, alone, or i
 gone on meanwhile, and then they follow it. Without that, two laptops that wake up together would outvote the one that
 has trained all night.
 
-Two histories meet after a network was parted. Then the side wins that more of those have signed who contributed just
-before the parting; only a draw is decided by tokens, and then by the lower digest.
+Two histories meet after a network was parted. If the fork is short, the side wins that more of those have signed who
+contributed just before it; only a draw is decided by tokens, and then by the lower digest. For longer forks see
+long_forks.py.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import statistics
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from swarm.averaging.commits import long_forks
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.state import policy
@@ -136,13 +138,21 @@ class Voters:
             return outranks(head.tokens, head.digest, state)
         there = set(self._standing_at({head.digest}))
         if found.common is None:
-            return self._prefers_unrelated(state, head, there)
+            if not state.tokens:
+                return self._follows_from_start(state, there)
+            if not state.contributor_history:  # made anew a moment ago (averaging/spares/rebuild.py)
+                return outranks(head.tokens, head.digest, state)
+            return self._prefers_after_long_fork(own, state, head, found)
         theirs = there.union(*(commit.signers for commit in found.commits))
         if found.common == state.version:
             return self.accept(state, theirs, is_half_enough=True)  # they have gone on, so this half yields
+        voters = own.contributors_at(found.common)
+        is_long = max(state.version, head.version) - found.common > long_forks.SHORT_FORK_VERSIONS
+        if is_long or (found.common and not voters):
+            return self._prefers_after_long_fork(own, state, head, found)
         commits = [commit for number in range(found.common + 1, state.version + 1) if (commit := own.commit(number))]
         ours = set(self._standing_at({state.digest})).union({self._me}, *(commit.signers for commit in commits))
-        weights = self._weights(own.contributors_at(found.common))
+        weights = self._weights(voters)
         if not weigh(weights, theirs):
             if weigh(weights, ours):
                 return False
@@ -151,15 +161,33 @@ class Voters:
             weights, Candidate(ours, state.tokens, state.digest)
         )
 
-    def _prefers_unrelated(self, state: GlobalState, head: Head, there: Collection[str]) -> bool:
-        """A history that has nothing in common with this peer's, as far as anybody remembers."""
-        weights = self._weights(recent_contributors(state.contributor_history, state.version))
+    def _follows_from_start(self, state: GlobalState, there: Collection[str]) -> bool:
+        """This peer has no commit yet, and cannot trace the other history back to the run's start."""
+        weights = self._weights({})
         here = [peer_id for peer_id, s in self._standing_at({state.digest}).items() if self._fragment not in s.abstains]
-        if state.tokens and not state.contributor_history:  # made anew a moment ago (averaging/spares/rebuild.py)
-            return outranks(head.tokens, head.digest, state)
         if not weights:
             return len(there) > len(here) + 1
         return weigh(weights, there) > weigh(weights, here if self.abstains() else [*here, self._me])
+
+    def _prefers_after_long_fork(
+        self, own: CommitHistory, state: GlobalState, head: Head, found: Reconciliation
+    ) -> bool:
+        holders, common = self._holders(), found.common or 0
+        there = self.standing_at({head.digest, *(commit.opening.base for commit in found.commits[1:])})
+        here = {
+            peer_id for peer_id, status in holders.items()
+            if (at := status.head(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
+        }
+        abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
+        access = self._context.run.access
+        trained = {*state.credit, *(entry.peer_id for entry in state.contributor_history)}
+        sides = long_forks.Sides(
+            here=here | {self._me}, there=there,
+            worked_here={entry.peer_id for entry in state.contributor_history if entry.version > common},
+            known=there if access and access.join == "invite" else there & {*trained, *self._context.trusted},
+            abstaining=abstaining | ({self._me} if self.abstains() else set()),
+        )
+        return long_forks.yields(sides, is_shorter=outranks(head.tokens, head.digest, state))
 
     # -- who is where -----------------------------------------------------------------------------------------------
 

@@ -17,9 +17,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from swarm.averaging.commits import history
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.history import KEPT_COMMITS, Reconciliation
+from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.sync.heads import peers_with_head
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
@@ -39,7 +40,7 @@ async def reconcile_with(
     needed = [version for version in {*outstanding.values(), *recent.values()} if version <= head.version]
     oldest = min(needed, default=head.version + 1)
     if not applier.voters.goes_by_tokens():  # who counts is decided at the newest common version
-        oldest = min(oldest, head.version - KEPT_COMMITS)
+        oldest = min(oldest, head.version - history.KEPT_COMMITS)
     commits: dict[int, Commit] = {}
     may_retry = waited_s < UNANSWERED_RETRY_S
     version, digest, can_tell = head.version, head.digest, True
@@ -64,11 +65,16 @@ async def reconcile_with(
         commit = commits.get(version)
         return commit is not None and me in commit.contributions and commit.contributions[me].opening == opening_id
 
+    absorbed = [key for key, made in outstanding.items() if made > version and has(key, made)]
+    is_related = applier.history.includes(version, digest)
+    following = applier.ledger.state.version + 1
+    if not is_related and following <= min(version, head.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)):
+        # this peer left in the middle of a round, too long ago for anybody to remember whether that round had it
+        absorbed += [key for key, made in outstanding.items() if made == following][-1:]
     return Reconciliation(
-        known=frozenset(recent),
-        absorbed=tuple(key for key, made in outstanding.items() if made > version and has(key, made)),
+        known=frozenset(recent), absorbed=tuple(absorbed),
         lost=tuple(key for key, made in recent.items() if made > version and not has(key, made)),
-        common=version if applier.history.includes(version, digest) else None,
+        common=version if is_related else None,
         commits=tuple(commits[number] for number in sorted(commits) if number > version),
     )
 

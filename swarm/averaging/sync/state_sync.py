@@ -16,6 +16,7 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Ranked, outranks
+from swarm.averaging.sync.departure import Departures
 from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_head
 from swarm.averaging.sync.heads import ATTEST_S, HEAD_RETRY_S, choose_head
 from swarm.averaging.sync.reconcile import UNANSWERED_RETRY_S, reconcile_with
@@ -52,6 +53,7 @@ class Synchroniser:
         """`appliers`: one for each fragment that this peer holds at the time of the call; `own_copy(fragment, tokens)`:
         the spare copy on this peer's own disk, if it has more tokens than that."""
         self._context, self._appliers, self._own_copy = context, appliers, own_copy
+        self.departures = Departures(context, appliers)
         self.attested_by_one = False
         """a state was taken that only one peer attests, because there was no other to ask"""
         self._rebuild: Callable[[Applier], Awaitable[bool]] = _never_lost
@@ -103,6 +105,7 @@ class Synchroniser:
             found = await self._reconcile(applier, head, donors)
             state = applier.ledger.state
             if applier.start_is_valid and not applier.voters.prefers_history(applier.history, state, head, found):
+                self.departures.on_refused(applier, head, found)
                 return False
             self._moving.add(applier.fragment)
             return True
@@ -122,7 +125,10 @@ class Synchroniser:
             head = Head(version=state.version, digest=state.digest, tokens=state.tokens)
             adopted = False
             while not adopted:  # a round may have ended during the comparison
-                adopted = await applier.adopt(state, await self._reconcile(applier, head, donors))
+                compared = await self._reconcile(applier, head, donors)
+                if applier.voters.prefers_history(applier.history, applier.ledger.state, head, compared):
+                    await self.departures.before_leaving(applier, state, compared)
+                adopted = await applier.adopt(state, compared)
             self._unanswered.pop(applier.fragment, None)
             statuses = self._context.directory.alive().values()
             if all(status.head(state.fragment) is None for status in statuses):

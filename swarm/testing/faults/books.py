@@ -5,7 +5,10 @@ With them the invariants can be checked exactly, at each commit and at the end (
     I1  whoever applies a commit comes to the same digest, and the same state from the same past
     I2  of each process:  trained = in commits of the history that leads to its head + pending,  in tokens and weights;
         a commit's tokens are those that its contributors offered to that very opening, and its result, where nothing
-        is quantised, is their average
+        is quantised, is their average. Only a peer that changes history after a fork longer than it remembers may
+        lose tokens, and even then it counts none twice
+        no peer leaves a long history for one with fewer tokens that fewer peers have worked on, and a peer keeps on its
+        disk every history that it leaves
 
 Every history is known here, since every commit is noted when the first process applies it, also by one that then dies.
 """
@@ -20,7 +23,9 @@ from typing import Any
 
 import torch
 
+from swarm.averaging.commits import history
 from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.long_forks import SHORT_FORK_VERSIONS
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.reduce import reduce_part
@@ -34,6 +39,8 @@ from swarm.testing.faults.peer import STEP, Peer
 
 CLOSE = STEP / 3
 """weights may be off by what rounding and 8-bit feedback lose, but by no inner step"""
+FEEDBACK_ERROR = 1 / 14 / 254
+"""of a contribution's largest value: 4 bits lose up to a 14th, which is kept in 8 bits. It adds up over the commits"""
 
 
 class Broken(AssertionError):
@@ -82,6 +89,8 @@ class Books:
     """commit -> the digest it led to"""
     last_commit: dict[tuple[str, int], float] = field(default_factory=dict)
     """(process, fragment) -> when its state last changed"""
+    forgone: dict[tuple[str, int], int] = field(default_factory=dict)
+    """(process, fragment) -> its tokens that stayed behind in a history, after a fork longer than it remembers"""
     log: list[str] = field(default_factory=list)
 
     def watch(self, peer: Peer) -> None:
@@ -91,6 +100,7 @@ class Books:
             self._watch_offers(peer, fragment.ledger)
             self._watch_steps(peer, fragment.applier)
             self._watch_commits(peer, fragment.applier)
+            self._watch_moves(peer, fragment.ledger)
 
     def say(self, peer: Peer | None, text: str) -> None:
         self.note(peer.process.name if peer is not None else "", text)
@@ -142,6 +152,48 @@ class Books:
 
         applier._on_applied = noted
 
+    def _watch_moves(self, peer: Peer, ledger: Ledger) -> None:
+        adopt = ledger.adopt
+
+        def noted(state: GlobalState, **options: Any) -> None:
+            left = ledger.state
+            adopt(state, **options)
+            if not peer.process.dead:
+                self._moved(peer, ledger, left)
+
+        ledger.adopt = noted  # type: ignore[method-assign]
+
+    def _moved(self, peer: Peer, ledger: Ledger, left: GlobalState) -> None:
+        new, name = ledger.state, peer.process.name
+        before, after = self._path_to(left.digest), self._path_to(new.digest)
+        abandoned = before.keys() - after.keys()
+        ours, theirs = [before[key] for key in abandoned], [after[key] for key in after.keys() - before.keys()]
+        self.say(peer, (
+            f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits"
+        ))
+        if (
+            peer.around.run.lowest_format > 1 and len(ours) > SHORT_FORK_VERSIONS and new.tokens < left.tokens
+            and len(_contributors(theirs)) < len(_contributors(ours))
+        ):
+            raise Broken(f"{name} goes back from version {left.version} to {new.version}, which fewer have worked on")
+        if abandoned and not any(abandoned & digests for digests in peer.disk.left):
+            raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")
+        remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
+        own = sum(peer.id in commit.contributions for commit in ours)
+        is_forgotten = max(len(ours), len(theirs)) >= remembered or own > (ledger._absorbed.maxlen or 0)
+        if is_forgotten or (name, new.fragment) in self.forgone:
+            step = self.steps.get(new.digest)
+            counted = ledger.pending_tokens + (step.own.get(name, 0) if step is not None else 0)
+            if counted < peer.trained[new.fragment] or (name, new.fragment) in self.forgone:
+                self.forgone[name, new.fragment] = max(0, peer.trained[new.fragment] - counted)
+
+    def _path_to(self, digest: str) -> dict[str, Commit]:
+        """Digest -> the commit that made it, of all versions up to this one."""
+        path = {}
+        while (step := self.steps.get(digest)) is not None:
+            path[digest], digest = step.commit, step.base
+        return path
+
     def _applied(self, peer: Peer, applier: Applier, commit: Commit) -> None:
         state = applier.ledger.state
         self.say(peer, (
@@ -190,12 +242,13 @@ class Books:
             raise Broken(f"I1: {peer.process.name} is at {ledger.state.digest[:6]}, which no commit leads to")
         committed = step.own.get(peer.process.name, 0) if step is not None else 0
         trained = peer.trained[fragment]
-        if committed + ledger.pending_tokens != trained:
+        forgone = self.forgone.get((peer.process.name, fragment))
+        if committed + ledger.pending_tokens + (forgone or 0) != trained:
             raise Broken(
                 f"I2: {peer.process.name} has trained {trained} tokens; {committed} are in its history at version "
                 f"{ledger.state.version}, {ledger.pending_tokens} pending"
             )
-        if weights:
+        if weights and forgone is None:
             self._check_weights(peer, fragment, step)
 
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
@@ -212,7 +265,7 @@ class Books:
                 wanted += contribution.absorbed_values()
         learnt = peer.learns[fragment] * peer.steps[fragment]
         off = float((wanted - learnt).abs().max())
-        if off > CLOSE:
+        if off > CLOSE + FEEDBACK_ERROR * float(learnt.max()):
             raise Broken(
                 f"I2: {peer.process.name} has learnt {float(learnt[0]):.3f} of the first weight; its commits and its "
                 f"drift have {float(wanted[0]):.3f}, and are off by up to {off:.3f} elsewhere"
@@ -246,3 +299,7 @@ class Books:
             wanted[ids[process]] += tokens
         if wanted != Counter(state.credit):
             raise Broken(f"{peer.process.name} gives credit for {dict(state.credit)}; committed: {dict(wanted)}")
+
+
+def _contributors(commits: list[Commit]) -> set[str]:
+    return {peer_id for commit in commits for peer_id in commit.contributions}

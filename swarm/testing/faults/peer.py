@@ -6,9 +6,10 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -57,6 +58,12 @@ class Disk:
     """those through whom it joined, or with whom it began"""
     processes: int = 0
     """that it has had so far"""
+    left: list[set[str]] = field(default_factory=list)
+    """digests of the states in each history that it has left"""
+
+    def keep_left_history(self, states: Sequence[GlobalState], tokens: int) -> Path:
+        self.left.append({state.digest for state in states})
+        return Path(f"left-histories/{len(self.left):06d}")
 
 
 @dataclass(frozen=True)
@@ -129,6 +136,7 @@ class Peer(Endpoint):
         )
         self.averager = Averager(context, layouts, states, self.parameters)
         self.averager.remember(self.disk.commits)
+        self.averager.synchroniser.departures.keep = self.disk.keep_left_history
 
     # -- a peer's life ----------------------------------------------------------------------------------------------
 

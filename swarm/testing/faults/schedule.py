@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
+from swarm.averaging.commits.history import KEPT_COMMITS
 from swarm.averaging.state.policy import MAX_MEMBERS
 
 QUIET_S = 2.0
@@ -82,6 +83,16 @@ class Schedule:
     """the run is of format 2, in which those who have trained decide"""
     liar: bool = False
     """there is a stranger who lies (liar.py), in a protected run"""
+    newest_format: bool = False
+    """a protected run is of format 3"""
+    kept_commits: int = KEPT_COMMITS
+    """commits, and contributions of its own, that a peer keeps"""
+    round_s: float = 3.5
+    """the swarm trains the tokens of a round in about this time"""
+
+    @property
+    def format(self) -> int:
+        return 1 + self.protected + self.newest_format
 
     @property
     def late(self) -> set[int]:
@@ -108,7 +119,9 @@ class Schedule:
         if self.large:
             what.append("  all have room for the results of one round")
         if self.protected:
-            what.append("  those who have trained decide")
+            what.append(f"  format {self.format}: those who have trained decide")
+        if self.kept_commits < KEPT_COMMITS:
+            what.append(f"  peers keep {self.kept_commits} commits")
         if self.liar:
             what.append("  there is a liar")
         return "\n".join([*what, *(f"  {fault}" for fault in self.faults)])

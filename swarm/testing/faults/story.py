@@ -16,16 +16,19 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from unittest import mock
 
+from swarm.averaging.commits import history
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.keys import Keypair
 from swarm.testing.faults.books import BROKEN, Books, Broken
 from swarm.testing.faults.liar import Liar
+from swarm.testing.faults.long_schedule import MAX_PEERS
 from swarm.testing.faults.loop import START_S, StepLoop, play, running
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import Disk, Peer, Surroundings
@@ -34,8 +37,6 @@ from swarm.testing.simulated_swarm import start_of
 
 TOKENS = 100
 """of an inner step"""
-ROUND_S = 3.5
-"""the tokens of a round take the swarm about so long"""
 MAX_ROUND_S = 8.0
 GO_ON_S = 60.0
 SETTLE_S = 120.0
@@ -54,7 +55,7 @@ ROUND_BYTES = {
 }
 """of the results of a round"""
 STARTS = tuple(initial_state(index, start_of(layout), 1) for index, layout in enumerate(LAYOUTS))
-KEYS = [Keypair(bytes([number]) * 32) for number in range(1, 9)]
+KEYS = [Keypair(bytes([number]) * 32) for number in range(1, MAX_PEERS + 1)]
 
 
 @dataclass
@@ -67,7 +68,9 @@ class Outcome:
     """of the fragment that has most"""
     tokens_trained: int = 0
     tokens_lost: int = 0
-    """died with killed processes"""
+    """died with killed processes, or stayed in a history that was left"""
+    left_histories: int = 0
+    """times that a peer kept a history on its disk and moved to another"""
     simulated_s: float = 0.0
     going_on_s: float = 0.0
     """until the last process had a new commit, after the last fault"""
@@ -86,13 +89,13 @@ class Story:
         fragments = 1 + max(index for holds in schedule.holds for index in holds)
         is_exact = schedule.bits == 32  # so that the books can say to the bit what a result must be
         run = RunConfig(
-            name="faults", fragments=fragments, format=2 if schedule.protected else 1,
+            name="faults", fragments=fragments, format=schedule.format,
             model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
             train=TrainConfig(total_tokens=10**12),
             averaging=AveragingConfig(
                 bits=schedule.bits, max_round_s=MAX_ROUND_S, robust=not is_exact,
                 warm_steps=0 if is_exact else AveragingConfig.warm_steps,
-                tokens_per_round=int(ROUND_S / fragments * sum(TOKENS / every_s for every_s in schedule.every_s)),
+                tokens_per_round=int(schedule.round_s / fragments * sum(TOKENS / step for step in schedule.every_s)),
             ),
         )
         starts: tuple[GlobalState, ...] = STARTS[:fragments]
@@ -340,7 +343,11 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
             log.removeHandler(handler)
             log.setLevel(level)
 
-    with mock.patch.object(policy, "MAX_MEMBERS", schedule.places):
+    with (
+        mock.patch.object(policy, "MAX_MEMBERS", schedule.places),
+        mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
+        mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
+    ):
         loop = play(told, random.Random(f"loop {schedule.seed}"))
     [story] = stories
     if not outcome.problem and loop.problems:
@@ -349,6 +356,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     states = [state for peer in story.alive() for state in peer.averager.states()]
     outcome.commits, outcome.simulated_s = len(books.steps), loop.time() - START_S
     outcome.versions = max((state.version for state in states), default=0)
+    outcome.left_histories = sum(len(disk.left) for disk in story.disks)
     outcome.tokens_trained = sum(sum(peer.trained.values()) for peer in books.peers)
     newest = {state.fragment: state.tokens for state in sorted(states, key=lambda state: state.tokens)}
     outcome.tokens_lost = outcome.tokens_trained - sum(newest.values())

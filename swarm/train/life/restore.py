@@ -4,6 +4,7 @@ start."""
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from swarm.network.network import Network
 from swarm.train.holding import held_model
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage import checkpoint
+from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
 
 
@@ -75,6 +77,7 @@ def restore_state(
         averager = Averager(context, held.layouts, held.states, dict(held.model.named_parameters()))
         averager.keep_spares(disk, layouts)
         averager.set_valid_starts(trusted)
+        averager.synchroniser.departures.keep = partial(keep_left_history, folder, run.fragments)
         averager.remember(saved.commits if saved is not None else {})
         averager.synchroniser.rebuild_with(Rebuilder(
             context, averager.synchroniser, held.all_fragments, layouts,

@@ -53,6 +53,8 @@ class Checkpoint:
     """this peer's position in its text"""
     commits: Mapping[int, list[Commit]] = field(default_factory=dict)
     """fragment -> the newest commits that led to its state, oldest first"""
+    notes: Mapping[str, Any] = field(default_factory=dict)
+    """written to the manifest, for `read_notes`"""
 
 
 def write_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int, keep: int = KEPT_CHECKPOINTS) -> Path:
@@ -60,18 +62,23 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int
     there. `num_fragments`: of the run; a checkpoint may hold fewer."""
     while True:
         try:
-            return _write(folder, checkpoint, num_fragments, keep)
+            path = add_checkpoint(folder, checkpoint, num_fragments=num_fragments)
+            break
         except DiskFull:
-            kept = _all(folder)
+            kept = all_checkpoints(folder)
             if len(kept) < 2:
                 raise
             shutil.rmtree(kept[0], ignore_errors=True)
             if kept[0].exists():
                 raise
+    for old in all_checkpoints(folder)[:-keep]:
+        shutil.rmtree(old, ignore_errors=True)
+    return path
 
 
-def _write(folder: Path, checkpoint: Checkpoint, num_fragments: int, keep: int) -> Path:
-    sequence = max((int(path.name) for path in _all(folder)), default=0) + 1
+def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) -> Path:
+    """Like `write_checkpoint`, but deletes no other checkpoint."""
+    sequence = max((int(path.name) for path in all_checkpoints(folder)), default=0) + 1
     target, temporary = folder / f"{sequence:06d}", folder / f".{sequence:06d}.tmp"
     shutil.rmtree(temporary, ignore_errors=True)
     try:
@@ -79,6 +86,7 @@ def _write(folder: Path, checkpoint: Checkpoint, num_fragments: int, keep: int) 
         temporary.mkdir()
         manifest: dict[str, Any] = {
             "num_fragments": num_fragments, "fragments": [], "files": {}, "stream": checkpoint.stream,
+            **({"notes": checkpoint.notes} if checkpoint.notes else {}),
         }
         for state in checkpoint.states:
             name = f"fragment-{state.fragment:03d}.safetensors"
@@ -99,9 +107,15 @@ def _write(folder: Path, checkpoint: Checkpoint, num_fragments: int, keep: int) 
         raise HomeError(what, why=str(error), do="make room; training goes on") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
-    for old in _all(folder)[:-keep]:
-        shutil.rmtree(old, ignore_errors=True)
     return target
+
+
+def read_notes(path: Path) -> dict[str, Any]:
+    """The notes of the checkpoint at `path`; empty if it has none or is damaged."""
+    unreadable = OSError, ValueError, KeyError, TypeError, RecursionError
+    with contextlib.suppress(*unreadable), open(path / MANIFEST, "rb") as file:
+        return dict(json.loads(file.read(MAX_MANIFEST_BYTES))["notes"])
+    return {}
 
 
 def load_newest(
@@ -113,7 +127,7 @@ def load_newest(
 
     `numels`: wanted fragment -> length of its flat vector; `num_fragments`: of the run.
     """
-    for path in reversed(_all(folder)):
+    for path in reversed(all_checkpoints(folder)):
         try:
             found = _load(path, numels, num_fragments, num_buffers)
         except (StateError, OSError) as error:
@@ -139,7 +153,7 @@ def newest_states(
     """Of each of these fragments the newest state in any checkpoint, where there is one: a peer may have held other
     ones before. Damaged checkpoints are passed over. Arguments as in `load_newest`."""
     found: dict[int, GlobalState] = {}
-    for path in reversed(_all(folder)):
+    for path in reversed(all_checkpoints(folder)):
         missing = {index: numel for index, numel in numels.items() if index not in found}
         with contextlib.suppress(StateError, OSError):
             found |= {state.fragment: state for state in _load(path, missing, num_fragments, num_buffers).states}
@@ -191,7 +205,7 @@ def _are_fragments(indices: list[Any], num_fragments: int) -> bool:
     return known and len(indices) > 0 and indices == sorted(set(indices))
 
 
-def _all(folder: Path) -> list[Path]:
+def all_checkpoints(folder: Path) -> list[Path]:
     """The paths of all checkpoints, oldest first. They were whole when they were written."""
     if not folder.is_dir():
         return []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -9,6 +11,7 @@ import pytest
 import torch
 
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
+from swarm.averaging.commits.long_forks import Sides, yields
 from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, Candidate, Voters, voting_weights
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
@@ -39,7 +42,7 @@ def voters(
 ) -> Voters:
     context: Any = SimpleNamespace(
         keypair=SimpleNamespace(peer_id=ME), directory=SimpleNamespace(alive=lambda: alive), trusted=trusted,
-        run=SimpleNamespace(lowest_format=lowest_format),
+        run=SimpleNamespace(lowest_format=lowest_format, access=None),
     )
     made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
@@ -132,3 +135,44 @@ def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
     assert here.goes_by_tokens()
     assert here.prefers_history(CommitHistory(), mine, more, Reconciliation())
     assert not here.prefers_history(CommitHistory(), mine, fewer, Reconciliation())
+
+
+def long_fork(*, here: list[str], there: list[str], tokens: int, common: int | None = None, **more: Any) -> bool:
+    """Whether this peer leaves a history of 1,000 tokens for one of `tokens`. `here` have trained with it lately; ANN,
+    BOB and CAT did so long ago."""
+    mine = replace(state(**dict.fromkeys([ME, *here], 100)), credit=dict.fromkeys([ME, ANN, BOB, "cat", *here], 100))
+    mine.__dict__["digest"] = HERE
+    own = CommitHistory()
+    own.saw(mine.version, HERE)
+    alive = {peer_id: status() for peer_id in here} | {peer_id: status(THERE) for peer_id in there}
+    head = Head(version=400, digest=THERE, tokens=tokens)
+    return voters(alive, **more).prefers_history(own, mine, head, Reconciliation(common=common))
+
+
+@pytest.mark.parametrize("common", [None, 2])
+@pytest.mark.parametrize(("here", "there", "tokens", "moves"), [
+    ([], [ANN, BOB, "cat"], 1001, True),
+    ([BOB], [ANN], 1001, True),
+    ([BOB, "cat"], [ANN], 10**12, False),
+    ([BOB, "cat"], [ANN, *(f"key {number}" for number in range(50))], 10**12, False),
+    ([], [f"key {number}" for number in range(50)], 10**12, False),
+    ([], [ANN, BOB], 999, False),
+    ([], [ANN, BOB, "cat"], 999, True),
+    ([BOB, "cat"], [ANN], 999, False),
+])
+def test_after_a_long_fork_more_tokens_win_unless_the_peers_are_few_or_unknown(
+    common: int | None, here: list[str], there: list[str], tokens: int, moves: bool
+) -> None:
+    assert long_fork(here=here, there=there, tokens=tokens, common=common) is moves
+
+
+def test_the_founder_has_no_special_vote_once_the_voters_of_a_fork_are_forgotten() -> None:
+    assert not long_fork(here=[BOB, "cat"], there=[ANN], tokens=100, common=2, trusted=[ANN])
+
+
+def test_the_two_sides_of_a_long_fork_never_swap_and_one_moves_if_they_know_each_other() -> None:
+    for longer, shorter in itertools.product(range(1, 9), repeat=2):
+        one, other = {f"a{n}" for n in range(longer)}, {f"b{n}" for n in range(shorter)}
+        assert yields(Sides(one, one, other, other, set()), is_shorter=False) != yields(
+            Sides(other, other, one, one, set()), is_shorter=True
+        )

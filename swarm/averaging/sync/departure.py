@@ -1,0 +1,95 @@
+"""What the user must know when the swarm has two histories: where the one that this peer leaves is kept, or why it
+stays in the shorter one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.history import Reconciliation
+from swarm.averaging.state.credit import OTHERS
+from swarm.averaging.state.global_state import GlobalState
+from swarm.errors import HomeError
+from swarm.events import Warning
+from swarm.network.records import Head
+
+APART_S = 60.0
+"""a longer history is reported once it has been refused for this long; shorter disagreements resolve themselves"""
+
+KeepHistory = Callable[[Sequence[GlobalState], int], Path]
+"""(states of all fragments held, tokens that the other history lacks) -> where they were written. Raises HomeError"""
+
+
+def abandoned_tokens(left: GlobalState, new: GlobalState, found: Reconciliation) -> int:
+    """A lower bound of the tokens in `left` that are not in `new`; 0 if `new` continues `left`. Without a known common
+    version, the credit tables tell: a peer's credit only grows along one history."""
+    if found.common == left.version:
+        return 0
+    missing = sum(max(0, tokens - new.credit.get(p, 0)) for p, tokens in left.credit.items() if p != OTHERS)
+    return max(missing, left.tokens - new.tokens, found.common is not None)
+
+
+class Departures:
+    """For all fragments of one peer."""
+
+    def __init__(self, context: Context, appliers: Callable[[], Iterable[Applier]]) -> None:
+        self._context, self._appliers = context, appliers
+        self.keep: KeepHistory | None = None
+        """None: this peer has no disk"""
+        self._lock = asyncio.Lock()
+        self._kept: dict[int, tuple[int, str]] = {}
+        """fragment -> (version, digest) in the copy that was written last"""
+        self._refused_since: dict[int, tuple[float, float]] = {}
+        """fragment -> when a longer history was first and last refused"""
+        self._has_reported_refusal = False
+
+    async def before_leaving(self, applier: Applier, new: GlobalState, found: Reconciliation) -> None:
+        """Write this peer's states to disk if `new` does not continue them. Fragments change history one after the
+        other, so the first one writes all of them, while they still form one model."""
+        async with self._lock:
+            left = applier.ledger.state
+            tokens = abandoned_tokens(left, new, found)
+            if self.keep is None or not tokens or not applier.start_is_valid or self._is_kept(applier):
+                return
+            states = sorted(
+                (one.ledger.state for one in self._appliers() if one.start_is_valid), key=lambda state: state.fragment
+            )
+            try:
+                path = await asyncio.to_thread(self.keep, states, tokens)
+            except HomeError as error:
+                where = f"The model that it leaves could not be kept: {error.summary}"
+            else:
+                self._kept = {state.fragment: (state.version, state.digest) for state in states}
+                is_whole = len(states) == self._context.run.fragments
+                where = (
+                    f"The model that it leaves is kept; to use it: swarm export FOLDER --home {path}" if is_whole
+                    else f"Its part of the model that it leaves is kept in {path}"
+                )
+            self._context.emit(Warning(
+                f"the swarm was split, and this peer continues with the other side: fragment {left.fragment} goes from"
+                f" version {left.version} ({left.tokens} tokens) to {new.version} ({new.tokens} tokens). {where}"
+            ))
+
+    def _is_kept(self, applier: Applier) -> bool:
+        """Whether the last copy has this fragment's state, or one of the two versions before it."""
+        version, digest = self._kept.get(applier.fragment, (0, ""))
+        return applier.ledger.state.version - version <= 2 and applier.history.includes(version, digest)
+
+    def on_refused(self, applier: Applier, head: Head, found: Reconciliation) -> None:
+        """This peer stays in its history although others have the one that leads to `head`."""
+        if self._has_reported_refusal or head.tokens <= applier.ledger.state.tokens or not found.commits:
+            return
+        now = asyncio.get_running_loop().time()
+        first, last = self._refused_since.get(applier.fragment, (now, now))
+        first = first if now - last < APART_S else now
+        self._refused_since[applier.fragment] = first, now
+        if now - first >= APART_S:
+            self._has_reported_refusal = True
+            self._context.emit(Warning(
+                f"other peers train a different history of this run, with {head.tokens} tokens against"
+                f" {applier.ledger.state.tokens} here. This peer does not follow them, because too few of them have"
+                " trained with it. If you trust them, start again with their join line; this model is then kept on disk"
+            ))

@@ -1,0 +1,59 @@
+"""Long schedules: absences and partitions that outlast everything that peers remember.
+
+Peers keep 12 commits and 48 digests instead of 256 and 1,024, so a minute or two of simulated time passes every limit.
+One peer starts the run and the others join through it, as in a real swarm.
+"""
+
+from __future__ import annotations
+
+import random
+
+from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule, Storm
+
+KEPT_COMMITS = 12
+ROUND_S = 1.2
+FIRST_FAULT_S = 25.0
+"""by then every peer has joined and contributed"""
+MAX_PEERS = 40
+
+
+def draw_long(seed: int, *, liar: bool = False) -> Schedule:
+    """The same seed gives the same schedule, on every machine."""
+    dice = random.Random(f"long schedule {seed}")
+    count = dice.choices((2, 3, 4, 5, 8, 20, MAX_PEERS), (20, 30, 30, 10, 6, 2, 2))[0]
+    is_crowd = count > 8  # a round costs the square of its members, so crowds get one short fault
+    faults: list[Fault] = [Join(dice.uniform(2.0, 6.0), peer) for peer in range(1, count)]
+    at_s = FIRST_FAULT_S
+    for _ in range(1 if is_crowd else dice.choice((1, 1, 2, 3))):
+        for_s = 20.0 if is_crowd else dice.choice((dice.uniform(5, 20), dice.uniform(20, 60), dice.uniform(70, 100)))
+        faults += _episode(dice, count, at_s, for_s)
+        at_s += for_s + dice.uniform(25.0, 45.0)
+    format = dice.choice((2, 3) if liar else (1, 2, 2, 3, 3))
+    return Schedule(
+        seed=seed, holds=((0,),) * count, little=tuple(dice.random() < 0.1 for _ in range(count)),
+        every_s=tuple(dice.choice((0.1, 0.5, 0.5, 1.0, 3.0)) for _ in range(count)), bits=dice.choice((4, 4, 8, 32)),
+        loss=0.0 if is_crowd else dice.choice((0.0, 0.0, 0.0, 0.005)), twice=dice.choice((0.0, 0.02)),
+        delay_s=dice.choice((0.01, 0.05)), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
+        places=dice.choice((8, 64)) if is_crowd else 64, protected=format > 1, newest_format=format == 3, liar=liar,
+        large=dice.random() < 0.25, kept_commits=KEPT_COMMITS, round_s=ROUND_S,
+    )
+
+
+def _episode(dice: random.Random, count: int, at_s: float, for_s: float) -> list[Fault]:
+    """Some peers are away for `for_s`. Half of the time the founder is among them."""
+    away = set(dice.sample(range(count), dice.randint(1, max(1, count // 2))))
+    if dice.random() < 0.5 and 0 not in away:
+        away = {0, *sorted(away)[1:]}
+    side = tuple(sorted(away))
+    kind = dice.choice(("partition", "partition", "off", "off", "asleep", "storm"))
+    if kind == "partition":
+        return [Cut(at_s, side, for_s)]
+    if kind == "storm":  # rounds fail half-way as the partition begins
+        return [Storm(at_s, dice.uniform(0.1, 0.4), 4.0), Cut(at_s + 3.0, side, for_s)]
+    faults: list[Fault] = [
+        Crash(at_s, peer, dice.randrange(80), for_s) if kind == "off" else Freeze(at_s, peer, dice.randrange(80), for_s)
+        for peer in side
+    ]
+    if dice.random() < 0.6:  # they are back before their network is
+        faults.append(Cut(at_s + for_s - 1.0, side, dice.uniform(10.0, 25.0)))
+    return faults

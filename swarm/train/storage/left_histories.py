@@ -1,0 +1,37 @@
+"""Keeps the model of a history that this peer has left for another one, so that a split of the swarm loses nothing.
+
+    runs/RUN_ID/left-histories/000003/      a checkpoint, which `swarm export --home` reads
+
+Three are kept: the newest, and the two older ones with the most tokens that the other history lacked.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarm.averaging.state.global_state import GlobalState
+from swarm.train.storage import checkpoint
+from swarm.train.storage.checkpoint import Checkpoint
+
+LEFT_FOLDER = "left-histories"
+KEPT_HISTORIES = 3
+
+
+def keep_left_history(run_folder: Path, num_fragments: int, states: Sequence[GlobalState], tokens: int) -> Path:
+    """Write `states` as a checkpoint and return its path. `tokens`: how many of theirs the other history lacks. Raises
+    HomeError."""
+    folder = run_folder / LEFT_FOLDER
+    path = checkpoint.add_checkpoint(
+        folder, Checkpoint(list(states), notes={"abandoned_tokens": tokens}), num_fragments=num_fragments
+    )
+    older = sorted((one for one in checkpoint.all_checkpoints(folder) if one != path), key=_abandoned_tokens)
+    for old in older[:1 - KEPT_HISTORIES]:
+        shutil.rmtree(old, ignore_errors=True)
+    return path
+
+
+def _abandoned_tokens(path: Path) -> int:
+    tokens = checkpoint.read_notes(path).get("abandoned_tokens")
+    return tokens if isinstance(tokens, int) else 0

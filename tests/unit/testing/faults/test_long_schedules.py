@@ -1,0 +1,82 @@
+"""Absences and partitions that outlast what peers remember: one history in the end, and never a rollback."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from swarm.averaging.commits.history import KEPT_COMMITS as RELEASED_KEPT_COMMITS
+from swarm.testing.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_long
+from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
+from swarm.testing.faults.story import Outcome, outcome_of
+from tests.seeds import slow, some
+
+AWAY_AT_S = 16.0
+
+
+def founded(*faults: Fault, peers: int = 4, kept_commits: int = KEPT_COMMITS) -> Schedule:
+    """p0 starts a run of format 2 with about a commit a second, and the others join through it."""
+    return Schedule(
+        seed=1, holds=((0,),) * peers, little=(False,) * peers, every_s=(1.0,) * peers, bits=32, loss=0.0, twice=0.0,
+        delay_s=0.02, faults=(*(Join(2.0, peer) for peer in range(1, peers)), *faults), protected=True,
+        kept_commits=kept_commits, round_s=0.8,
+    )
+
+
+def play(schedule: Schedule) -> Outcome:
+    outcome = outcome_of(schedule)
+    assert not outcome.problem, outcome.problem
+    return outcome
+
+
+def movers(outcome: Outcome) -> set[str]:
+    """The peers that left commits behind for another history."""
+    return {line.split()[1][:2] for line in outcome.log if " moves from " in line and "leaves 0 " not in line}
+
+
+@pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), slow(RELEASED_KEPT_COMMITS, 300.0)])
+def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits: int, away_s: float) -> None:
+    outcome = play(founded(
+        Crash(AWAY_AT_S, 0, 0, away_s), Cut(AWAY_AT_S + away_s - 1, (0,), 15.0), kept_commits=kept_commits
+    ))
+    assert movers(outcome) == {"p0"} and outcome.left_histories == 1
+    assert outcome.versions > kept_commits + AWAY_AT_S
+
+
+@pytest.mark.parametrize(("kept_commits", "apart_s"), [(KEPT_COMMITS, 45.0), slow(RELEASED_KEPT_COMMITS, 750.0)])
+def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s: float) -> None:
+    schedule = founded(Cut(AWAY_AT_S, (0,), apart_s), peers=3, kept_commits=kept_commits)
+    outcome = play(schedule)
+    assert movers(outcome) == {"p0"} and outcome.left_histories == 1
+    assert outcome.commits - outcome.versions > kept_commits, "the smaller side made that many commits, too"
+
+
+@pytest.mark.slow
+def test_two_peers_that_wake_up_offline_follow_the_one_that_kept_training() -> None:
+    asleep = [Freeze(AWAY_AT_S, peer, 0, 60.0) for peer in (0, 1)]
+    assert movers(play(founded(*asleep, Cut(AWAY_AT_S + 1, (0, 1), 70.0), peers=3))) == {"p0", "p1"}
+
+
+@pytest.mark.slow
+def test_one_fast_peer_that_was_cut_off_follows_the_three_others() -> None:
+    schedule = replace(founded(Cut(AWAY_AT_S, (0,), 40.0)), every_s=(0.1, 1.0, 1.0, 1.0))
+    assert movers(play(schedule)) == {"p0"}
+
+
+@pytest.mark.parametrize("seed", some(range(30), always=2))
+def test_drawn_schedules_hold(seed: int) -> None:
+    liar = seed % 3 == 2
+    outcome = outcome_of(draw_long(seed, liar=liar))
+    assert not outcome.problem, f"scripts/faults.py --long{' --liar' * liar} --seed {seed}: {outcome.problem}"
+    assert outcome.versions > KEPT_COMMITS
+
+
+def test_drawn_schedules_cover_all_formats_sizes_and_limits() -> None:
+    schedules = [draw_long(seed) for seed in range(200)]
+    assert schedules[7] == draw_long(7)
+    assert {schedule.format for schedule in schedules} == {1, 2, 3}
+    assert max(len(schedule.holds) for schedule in schedules) == MAX_PEERS
+    assert any(max(schedule.every_s) >= 30 * min(schedule.every_s) for schedule in schedules)
+    cuts = [fault.for_s / s.round_s for s in schedules for fault in s.faults if isinstance(fault, Cut) and fault.for_s]
+    assert max(cuts) > 4 * KEPT_COMMITS, "longer than digests are kept"
