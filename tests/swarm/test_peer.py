@@ -184,7 +184,7 @@ def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
             assert new.last("ready", "peer_id") == old.last("ready", "peer_id")
             assert new.last("ready", "run_id") == old.last("ready", "run_id")
             state = next(e["text"] for e in ears.of(new, "check") if e["name"] == "state")
-            assert f"versions {', '.join(str(e['version']) for e in checkpoint_of(old))}: from" in state
+            assert "tokens: from" in state and state.endswith(", ".join(str(e["version"]) for e in checkpoint_of(old)))
         swarm.wait_for(lambda: all("progress" in p.newest for p in again), timeout_s=START_S, what="training")
 
         with pytest.raises(SystemExit, match="in vain for nothing") as failed:

@@ -22,13 +22,14 @@ from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage import checkpoint
 from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
+from swarm.units import format_count
 
 
 @dataclass(frozen=True)
 class RestoredState:
     averager: Averager
     summary: str
-    """which versions, and where they come from"""
+    """how far the model is and where it comes from; on a second line, for `-v`, the versions"""
     stream_position: dict[str, Any] = field(default_factory=dict)
     """where this peer was in its text"""
 
@@ -98,5 +99,8 @@ def restore_state(
         own = "this peer's checkpoint" if states else "a spare copy of this peer's"
         origin = f"from {own}" if states or spare else "the run's start"
     held.states.clear()
-    one = ", on the word of the only one there" if averager.synchroniser.attested_by_one else ""
-    return RestoredState(averager, f"versions {versions}: {origin}{one}", saved.stream if saved is not None else {})
+    one = " (no second peer could confirm it)" if averager.synchroniser.attested_by_one else ""
+    tokens = min(state.tokens for state in averager.states())
+    model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
+    summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"
+    return RestoredState(averager, summary, saved.stream if saved is not None else {})
