@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -100,9 +101,17 @@ class ValidationSet:
         count, questions = sum(row.batch.num_targets for row in self._rows), sum(len(row.answers) for row in self._rows)
         return Validation(swarm_tokens, round(nats / count, 4), right, questions, targets=count, held_out=self.digest)
 
-    def samples(self, model: PreTrainedModel, *, between: Callable[[], None]) -> list[dict[str, str]]:
-        """What the model writes after the same prompts each time. `between` is called after each token."""
-        return [self._sample(LocalModel(model), row, between) for row in self._rows[:NUM_PROMPTS]]
+    def samples(
+        self, model: PreTrainedModel, *, between: Callable[[], None], seconds: float = math.inf
+    ) -> list[dict[str, str]]:
+        """What the model writes after the same prompts each time: at least one sample, and no further one begins after
+        `seconds`. `between` is called after each token."""
+        found, deadline = [], time.monotonic() + seconds
+        for row in self._rows[:NUM_PROMPTS]:
+            found.append(self._sample(LocalModel(model), row, between))
+            if time.monotonic() >= deadline:
+                break
+        return found
 
     def _sample(self, model: LocalModel, row: ValidationRow, between: Callable[[], None]) -> dict[str, str]:
         """What the model writes after the row's first question, or after its first words."""

@@ -22,12 +22,13 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.events import Check, Event, Round, Validation, Warning
-from swarm.host.memory import FP32_BYTES
+from swarm.host.memory import FP32_BYTES, MemoryPlan
 from swarm.inference.validation_set import ValidationSet
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.program import start_words
+from swarm.train.holding.planner import HoldingPlan
 from swarm.train.life.participant import Participant
 from swarm.train.life.run_choice import noted_folder
 from swarm.train.loop.trainer import lower_thread_priority
@@ -46,8 +47,8 @@ MILESTONES = 10
 """equal parts of a run, after each of which the model is measured"""
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
 """for measurements between two milestones"""
-SAMPLE_TIME_SHARE = 0.02
-"""for samples between the first and the last measurement"""
+SAMPLE_TIME_SHARE, SAMPLES_S = 0.015, 3.0
+"""for samples between the first and the last measurement; after which no further sample of a measurement begins"""
 GUEST_TIME_SHARE = 0.1
 """a peer that has joined others skips milestones while measuring has taken more of its time"""
 BEST_BYTES_PER_S = 50e3
@@ -85,8 +86,21 @@ class Validator:
         self._busy_s = self._sampling_s = 0.0
         self._is_overfitting = False
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
-        self._room = self._snapshots_that_fit()
+        plan = participant.plan
+        if participant.config.no_validation or plan is None or plan.fragment_span != (0, participant.run.fragments):
+            return
+        # Metal crashes when two threads compute (pytorch issue 197805)
+        if any(tensor.is_mps for tensor in participant.tensors(0).values()):
+            self._say_not_measured("Apple's GPU cannot do that beside the training")
+            return
+        self._room = self._snapshots_that_fit(plan, plan.memory_plan)
+        self._borrows_memory = not self._room
+        """a plan gives what memory is left to microbatches of other peers, which often never come"""
+        if self._borrows_memory:
+            alone = dataclasses.replace(plan.planner, main_bytes=0, gpu_bytes=0)
+            self._room = self._snapshots_that_fit(plan, alone.plan_span(plan.fragment_span, "", least=0).memory_plan)
         if not self._room:
+            self._say_not_measured("there is no memory for a second copy of the trained weights")
             return
         self._is_starter = participant.config.new_swarm or noted_folder(participant.entry.folder) == "/"
         first = self._snapshot()  # before the text is read, so that a new run is measured at its very start
@@ -109,20 +123,22 @@ class Validator:
         if self._thread.is_alive():
             self._thread.join(ABANDON_S)
 
-    def _snapshots_that_fit(self) -> int:
-        """A state stays in memory until it is measured, while rounds make newer ones. 0: this peer cannot measure."""
-        peer, plan = self._peer, self._peer.plan
-        if peer.config.no_validation or plan is None or plan.fragment_span != (0, peer.run.fragments):
-            return 0
-        # Metal crashes when two threads compute (pytorch issue 197805)
-        if any(tensor.is_mps for tensor in peer.tensors(0).values()):
-            return 0
-        memory, size = plan.memory_plan, _state_bytes(self._snapshot().states)
-        logits = 2 * FP32_BYTES * peer.run.train.sequence_length * plan.planner.sizes[-1].logits
-        free = memory.main_limit_bytes - memory.main_bytes - logits
-        if free < size or (memory.gpu_bytes and memory.gpu_bytes + size + logits > memory.gpu_limit_bytes):
+    def _snapshots_that_fit(self, plan: HoldingPlan, taken: MemoryPlan) -> int:
+        """A state stays in memory until it is measured, while rounds make newer ones."""
+        limits, size = plan.memory_plan, _state_bytes(self._snapshot().states)
+        logits = 2 * FP32_BYTES * self._peer.run.train.sequence_length * plan.planner.sizes[-1].logits
+        free = limits.main_limit_bytes - taken.main_bytes - logits
+        if free < size or (taken.gpu_bytes and taken.gpu_bytes + size + logits > limits.gpu_limit_bytes):
             return 0
         return max(1, min(MILESTONES + 1, int(min(free, MAX_WAITING_BYTES) // size)))
+
+    def _has_memory_now(self) -> bool:
+        """Only peers with a part of the model send microbatches."""
+        statuses, whole = self._peer.alive_statuses.values(), self._peer.run.fragments
+        return not self._borrows_memory or not any(0 < len(status.held()) < whole for status in statuses)
+
+    def _say_not_measured(self, reason: str) -> None:
+        self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
 
     def _snapshot(self) -> _Snapshot:
         assert self._peer.averager is not None
@@ -140,7 +156,7 @@ class Validator:
         if not before < self._milestone < MILESTONES:
             return
         if self._is_starter or len(self._peer.alive_statuses) <= 1 or self._may_spend(self._busy_s, GUEST_TIME_SHARE):
-            self._waiting.append(snapshot if self._room > 2 else None)
+            self._waiting.append(snapshot if self._room > 2 and self._has_memory_now() else None)
             self._wake.set()
 
     def _may_spend(self, spent_s: float, share: float) -> bool:
@@ -155,7 +171,7 @@ class Validator:
             log.info("validation has ended", exc_info=True)
             reason = error.summary if isinstance(error, SwarmError) else one_line(error)
             if not self._is_closed:
-                self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
+                self._say_not_measured(reason)
         finally:
             self._waiting.clear()
 
@@ -167,7 +183,7 @@ class Validator:
         while not is_last:
             snapshot, is_extra, is_last = self._next(pause_s)
             began, digests = time.monotonic(), [state.digest for state in snapshot.states]
-            if digests != measured:
+            if digests != measured and (is_last or self._has_memory_now()):
                 with_samples = is_last or self._may_spend(self._sampling_s, SAMPLE_TIME_SHARE)
                 result = self._measure(held_out, snapshot, with_samples=with_samples)
                 allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)
@@ -195,7 +211,7 @@ class Validator:
         model = self._model(snapshot.states)
         result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._check_open)
         began = time.monotonic()
-        samples = held_out.samples(model, between=self._check_open) if with_samples else []
+        samples = held_out.samples(model, between=self._check_open, seconds=SAMPLES_S) if with_samples else []
         self._sampling_s += time.monotonic() - began if with_samples else 0.0
         return dataclasses.replace(result, samples=samples, weights_time=snapshot.time)
 

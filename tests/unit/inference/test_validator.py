@@ -13,7 +13,7 @@ import torch
 from swarm import chat, evaluate, export
 from swarm.data.local_files import LocalFiles
 from swarm.data.tokenizer import load_tokenizer
-from swarm.events import Bus, Round, Validation, Warning
+from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
 from swarm.inference import validator
 from swarm.inference.held_out_evaluation import held_out_report
@@ -21,6 +21,7 @@ from swarm.inference.local_model import LocalModel
 from swarm.inference.validation_set import ValidationSet
 from swarm.inference.validator import Validator, is_overfitting, keep_if_best
 from swarm.train.holding.model_sharing import tensors_of
+from swarm.train.holding.planner import planner_of
 from swarm.train.storage.validation_record import (
     MAX_CURVE_POINTS,
     extend_curve,
@@ -131,6 +132,7 @@ def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, voc
     assert (found.questions > 0) == has_tasks and found.right == 0
     samples = held_out.samples(model, between=lambda: None)
     assert len(samples) == 3 and samples == held_out.samples(model, between=lambda: None)
+    assert held_out.samples(model, between=lambda: None, seconds=0) == samples[:1]
 
 
 class Peer:
@@ -142,10 +144,7 @@ class Peer:
         self.config = SimpleNamespace(no_validation=False, new_swarm=new_swarm)
         self.home = SimpleNamespace(path=tmp_path)
         self.entry = SimpleNamespace(folder=tmp_path, files=LocalFiles(), base_folder=None)
-        self.plan = SimpleNamespace(
-            fragment_span=(0, 2), planner=SimpleNamespace(sizes=[SimpleNamespace(logits=300)]),
-            memory_plan=SimpleNamespace(main_bytes=0, main_limit_bytes=10**9, gpu_bytes=0),
-        )
+        self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
         self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
         self.averager = SimpleNamespace(states=lambda: self._states)
         self.commit(0)
@@ -187,6 +186,22 @@ def test_a_peer_that_has_joined_others_skips_milestones_for_which_it_has_no_time
     weights, rounds = make_weights(tmp_path), [(50_000,), (100_000,)]
     assert len(Peer(tmp_path, weights, new_swarm=False, others=1).train(*rounds)) == 2
     assert len(Peer(tmp_path, weights, new_swarm=False).train(*rounds)) == 3
+
+
+def test_memory_that_is_planned_for_other_peers_is_used_while_none_needs_it(tmp_path, no_samples):
+    weights = make_weights(tmp_path)
+
+    def measured(*, held, limit=None):
+        peer = Peer(tmp_path, weights)
+        memory = peer.plan.memory_plan
+        memory = dataclasses.replace(memory, main_limit_bytes=limit or memory.main_bytes)
+        peer.plan = dataclasses.replace(peer.plan, memory_plan=memory)
+        peer.alive_statuses = {"other": SimpleNamespace(held=lambda: held)}
+        return [one.swarm_tokens for one in peer.train((100_000,))], peer.events
+
+    assert measured(held=[0, 1])[0] == [0, 100_000] and measured(held=[0])[0] == [100_000]
+    tokens, events = measured(held=[0, 1], limit=1)
+    assert not tokens and any(isinstance(event, Check) and "no memory" in event.text for event in events)
 
 
 def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_path, no_samples):
