@@ -58,6 +58,8 @@ def run(options: argparse.Namespace) -> int:
     ) as asked:
         if asked.run is None and (options.tasks or not options.no_held_out):
             asked, options = with_held_out_text(asked, options)
+        elif asked.run is not None and asked.run.text_digest and asked.folder is not None and options.data is None:
+            asked = with_shared_text(asked, options.home)
         found = evaluate(asked, options)
     if options.card:
         evaluation_report.write_into_card(options.target, found)
@@ -91,6 +93,19 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
         dataclasses.replace(asked, run=config, files=files, prompt_format=prompt_format),
         argparse.Namespace(**{**vars(options), "data": None}),
     )
+
+
+def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
+    """For an export of a run with shared text: a peer that has joined it has that text only in its home folder."""
+    from swarm.host.home import Home
+    from swarm.train.life.run_choice import noted_files
+
+    assert asked.run is not None
+    if not home.expanduser().is_dir():
+        return asked
+    folder = Home.open(home, exclusive=False).run_folder(asked.run.run_id)
+    files = noted_files(asked.run, folder) if folder.is_dir() else None
+    return asked if files is None else dataclasses.replace(asked, files=files)
 
 
 def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfig, LocalFiles] | None:
@@ -241,7 +256,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR",
-        help="for a model on the hub: use the held-out text of this peer's run, if it began with that model (~/.swarm)",
+        help="home folder of your peer, whose run says which text to measure on (~/.swarm)",
     )
     parser.add_argument("--no-held-out", action="store_true", help="leave out the loss on held-out text")
     parser.add_argument("--tasks", action="store_true", help="ask held-out examples of the run's tasks and chats")

@@ -27,7 +27,6 @@ from swarm.inference.validation_set import ValidationSet
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton, share_tensors
-from swarm.program import start_words
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.life.participant import Participant
 from swarm.train.life.run_choice import noted_folder
@@ -184,7 +183,7 @@ class Validator:
             snapshot, is_extra, is_last = self._next(pause_s)
             began, digests = time.monotonic(), [state.digest for state in snapshot.states]
             if digests != measured and (is_last or self._has_memory_now()):
-                with_samples = is_last or self._may_spend(self._sampling_s, SAMPLE_TIME_SHARE)
+                with_samples = is_last or self._may_spend(self._sampling_s - SAMPLES_S, SAMPLE_TIME_SHARE)
                 result = self._measure(held_out, snapshot, with_samples=with_samples)
                 allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)
                 may_write = not is_extra or _state_bytes(snapshot.states) <= allowed_bytes
@@ -303,10 +302,16 @@ def is_overfitting(record: ValidationRecord) -> bool:
 
 
 def overfitting_warning(record: ValidationRecord) -> Warning:
-    best, newest = record.best, record.newest
+    first, best, newest = record.first, record.best, record.newest
+    if not first.swarm_tokens and is_clearly_better(first, best):
+        return Warning(
+            f"the model is getting worse on held-out text (loss {first.loss:.3f} at the start, now {newest.loss:.3f})."
+            " The learning rate is probably too high, or the text too small",
+            OVERFITTING,
+        )
     return Warning(
         f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens (loss"
-        f" {best.loss:.3f}, now {newest.loss:.3f}). That checkpoint is kept, so you can stop here and use it:"
-        f" {start_words('export')} FOLDER --best",
+        f" {best.loss:.3f}, now {newest.loss:.3f}). That checkpoint is kept, so you can stop here and export it with"
+        " --best",
         OVERFITTING,
     )

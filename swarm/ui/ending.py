@@ -22,7 +22,7 @@ def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] =
     if record is not None:
         summary += held_out_summary(record)
         if not swarm and record.prefers_best:
-            summary.append("The model got worse towards the end, so the command below exports the best checkpoint.")
+            summary.append("Later weights did worse, so the command below exports the best checkpoint.")
             source += " --best"
     steps = {
         "export it": f"{start_words('export')} {out}{source}",
@@ -33,7 +33,7 @@ def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] =
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
-    summary.append("The model can repeat its training text, and its README.md names the text's files and the peers.")
+    summary.append("The model can repeat its training text; its card names the files and the peers.")
     return Complete(summary, steps)
 
 
@@ -46,5 +46,5 @@ def held_out_summary(record: ValidationRecord) -> list[str]:
         mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""
         lines.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")
     if not first.swarm_tokens and is_clearly_better(first, chosen):
-        lines.append("Training has made the model worse on this text. Try a lower learning rate, or more text.")
+        lines.append("Training has made the model worse. Try a lower learning rate, or more text.")
     return lines

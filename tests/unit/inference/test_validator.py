@@ -29,7 +29,7 @@ from swarm.train.storage.validation_record import (
     is_clearly_better,
     read_validations,
 )
-from swarm.ui.ending import ending_of
+from swarm.ui.ending import ending_of, held_out_summary
 from tests.unit.asking.support import GPTJ, make_home, make_weights, moved, recipe
 
 
@@ -86,6 +86,12 @@ def test_the_best_is_kept_and_exported(tmp_path, capsys):
     assert not is_overfitting(record) and is_overfitting(note(folder, weights, result(50, 1.9)))
     assert export.main(command) == 0 and json.loads(capsys.readouterr().out)["tokens"] == 20
     assert len(list((folder / "best").iterdir())) == 1 and record.first.loss == 5.0
+
+
+def test_a_model_that_never_improved_gets_other_advice(tmp_path):
+    record = note(tmp_path, make_weights(tmp_path), result(0, 4.4), result(10, 5.5), result(20, 5.8), result(30, 5.9))
+    assert is_overfitting(record) and "learning rate" in validator.overfitting_warning(record).text
+    assert "learning rate" in held_out_summary(record)[-1]
 
 
 def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
