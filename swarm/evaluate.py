@@ -2,7 +2,7 @@
 
     swarm evaluate my-model                              loss
     swarm evaluate ~/.swarm --tasks                      and the run's tasks
-    swarm evaluate EleutherAI/pythia-14m --data notes    the original, to compare
+    swarm evaluate EleutherAI/pythia-14m --data notes    the original model
     swarm evaluate my-model --raft raft/ --card          RAFT
     swarm evaluate --initial-peers /ip4/203.0.113.7/...  of a live swarm
 

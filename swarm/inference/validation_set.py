@@ -129,11 +129,11 @@ class ValidationSet:
 
 def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: dict[str, Any]) -> torch.Tensor:
     """[places, vocabulary] for one row. A linear head is applied at these places only."""
-    logits: torch.Tensor
     if has_chunked_loss(model):
         logits = model.get_output_embeddings()(model.base_model(input_ids=tokens, **inputs)[0][0, places])
     else:
         logits = model(input_ids=tokens, **inputs).logits[0, places]
+    assert isinstance(logits, torch.Tensor)
     return logits
 
 
