@@ -91,6 +91,8 @@ class TrainConfig:
     embedding_rate: float = 1.0
     """Learning rate of the embedding and the head, as a multiple of `learning_rate`. It makes up for the shorter steps
     that `embedding_epsilon` gives them"""
+    ramp_steps: int = 20
+    """Steps over which the learning rate of a new inner optimizer rises, while it estimates its second moments"""
 
     @property
     def embeddings_differ(self) -> bool:
@@ -150,15 +152,19 @@ class AveragingConfig:
     fine_embeddings: bool = True
     """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
     traffic, and `false` saves it for more rounds"""
+    adaptive: bool = False
+    """[Follow the peers that contribute](#adaptive-runs): `train` and `tokens_per_round` describe a run of one peer,
+    and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
 
 
-LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate")
+LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
-    "last_bits", "fine_embeddings",
+    "last_bits", "fine_embeddings", "adaptive",
 )
 """settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
+CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
 OMITTED_IF_EMPTY = (
     "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
 )
@@ -206,8 +212,8 @@ class RunConfig:
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
     format: int = 1
-    """Oldest format that peers may speak. With 2, strangers cannot replace the model, and peers of the first release
-    cannot join"""
+    """Oldest format that peers may speak. From 2 on, strangers cannot replace the model. 3 is needed for shared text
+    and adaptive runs; with it, invited peers and the owner count in full, and what a guard holds back is kept"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
@@ -241,6 +247,12 @@ class RunConfig:
         """No round of this run has a higher format. A run that admits peers of format 2 stays with it, so that such
         peers can join later and replay its commits."""
         return max(self.format, 2)
+
+    def trusts(self, peer_id: str) -> bool:
+        """Whether that peer's contributions count in full even if they differ from the others'. From format 3 on this
+        holds for the owner, and for all peers of a run that needs an invitation."""
+        access = self.access
+        return self.format >= 3 and access is not None and (access.join == "invite" or access.owner == peer_id)
 
     @property
     def is_mixture(self) -> bool:
@@ -388,6 +400,7 @@ def _check_run(run: RunConfig) -> None:
     whole = averaging.mode == "local" and model.lora is None
     why = "a run that averages gradients, or trains adapters, has AdamW"
     need(train.optimizer == "adamw" or whole, "train.optimizer muon is not for this run", why)
+    need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
     need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
     need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
     why = "a run that averages gradients, or trains adapters, takes no inner steps of its embeddings"
@@ -416,6 +429,7 @@ def _check_run(run: RunConfig) -> None:
     need(all(re.fullmatch(r"[0-9a-f]{32}", d) for d in run.base_digests), "base_digests must be 32 hex digits each")
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
+    need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", f"the format is {run.format}")
     need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     size = len(canonical_json(run))
@@ -432,6 +446,10 @@ def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None
     need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
     need(not first or averaging.mode == "local", "averaging.first_round_tokens is for runs with mode local")
     need(not averaging.whiten or averaging.mode == "local", "averaging.whiten is for runs with mode local")
+    need(not averaging.adaptive or averaging.mode == "local", "averaging.adaptive is for runs with mode local")
+    fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
+    why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
+    need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
     need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
     need(1 <= averaging.last_bits <= 4, "averaging.last_bits must be 1, 2, 3 or 4", f"got {averaging.last_bits}")

@@ -60,6 +60,9 @@ class StageHolder:
     def estimated_tokens(self) -> int:
         return self._swarm.tokens
 
+    def learning_rate(self) -> float:
+        return outer_step.learning_rate(self._swarm.run, self.estimated_tokens())
+
     def trained_fragment(self, fragment: int, tokens: int) -> None:
         self.ledgers[fragment].trained(tokens)
 
@@ -151,7 +154,7 @@ class LockChain:
                 f"peer-{number}": holder for number, holder in enumerate(holders)
                 if holder.ledgers[index].pending_tokens  # others have no say
             }
-            opening, state, _ = average(self.run, index, list(names.values()), names=list(names))
+            opening, state, *_ = average(self.run, index, list(names.values()), names=list(names))
             self._arriving.append((index, opening, state))
 
     def _apply(self) -> None:

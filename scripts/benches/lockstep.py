@@ -11,13 +11,14 @@ from __future__ import annotations
 import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
-from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.reduce import reduce_part
+from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import contributor_history, outer_step, policy
+from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
@@ -69,7 +70,7 @@ class Simulation:
         first = started(run, start, before, device)
         self.peers = [self._peer(copy.deepcopy(first), f"peer-{number}") for number in range(num_peers)]
         self._stream = stream_of(run, tokens, before)
-        self._arriving: list[tuple[int, str, GlobalState]] = []
+        self._arriving: list[RoundResult] = []
 
     def _peer(self, held: HeldModel, name: str) -> Peer:
         parameters = dict(held.model.named_parameters())
@@ -99,16 +100,15 @@ class Simulation:
                 self._round(index)
 
     def _round(self, index: int) -> None:
-        opening, state, sent = average(self.run, index, self.peers, names=[peer.name for peer in self.peers])
-        self.bytes_sent += sent
-        self._arriving.append((index, opening, state))
+        result = average(self.run, index, self.peers, names=[peer.name for peer in self.peers])
+        self.bytes_sent += result.bytes_sent
+        self._arriving.append(result)
 
     def finish(self) -> None:
         """Apply what is on its way, so that the model is the one that a peer would export."""
-        for index, opening, state in self._arriving:
+        for result in self._arriving:
             for peer in self.peers:
-                peer.ledgers[index].apply(state, opening, included=True)
-                peer.ledgers[index].write_pending_updates()
+                result.apply_to(peer.ledgers[result.state.fragment], peer.name)
         self._arriving = []
 
     def replace(self, number: int, name: str) -> None:
@@ -173,54 +173,61 @@ def stream_of(run: RunConfig, tokens: torch.Tensor, before: int) -> Concatenated
     )
 
 
+class RoundResult(NamedTuple):
+    opening: str
+    state: GlobalState
+    bytes_sent: int
+    """by all holders together, to others"""
+    kept: dict[str, KeptShares]
+    """by contributor"""
+
+    def apply_to(self, ledger: Ledger, name: str) -> None:
+        """The result arrives at the peer with this name."""
+        ledger.apply(self.state, self.opening, included=name in self.kept, kept=self.kept.get(name, ()))
+        ledger.write_pending_updates()
+
+
 def average(
-    run: RunConfig, index: int, holders: Sequence[Holder], *, names: Sequence[str] | None = None
-) -> tuple[str, GlobalState, int]:
-    """(opening, next state, bytes sent to others) of a round of fragment `index`. Nothing is applied yet: each ledger's
-    `apply(state, opening, included=True)` does that, when the result has arrived. Each holder owns as many parts as the
-    others, and sends what it makes of them to all."""
+    run: RunConfig, index: int, holders: Sequence[Holder], *, names: Sequence[str] | None = None,
+    trust: Trust | None = None, alone: bool = False,
+) -> RoundResult:
+    """A round of fragment `index`, whose result is not applied yet. Each holder reduces as many parts as the others.
+    `trust` remembers earlier rounds; without it all tokens are believed. `alone`: the round has no other members."""
     state, layout = holders[0].ledgers[index].state, holders[0].held.layouts[index]
-    bits = policy.round_bits(run, state.tokens)
-    opening = f"{index}/{state.version + 1}"
+    bits = policy.round_bits(run, state.tokens, alone=alone)
+    version, opening = state.version + 1, f"{index}/{state.version + 1}"
     names = names or [f"peer-{number}" for number in range(len(holders))]
     split = policy.split_into_parts(layout.num_blocks, names, fragment=index)
     parts = [(start, end, names.index(owner)) for start, end, owner in split]
     decoded: list[dict[str, torch.Tensor]] = [{} for _ in parts]
     counts, sent = {}, 0
     for number, (name, holder) in enumerate(zip(names, holders, strict=True)):
-        contribution = holder.ledgers[index].contribute(opening, state.version + 1)
+        contribution = holder.ledgers[index].contribute(opening, version)
         counts[name] = contribution.tokens
-        offered, said = contribution.to_encode(run, layout), []
+        offered = contribution.to_encode(run, layout)
         for part, (start, end, owner) in enumerate(parts):
             values = offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
-            data, values_said = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
+            data, decoded[part][name] = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
             sent += len(data) * (owner != number)
-            decoded[part][name] = values_said
-            said.append(values_said)
-        error = QuantisedVector.of(offered - torch.cat(said))
-        holder.ledgers[index].mark_sent(opening, _never_decoded, error)
-    warm = contributor_history.warmth(state.contributor_history, counts, run)
-    results = []
-    for part, (start, end, owner) in enumerate(parts):
-        data = _reduce(run, index, (start, end), holders[owner], decoded[part], counts, warm, bits)
+            values.sub_(decoded[part][name])
+        holder.ledgers[index].mark_sent(opening, _never_decoded, QuantisedVector.of(offered))
+    believed = trust.believed(counts, version=version) if trust else counts
+    trust = trust or Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
+    trust.record(counts, version=version)
+    warm = contributor_history.warmth(state.contributor_history, believed, run)
+    results, kept = [], dict.fromkeys(names, KeptShares())
+    for (start, end, owner), values in zip(parts, decoded, strict=True):
+        fine, weighting = layout.fine_in(start, end), trust.judge(values, believed, warm, claimed=counts)
+        feedbacks, key = holders[owner].feedback, (index, start, end)
+        feedback = feedbacks.get(key, torch.zeros((end - start) * quantise.BLOCK_VALUES))
+        data, feedbacks[key] = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
-        results.append(compress.decompress_values(data, end - start, layout.fine_in(start, end), bits))
-    return opening, outer_step.advance(run, state, counts, torch.cat(results), layout.decay_mask()), sent
+        results.append(compress.decompress_values(data, end - start, fine, bits))
+        if policy.holds_back(run):
+            kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
+    decay = layout.decay_mask() if run.averaging.mode == "sync" else torch.zeros(0)
+    return RoundResult(opening, outer_step.advance(run, state, counts, torch.cat(results), decay), sent, kept)
 
 
 def _never_decoded() -> torch.Tensor:
     raise AssertionError("there is one history, so nothing is ever taken back")
-
-
-def _reduce(
-    run: RunConfig, index: int, part: tuple[int, int], owner: Holder, values: dict[str, torch.Tensor],
-    counts: dict[str, int], warm: Mapping[str, float], bits: int,
-) -> bytes:
-    start, end = part
-    feedback = owner.feedback.get((index, start, end), torch.zeros((end - start) * quantise.BLOCK_VALUES))
-    fine = owner.held.layouts[index].fine_in(start, end)
-    verdict = robust.weighting_for_run(run.averaging, values, counts, policy.contribution_shares(counts, warm), warm)
-    data, owner.feedback[index, start, end] = reduce_part(
-        values, counts, feedback, num_fine=fine, bits=bits, weighting=verdict
-    )
-    return data

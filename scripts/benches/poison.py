@@ -115,9 +115,9 @@ class PoisonedSwarm(Simulation):
             peer.ledgers = ledgers
 
     def _round(self, index: int) -> None:
-        opening, state, sent = average(self.run, index, self._heard, names=[peer.name for peer in self._heard])
-        self.bytes_sent += sent
-        self._arriving.append((index, opening, state))
+        result = average(self.run, index, self._heard, names=[peer.name for peer in self._heard])
+        self.bytes_sent += result.bytes_sent
+        self._arriving.append(result)
 
 
 def _drifts_of(peers: Sequence[Peer], fragment: int) -> Callable[[torch.Tensor], list[torch.Tensor]]:

@@ -21,6 +21,7 @@ from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies, Store
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.sync.heads import SwarmTokenCounter
@@ -158,7 +159,17 @@ class Averager:
         """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. What others say
         of their drifts counts up to one round, so that no liar can move the schedule further."""
         certain = self.swarm_tokens() + max(self.pending(), default=0)
-        return max(certain, min(self._trained_tokens, certain + self.context.run.averaging.tokens_per_round))
+        estimate = max(certain, min(self._trained_tokens, certain + self.context.run.averaging.tokens_per_round))
+        if not self.context.run.averaging.adaptive:
+            return estimate
+        # statuses are too rare for rounds of a few steps, so the others are assumed to keep pace with this peer
+        me, ledgers = self.context.keypair.peer_id, [fragment.ledger for fragment in self._ready()]
+        return max(estimate, min((ledger.expected_progress(me) for ledger in ledgers), default=0))
+
+    def learning_rate(self) -> float:
+        """The learning rate of this peer's next inner step."""
+        history = next((state.contributor_history for state in self.states()), ())
+        return outer_step.inner_rate(self.context.run, self.estimated_tokens(), history)
 
     async def wait_until_committed(self, *, deadline_s: float) -> bool:
         """Wait until everything that this peer trained is in commits. False: the deadline passed first."""

@@ -20,7 +20,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.progress import HolderProgress
-from swarm.averaging.state import policy
+from swarm.averaging.state import policy, scaling
 from swarm.averaging.sync.download import LEASE_S
 from swarm.errors import NetworkError, StateError
 from swarm.network.records import Status
@@ -106,7 +106,9 @@ class RoundScheduler:
         """Tokens in the commits of a fragment, and by estimate in the drifts of its holders."""
         state, progress = fragment.ledger.state, self._schedule(fragment).progress
         others = progress.pending(progress.peers_at(state.digest, statuses), now=asyncio.get_running_loop().time())
-        return state.tokens + fragment.ledger.pending_tokens + int(sum(others.values()))
+        pending = [fragment.ledger.pending_tokens, *others.values()]
+        adaptive = self._context.run.averaging.adaptive
+        return state.tokens + int(scaling.pending_progress(pending) if adaptive else sum(pending))
 
     def first_openers(self) -> set[str]:
         """The peers that are first in turn to open the next round of each fragment."""
@@ -218,6 +220,11 @@ class RoundScheduler:
         i_leave = self._is_ending(fragment) and mine > 0
         if overdue or i_leave or schedule.progress.any_leaving(holders):
             return 0
+        if averaging.adaptive:
+            return 0 if scaling.is_round_due(
+                self._context.run, [mine, *others.values()], fragment=fragment.index, version=state.version,
+                tokens=state.tokens,
+            ) else None
         if total < target:
             return None
         return target if self._sync_mode and not self._all_are_whole() else 0

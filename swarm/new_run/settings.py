@@ -1,12 +1,17 @@
-"""Settings that suit a model, the amount of text and the peers, for people who do not want to choose them."""
+"""Settings that suit a model and the amount of text, for people who do not want to choose them.
+
+They describe a run of one peer. The run is adaptive, so it scales them to the peers that take part
+(averaging/state/scaling.py).
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
-from swarm.averaging.state.outer_step import momentum_of, outer_settings
+import psutil
+import torch
+
 from swarm.config import (
     AveragingConfig,
     DataConfig,
@@ -25,40 +30,40 @@ from swarm.model.architecture import architecture, max_positions
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText
 
-TEXT_PASSES = 3
-"""over the text; a model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
-LONGEST_SEQUENCE, SHORTEST_SEQUENCE = 1024, 64
+DEFAULT_EPOCHS = 3.0
+"""as in TRL; a model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
+HELD_OUT_PERCENT = 5.0
+LONGEST_SEQUENCE, USUAL_SEQUENCE, SHORTEST_SEQUENCE = 1024, 256, 64
+"""Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text"""
 FEWEST_SEQUENCES = 32
-"""in the text: shorter ones give a small text enough different steps"""
-FINE_STEPS, LARGEST_STEP_TOKENS = 800, 8192
-"""inner steps of all peers in a short run, such as 200 at each of four, and tokens in one step of a long one"""
-FEWEST_STEPS = 300
-"""of all peers together; with fewer, a model learns nothing. A tiny text is gone over more often"""
-ROUND_STEPS, FEWEST_ROUNDS = 20, 20
-"""inner steps of each peer between two rounds, and rounds in a short run"""
-ROUND_BITS, LONGEST_UPLOAD_S = (4, 2), 60
-"""Rounds have the most of these bits with which a peer sends its share in so long. 1 bit needs many rounds, which a
-short run on a full line does not get"""
-PEER_BETAS = (0.9, 0.998)
-"""Each peer sees a rare token less often than one process would, so its second moments must remember for longer"""
-WHITENING_PEERS = 4
-"""from so many on, whitening pays. A peer that stays alone ends at a higher loss with it"""
-WHITENED_OUTER_RATES, WHITENED_BETA, WHITENED_FINAL_RATE = 2.5, 0.5, 0.3
-"""what goes with whitening: times the usual outer learning rate, AdamW's first beta, and `final_learning_rate`"""
-MANY_PEERS, EMBEDDING_EPSILON, EMBEDDING_RATE = 8, 2.0, 2.0
-"""from so many peers on, each sees so little of the text that the swarm would underrate rare tokens"""
-FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
-UPLOAD_SHARE = 0.2
-"""how much of the time rounds that are opened by the clock may fill a connection"""
-SMALL_MODEL_LEARNING_RATE, LEARNING_RATE, LARGE_MODEL = 5e-5, 2e-5, 1_000_000_000
-"""learning rates that change all weights, and the parameters from which a model counts as large"""
+"""rows that even a tiny text should fill"""
+CHATS_PER_SEQUENCE = 2
+"""a row has room for the longest chat this many times, so that little of it is padding"""
+USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
+"""Steps grow only in a run that has the usual number of them, since peers can share many small steps better than a few
+large ones"""
+WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
+PEER_BETAS = (0.5, 0.998)
+"""A peer takes few steps between two rounds, so its first moment must follow quickly. It sees a rare token less often
+than one process would, so its second moment must remember for longer"""
+LORA_RATE, LORA_RATE_SIZE, RATE_EXPONENT = 5e-4, 10_000_000, 0.3
+"""LoRA's learning rate for a model whose layers times squared width are this size (135 M parameters), and the power by
+which it falls with that size: 1.5e-4 for 8 B parameters"""
 LORA_LEARNING_RATES = 10
-"""times those: adapters learn best with so much more (https://thinkingmachines.ai/blog/lora/)"""
-SHORT_RUN_RATES = 2
-"""times that in a run of fewer than `FINE_STEPS`. Peers share the steps, and an average is only as far from the start
-as one peer gets with its share"""
-CHATS_PER_SEQUENCE = 3
-"""of the longest, at least: less of a row is padding, and friends may have longer ones"""
+"""LoRA's learning rate, as a multiple of the one for all weights (https://thinkingmachines.ai/blog/lora/)"""
+FP32_BASE_PARAMETERS = 200_000_000
+"""a smaller base whose weights are not stored in bfloat16 stays exact"""
+BASE_MEMORY_SHARE = 0.5
+"""a base is quantised to nf4 if it would take more of the memory in bfloat16"""
+FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
+SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 4, 20, 200
+FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
+"""a round of all weights costs as much processor time as training about a thousand tokens, so it has at least this
+many, unless the run would have too few rounds"""
+FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
+"""Adapters get the most of these bits with which a peer sends its share within this time"""
+UPLOAD_SHARE = 0.2
+"""share of the time for which rounds that are opened by the clock may fill a connection"""
 
 
 @dataclass(frozen=True)
@@ -76,101 +81,86 @@ def choose_settings(
     learning_rate: float | None = None, epochs: float | None = None, text_field: str | None = None,
     prompt_field: str | None = None, memory_bytes: int | None = None,
 ) -> tuple[RunConfig, TextSize]:
-    """A run that trains this model on this text, and how much text it is. Raises ConfigError for a model or text that
-    cannot be used."""
+    """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
+    default all of its GPU, or else of its main memory. Raises ConfigError for a model or text that cannot be used."""
     chat, field = chat or prompt_field is not None, text_field or DataConfig.text_field
-    chats = SourceConfig(format="chat", files=[text.pattern], text_field=field, prompt_field=prompt_field)
-    run = with_found_formats(RunConfig(
-        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model, format=3,
-        data=None if chat else DataConfig(files=[text.pattern], text_field=field),
-        sources={"chats": chats} if chat else {},
-    ))
-    sources = {name: replace(one, held_out_percent=DataConfig.held_out_percent) for name, one in run.sources.items()}
-    run, config = replace(run, sources=sources), architecture(run)
-    size = measure_text(run, load_tokenizer(run, rows=config.get_text_config().vocab_size), LocalFiles())
-    whole = build_skeleton(replace(run, model=replace(run.model, lora=None)))
-    parameters = sum(parameter.numel() for parameter in whole.parameters())
-    rate = LEARNING_RATE if parameters >= LARGE_MODEL else SMALL_MODEL_LEARNING_RATE
-    most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
-    least = CHATS_PER_SEQUENCE * size.longest if run.sources else 0
-    train = choose_steps(size.tokens, most=most, least=least, peers=expected.peers)
-    if lora:
-        is_short = train.total_tokens < FINE_STEPS * train.sequence_length
-        rate *= LORA_LEARNING_RATES * (SHORT_RUN_RATES if is_short else 1)
-    if epochs is not None:
-        total = rounded(epochs * size.tokens)
-        train = replace(train, total_tokens=total, warmup_tokens=rounded(total * 0.03))
-    run = replace(
-        run, fragments=choose_fragments(config.get_text_config().num_hidden_layers, parameters),
-        train=replace(train, learning_rate=learning_rate or rate, betas=PEER_BETAS),
+    data = DataConfig(
+        files=[text.pattern], text_field=field, held_out_percent=HELD_OUT_PERCENT, all_files=text.all_files
     )
-    round_bytes = {bits: _round_bytes(run, bits) for bits in ROUND_BITS}
-    return replace(run, averaging=choose_rounds(run.train, round_bytes=round_bytes, expected=expected)), size
+    chats = SourceConfig(format="chat", prompt_field=prompt_field, **asdict(data))
+    run = with_found_formats(RunConfig(
+        name=text.name, model=ModelConfig(source=model), tokenizer=model, format=3,
+        data=None if chat else data, sources={"chats": chats} if chat else {},
+    ))
+    config = architecture(run)
+    text_config = config.get_text_config()
+    size = measure_text(run, load_tokenizer(run, rows=text_config.vocab_size), LocalFiles())
+    parameters = sum(parameter.numel() for parameter in build_skeleton(run).parameters())
+    most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
+    train = choose_steps(size.tokens, most=most, longest_chat=size.longest if run.sources else 0, epochs=epochs)
+    rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
+    base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())
+    adapters = LoraConfig(base=base) if lora else None
+    run = replace(
+        run, model=replace(run.model, lora=adapters), train=replace(train, learning_rate=learning_rate or rate),
+        fragments=choose_fragments(text_config.num_hidden_layers, parameters),
+    )
+    return replace(run, averaging=choose_rounds(run, expected.upload_bytes_per_s)), size
 
 
-def with_whitening(run: RunConfig, *, peers: int) -> RunConfig:
-    train = replace(run.train, betas=(WHITENED_BETA, run.train.betas[1]), final_learning_rate=WHITENED_FINAL_RATE)
-    if peers >= MANY_PEERS:
-        train = replace(train, embedding_epsilon=EMBEDDING_EPSILON, embedding_rate=EMBEDDING_RATE)
-    rate = round(WHITENED_OUTER_RATES * outer_settings(run)[0], 1)
-    return replace(run, train=train, averaging=replace(run.averaging, whiten=True, outer_learning_rate=rate))
+def choose_rate(*, layers: int, width: int, lora: bool) -> float:
+    rate = LORA_RATE * (LORA_RATE_SIZE / (layers * width**2)) ** RATE_EXPONENT
+    return float(f"{min(rate, 4 * LORA_RATE) / (1 if lora else LORA_LEARNING_RATES):.2g}")
 
 
-def with_usual_embeddings(run: RunConfig) -> RunConfig:
-    """A chosen run as older home folders have it: the embedding and the head take the steps of all other weights."""
-    return replace(run, train=replace(run.train, embedding_epsilon=0.0, embedding_rate=1.0))
+def choose_base(parameters: int, *, is_bf16: bool, memory_bytes: int) -> str:
+    """The format of a frozen base: one that changes no weight if memory allows it."""
+    if 2 * parameters > BASE_MEMORY_SHARE * memory_bytes:
+        return "nf4"
+    return "fp32" if not is_bf16 and parameters < FP32_BASE_PARAMETERS else "bf16"
 
 
-def without_whitening(run: RunConfig) -> RunConfig:
-    run = with_usual_embeddings(run)
-    train = replace(run.train, betas=PEER_BETAS, final_learning_rate=TrainConfig.final_learning_rate)
-    return replace(run, train=train, averaging=replace(run.averaging, whiten=False, outer_learning_rate=None))
-
-
-def with_first_settings(run: RunConfig) -> RunConfig:
-    """A chosen run as older home folders have it: with 4 bits on any line, and the default betas."""
-    averaging = choose_rounds(run.train, round_bytes={4: _round_bytes(run, 4)})
-    return replace(run, train=replace(run.train, betas=TrainConfig.betas), averaging=averaging)
-
-
-def _round_bytes(run: RunConfig, bits: int) -> int:
-    return sum(costs_of(replace(run, averaging=AveragingConfig(bits=bits))).round_bytes)
+def _memory_bytes() -> int:
+    has_gpu = torch.cuda.is_available()
+    return int(torch.cuda.get_device_properties(0).total_memory if has_gpu else psutil.virtual_memory().total)
 
 
 def choose_fragments(layers: int, parameters: int) -> int:
     return min(layers, max(FEWEST_FRAGMENTS, math.ceil(parameters / FRAGMENT_PARAMETERS)))
 
 
-def choose_steps(tokens: int, *, most: int, least: int = 0, peers: int = USUAL_SWARM.peers) -> TrainConfig:
-    """Sequences, steps and the length of a run over so many tokens of text. `most`: tokens in a sequence; `least`: what
-    a sequence should have room for, because a conversation is better not cut."""
-    length = most
-    fewest = FINE_STEPS // TEXT_PASSES if least else FEWEST_SEQUENCES  # chats gain nothing from a longer row
-    while length > SHORTEST_SEQUENCE and length // 2 >= least and tokens < fewest * length:
+def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float | None = None) -> TrainConfig:
+    """Rows, steps and the length of a run on a text of `tokens`. `most`: the longest row that the model allows."""
+    total, length = (epochs or DEFAULT_EPOCHS) * tokens, most
+    while length // 2 >= max(SHORTEST_SEQUENCE, CHATS_PER_SEQUENCE * longest_chat) and (
+        tokens < FEWEST_SEQUENCES * length or (length > USUAL_SEQUENCE and total < USUAL_STEPS * length)
+    ):
         length //= 2
-    total = rounded(max(TEXT_PASSES * tokens, FEWEST_STEPS * length))
-    steps = FINE_STEPS * max(peers, USUAL_SWARM.peers) // USUAL_SWARM.peers
-    batch = max(1, min(total // steps, LARGEST_STEP_TOKENS) // length)
+    total = rounded(max(total, (1 if epochs else FEWEST_STEPS) * length))
     return TrainConfig(
-        sequence_length=length, batch_sequences=batch, total_tokens=total, warmup_tokens=rounded(total * 0.03)
+        sequence_length=length, batch_sequences=max(1, min(total // USUAL_STEPS, LARGEST_STEP_TOKENS) // length),
+        total_tokens=total, warmup_tokens=rounded(total * WARMUP_SHARE), final_learning_rate=0.0, betas=PEER_BETAS,
+        weight_decay=0.0, ramp_steps=INNER_RAMP_STEPS,
     )
 
 
-def choose_rounds(
-    train: TrainConfig, *, round_bytes: Mapping[int, int], expected: ExpectedSwarm = USUAL_SWARM
-) -> AveragingConfig:
-    """`round_bytes`: bits -> what a peer contributes to a round of the whole model. It sends about as much again, of
-    the results."""
+def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
+    """Rounds for a run whose model and steps are chosen. They take longer by themselves where a connection is slow."""
+    train = run.train
     step = train.sequence_length * train.batch_sequences
-    tokens = max(step, min(ROUND_STEPS * expected.peers * step, train.total_tokens // FEWEST_ROUNDS))
-    upload_s = {bits: 2 * size / expected.upload_bytes_per_s for bits, size in round_bytes.items()}
-    bits = max((bits for bits in upload_s if upload_s[bits] <= LONGEST_UPLOAD_S), default=min(upload_s))
-    seconds = upload_s[bits] / UPLOAD_SHARE
-    return AveragingConfig(
-        bits=bits,
-        tokens_per_round=rounded(tokens), max_round_s=float(min(3600, max(60, 60 * math.ceil(seconds / 60)))),
-        outer_momentum=momentum_of(train.total_tokens / tokens),  # or weights from a folder would pass for random ones
-    )
+    tokens = min(max(train.total_tokens // USUAL_ROUNDS, SHORTEST_ROUND_STEPS * step), LONGEST_ROUND_STEPS * step)
+    if run.model.lora is None:
+        tokens = max(tokens, min(FULL_ROUND_TOKENS, train.total_tokens // FEWEST_ROUNDS))
+    for bits in (FULL_BITS,) if run.model.lora is None else LORA_BITS:
+        averaging = AveragingConfig(
+            adaptive=True, tokens_per_round=tokens // step * step, bits=bits, last_bits=bits, warm_steps=0,
+            fine_embeddings=run.model.lora is not None,
+        )
+        # a peer sends its contribution, and about as much again in results
+        upload_s = 2 * sum(costs_of(replace(run, averaging=averaging)).round_bytes) / upload_bytes_per_s
+        if upload_s <= LONGEST_UPLOAD_S:
+            break
+    return replace(averaging, max_round_s=float(min(3600, 60 * math.ceil(upload_s / UPLOAD_SHARE / 60))))
 
 
 def rounded(count: float) -> int:

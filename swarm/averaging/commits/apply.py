@@ -18,14 +18,16 @@ import torch
 from swarm.averaging.commits.context import Context, ignore_exception
 from swarm.averaging.commits.history import COMMITS_AT_ONCE, CommitHistory, Reconciliation
 from swarm.averaging.commits.messages import Commit, Opening, Part
+from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
 from swarm.averaging.commits.voters import Candidate, Voters
-from swarm.averaging.state import outer_step, policy
+from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
+from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.events import Round
 from swarm.network import frames, records
@@ -39,8 +41,15 @@ PUSH_CHECK_S = 0.5
 MAX_COMMITS_BYTES = 2 * 1024 * 1024
 CLAIM_LIMIT = 16
 """one contribution may claim at most this many times the run's tokens per round"""
+FEWEST_ADAPTIVE_ROUNDS = 8
+"""in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer"""
 
 log = logging.getLogger(__name__)
+
+
+def max_claimed_tokens(run: RunConfig) -> int:
+    usual = CLAIM_LIMIT * run.averaging.tokens_per_round
+    return max(usual, run.train.total_tokens // FEWEST_ADAPTIVE_ROUNDS) if run.averaging.adaptive else usual
 
 
 class Applier:
@@ -56,7 +65,7 @@ class Applier:
         self.history.saw(ledger.state.version, ledger.state.digest)
         self.start_is_valid = start_is_valid
         """False: the start that this machine drew is not the run's, so it must be downloaded before anything else"""
-        self.max_claimed_tokens = CLAIM_LIMIT * context.run.averaging.tokens_per_round
+        self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self._context, self._gets_results_pushed, self._on_applied = context, gets_results_pushed, on_applied
         # outer steps of `local` runs do not decay, and the mask is as large as the weights
@@ -68,6 +77,7 @@ class Applier:
         again"""
         self._refused: tuple[str, float] = "", 0.0
         """hash of a commit whose results no peer had, and when that was"""
+        self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
         self._lock = asyncio.Lock()
 
     def knows(self, peer_id: str) -> bool:
@@ -128,7 +138,8 @@ class Applier:
             if replaces:
                 assert mine is not None and previous is not None
                 ours = Candidate(mine.signers, state.tokens, state.digest)
-                other = Candidate(commit.signers, previous.tokens + commit.tokens, "")
+                progress = sum(outer_step.progress_of_commit(self._context.run, _tokens_of(commit)).values())
+                other = Candidate(commit.signers, previous.tokens + progress, "")
                 if commit.hash == self._worse or not self.voters.prefers(previous, ours, other):
                     return False
                 state = previous
@@ -139,9 +150,7 @@ class Applier:
             ):
                 log.info("fragment %d: version %d has no majority of its contributors", self.fragment, version)
                 return False
-            if commit.opening.bits != policy.round_bits(
-                self._context.run, state.tokens, crowded=commit.opening.crowded
-            ):
+            if not commit.opening.has_right_bits(self._context.run, state.tokens):
                 raise BadMessage("a commit of a round with other bits a value")
             share = commit.contributions.get(self._context.keypair.peer_id)
             async with self._context.applying:
@@ -160,19 +169,21 @@ class Applier:
                 ):
                     self._worse = commit.hash
                     return False
+                kept = () if share is None else commit.kept_of(self._context.keypair.peer_id)
+                stays_in_drift = bool(kept) and not self._own_share.gives_up(kept)
 
                 def move() -> None:
                     if replaces:
                         self.ledger.undo_commit()
                     opening_id = commit.opening.id if share is None else share.opening
-                    self.ledger.apply(new_state, opening_id, included=share is not None)
+                    self.ledger.apply(new_state, opening_id, included=bool(kept), kept=kept if stays_in_drift else ())
 
                 await self._change(move)
             if replaces:
                 self.voters.on_moved_over()
             self.history.add(commit, new_state.digest)
         self._on_applied(commit)
-        self._emit_round(commit, clock() - began)
+        self._emit_round(commit, clock() - began, counted=self._own_share.record(kept))
         return True
 
     def prepare(self, opening: Opening, index: int, data: bytes, result_hash: str) -> None:
@@ -256,8 +267,7 @@ class Applier:
         return compress.most_bytes(fine, part.end - part.start - fine, opening.bits)
 
     def _step(self, state: GlobalState, commit: Commit, average: torch.Tensor) -> GlobalState:
-        contributions = {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
-        new = outer_step.advance(self._context.run, state, contributions, average, self._decay)
+        new = outer_step.advance(self._context.run, state, _tokens_of(commit), average, self._decay)
         new.digest  # noqa: B018 - hash here, in a worker thread
         return new
 
@@ -333,10 +343,14 @@ class Applier:
         head = Head(version=state.version, digest=state.digest, tokens=state.tokens)
         return self.voters.prefers_history(self.history, self.ledger.state, head, reconciliation)
 
-    def _emit_round(self, commit: Commit, seconds: float) -> None:
+    def _emit_round(self, commit: Commit, seconds: float, *, counted: float | None) -> None:
         sent, received = self._context.bytes_since_last_round()
         self._context.emit(Round(
             fragment=self.fragment, version=commit.opening.version, digest=self.ledger.state.digest,
             contributors=len(commit.contributions), tokens=commit.tokens,
-            bytes_sent=sent, bytes_received=received, seconds=round(seconds, 3),
+            bytes_sent=sent, bytes_received=received, seconds=round(seconds, 3), counted=counted,
         ))
+
+
+def _tokens_of(commit: Commit) -> dict[str, int]:
+    return {peer_id: share.tokens for peer_id, share in commit.contributions.items()}

@@ -17,8 +17,9 @@ from typing import Annotated, ClassVar, Literal, NamedTuple
 
 from pydantic import Field
 
-from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS
-from swarm.config import MAX_FRAGMENTS
+from swarm.averaging.state.contribution import KeptShare, KeptShares
+from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS, round_bits
+from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage
 from swarm.network.keys import Keypair, verify
 from swarm.network.records import Contact, Digest, Hashed, PeerIdText, Strict
@@ -76,6 +77,10 @@ class Opening(Hashed):
         """The peer whose rank decides between this opening and others."""
         return self.party_of or self.opener
 
+    def has_right_bits(self, run: RunConfig, tokens: int) -> bool:
+        """Whether `bits` follows the run's rule for a round after a state with `tokens`."""
+        return self.bits == round_bits(run, tokens, crowded=self.crowded, alone=len(self.members) == 1)
+
     def reducer_of(self, part: Part) -> str:
         return self.members[part.owner]
 
@@ -132,12 +137,23 @@ class CommittedContribution(NamedTuple):
 class PartResult(Hashed):
     """The SHA-256 of a part's result, signed by its reducer."""
 
-    ADDED: ClassVar = {"worksheet": ""}
+    ADDED: ClassVar = {"worksheet": "", "kept": []}
 
     hash: Digest
     signature: Signature
     worksheet: Digest | Literal[""] = ""
     """SHA-256 of the list of what the result was made from (round/worksheet.py); none in format 1 and in subgroups"""
+    kept: Annotated[list[Annotated[int, Field(ge=0, le=100)]], Field(max_length=MAX_MEMBERS)] = []
+    """percent of each contribution that is in the result, ordered by member; the rest stays in that peer's drift. Empty
+    if all count in full, and before format 3"""
+
+    def message(self, opening_id: str, part: int, contributors: Sequence[Contributor]) -> bytes:
+        """What its reducer has signed."""
+        return result_message(opening_id, part, contributors, self.hash, self.worksheet, self.kept)
+
+    def fits(self, opening: Opening, num_contributors: int) -> bool:
+        """Whether `kept` is valid in this round."""
+        return not self.kept or (opening.format >= 3 and len(self.kept) == num_contributors)
 
 
 class Commit(Hashed):
@@ -189,6 +205,15 @@ class Commit(Hashed):
                 return self.opening.members[one.member], one.party
         return None
 
+    def kept_of(self, peer_id: str) -> KeptShares:
+        """The share of this contributor's drift that is in each part of the result."""
+        leader, _ = self.subgroup_with(peer_id) or (peer_id, None)
+        place = sorted(one.member for one in self.contributors).index(self.opening.members.index(leader))
+        return tuple(
+            KeptShare(part.start, part.end, result.kept[place] / 100 if result.kept else 1.0)
+            for part, result in zip(self.opening.parts, self.results, strict=True)
+        )
+
     def check(self, num_blocks: int, *, max_claim: int) -> None:
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
         opening = self.opening
@@ -204,7 +229,9 @@ class Commit(Hashed):
         if len(self.results) != len(opening.parts):
             raise BadMessage("a commit without a result for each part")
         for index, (result, part) in enumerate(zip(self.results, opening.parts, strict=True)):
-            message = result_message(opening.id, index, self.contributors, result.hash, result.worksheet)
+            if not result.fits(opening, len(self.contributors)):
+                raise BadMessage("a commit with a result whose kept shares do not match its contributors")
+            message = result.message(opening.id, index, self.contributors)
             if not verify(opening.members[part.owner], message, bytes.fromhex(result.signature)):
                 raise BadMessage("a commit with a result that its reducer did not sign")
         if opening.format >= 2:
@@ -257,10 +284,11 @@ def is_signed_push(
 
 
 def result_message(
-    opening_id: str, part: int, contributors: Sequence[Contributor], result_hash: str, worksheet: str = ""
+    opening_id: str, part: int, contributors: Sequence[Contributor], result_hash: str, worksheet: str = "",
+    kept: Sequence[int] = (),
 ) -> bytes:
     """What the reducer of a part signs. It knows the members of the round, but not their subgroups."""
-    made_from = [worksheet] if worksheet else []
+    made_from: list[object] = [worksheet, list(kept)] if kept else [worksheet] if worksheet else []
     return _signed("result", opening_id, part, [(c.member, c.tokens) for c in contributors], result_hash, *made_from)
 
 

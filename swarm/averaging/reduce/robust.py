@@ -14,6 +14,9 @@ Directions are compared at equal length. So a fast peer, whose drift is longer b
 nothing as long as it agrees with the others. In high dimensions honest peers are about equally far from the centre, so
 without attackers almost nothing is cut off.
 
+Trusted peers (`RunConfig.trusts`) are only checked for scale: a much faster computer, or text in another language,
+cannot be told apart from an attack by these comparisons.
+
 Limits: one or two contributions have no median. With three, there are a median norm and a majority against a reversed
 contribution, but one that points in some other direction keeps its share. And nothing here helps if one person runs
 half of the contributors.
@@ -23,8 +26,8 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import torch
 
@@ -64,15 +67,24 @@ class RobustWeighting:
     too_large: frozenset[str] = frozenset()
     """peers that are left out because their contributions are out of all proportion"""
 
+    def scaled(self, factor: float) -> RobustWeighting:
+        factors = {peer_id: factor * one for peer_id, one in self.factors.items()}
+        return replace(self, factors=factors, centre_factor=factor * self.centre_factor)
+
+    def kept_percent(self, peers: Iterable[str]) -> list[int]:
+        """`kept` of these peers, as a result reports it: empty if all count in full."""
+        percent = [round(100 * self.kept[peer_id]) for peer_id in peers]
+        return percent if min(percent) < 100 else []
+
 
 def weighting_for_run(
     averaging: AveragingConfig, contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int],
-    shares: Mapping[str, float], warmth: Mapping[str, float] | None = None,
+    shares: Mapping[str, float], warmth: Mapping[str, float] | None = None, trusted: Collection[str] = (),
 ) -> RobustWeighting:
     """`robust_weighting` with the settings of the run, or `plain` if it is switched off."""
     if not averaging.robust:
         return plain(shares)
-    return robust_weighting(contributions, tokens, shares, warmth, exact=averaging.mode == "sync")
+    return robust_weighting(contributions, tokens, shares, warmth, exact=averaging.mode == "sync", trusted=trusted)
 
 
 def plain(shares: Mapping[str, float]) -> RobustWeighting:
@@ -82,14 +94,15 @@ def plain(shares: Mapping[str, float]) -> RobustWeighting:
 
 def robust_weighting(
     contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int], shares: Mapping[str, float],
-    warmth: Mapping[str, float] | None = None, *, exact: bool = False,
+    warmth: Mapping[str, float] | None = None, *, exact: bool = False, trusted: Collection[str] = (),
 ) -> RobustWeighting:
     """Compare contributions with each other, as the top of this file describes.
 
     `contributions`: fp32 [numel], finite, by peer id; `tokens`: what each peer is believed to have trained; `shares`:
     see `policy.contribution_shares`; `warmth`: see averaging/state/contributor_history.py. Norms are compared with
     those of experienced peers, because the first steps of new peers are short. `exact`: the contributions are gradients
-    (`sync` runs), whose exact mean is wanted; only those out of all proportion are left out.
+    (`sync` runs), whose exact mean is wanted; only those out of all proportion are left out. The same holds for the
+    `trusted` peers.
     """
     if len(contributions) < MIN_FOR_NORM:
         return plain(shares)
@@ -102,25 +115,26 @@ def robust_weighting(
     # if two halves differ, the smaller norm is the safer one
     typical = max(statistics.median_low(known), statistics.median_low(sizes.values()))
     too_large = frozenset(peer_id for peer_id, size in sizes.items() if size > SCALE_LIMIT * typical > 0)
-    if exact:
+    if exact or all(peer_id in trusted for peer_id in norms):
         return _weighting(shares, kept={p: 1.0 for p in norms if p not in too_large}, too_large=too_large)
     if not 0 < typical < math.inf:  # most contributions are empty or nonsense: the average is zero
         return _weighting(shares, kept={})
     likely = [p for p, size in sizes.items() if size >= typical / SCALE_LIMIT and p not in too_large]
-    against = [p for p in likely if _usual_cosine(p, likely, products) < -_chance(contributions[p])]
+    doubted = [p for p in likely if p not in trusted]
+    against = [p for p in doubted if _usual_cosine(p, likely, products) < -_chance(contributions[p])]
     majority = len(likely) - len(against) > len(norms) / 2  # else nobody knows which side is right
     included = [p for p in likely if p not in against] if majority else likely
     usual = statistics.median(tokens.values())
     lengths = {}
     for peer_id in included:
         growth = min(tokens[peer_id] ** 0.5, GROWTH_LIMIT * usual ** 0.5)
-        lengths[peer_id] = min(norms[peer_id], NORM_LIMIT * typical * growth)
+        lengths[peer_id] = min(norms[peer_id], math.inf if peer_id in trusted else NORM_LIMIT * typical * growth)
     if len(included) < MIN_FOR_DIRECTION:
         kept = {peer_id: lengths[peer_id] / norms[peer_id] for peer_id in included}
         return _weighting(shares, kept=kept, too_large=too_large)
     centre, distances = _centre({peer_id: (contributions[peer_id], norms[peer_id]) for peer_id in included})
     radius = statistics.median(distances.values())
-    clipped = {peer_id: radius / distance if distance > radius else 1.0 for peer_id, distance in distances.items()}
+    clipped = {p: radius / far if far > radius and p not in trusted else 1.0 for p, far in distances.items()}
     return _weighting(
         shares, kept={peer_id: clipped[peer_id] * lengths[peer_id] / norms[peer_id] for peer_id in included},
         centre=centre, along={peer_id: lengths[peer_id] * (1 - clipped[peer_id]) for peer_id in included},

@@ -12,7 +12,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.pace import PaceTracker
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
-from swarm.averaging.state import policy
+from swarm.averaging.state import policy, scaling
 from swarm.config import AveragingConfig
 from swarm.events import Event, Warning
 
@@ -25,8 +25,12 @@ log = logging.getLogger(__name__)
 class Trust:
     """Weights the contributions to one fragment, at one of its reducers."""
 
-    def __init__(self, averaging: AveragingConfig, *, fragment: int, emit: Callable[[Event], None]) -> None:
-        self._fragment, self._emit = fragment, emit
+    def __init__(
+        self, averaging: AveragingConfig, *, fragment: int, emit: Callable[[Event], None],
+        trusts: Callable[[str], bool] = lambda peer_id: False,
+    ) -> None:
+        """`trusts`: see `RunConfig.trusts`."""
+        self._fragment, self._emit, self._trusts = fragment, emit, trusts
         self._averaging = averaging
         self._is_robust = averaging.robust and averaging.mode == "local"
         self._paces = PaceTracker()
@@ -34,17 +38,27 @@ class Trust:
 
     def believed(self, tokens: Mapping[str, int], *, version: int) -> dict[str, int]:
         """Peer id -> tokens that are believed, of those that each contributor to the round to `version` claims."""
-        return self._paces.believed(tokens, version=version) if self._is_robust else dict(tokens)
+        paced = self._paces.believed(tokens, version=version) if self._is_robust else tokens
+        return {peer_id: tokens[peer_id] if self._trusts(peer_id) else count for peer_id, count in paced.items()}
 
     def judge(
         self, contributions: Mapping[str, torch.Tensor], believed: Mapping[str, int], warmth: Mapping[str, float],
-        peers: Mapping[str, int] | None = None,
+        peers: Mapping[str, int] | None = None, claimed: Mapping[str, int] | None = None,
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
-        `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean."""
-        shares = policy.contribution_shares(believed, warmth)
+        `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean; `claimed`: the
+        tokens that the commit will name, by default the believed ones.
+
+        An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
+        divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
+        adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
+        shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._averaging.mode == "sync")
-        return robust.weighting_for_run(self._averaging, contributions, tokens, shares, warmth)
+        weighting = robust.weighting_for_run(self._averaging, contributions, tokens, shares, warmth, trusted)
+        if not adaptive:
+            return weighting
+        included = [(claimed or believed)[peer_id] for peer_id, kept in weighting.kept.items() if kept]
+        return weighting.scaled(len(included) / scaling.parallelism(included))
 
     def say(self, weighting: RobustWeighting, *, version: int) -> None:
         """Tell the user what is unusual: a warning for each peer that is left out, and a log line for each one that is
@@ -68,7 +82,11 @@ class Trust:
         """A commit was applied."""
         members = commit.opening.members
         tokens = {members[contributor.member]: contributor.tokens for contributor in commit.contributors}
-        self._paces.saw(tokens, version=commit.opening.version)
+        self.record(tokens, version=commit.opening.version)
+
+    def record(self, tokens: Mapping[str, int], *, version: int) -> None:
+        """Remember the tokens that each peer claimed in the commit of `version`."""
+        self._paces.saw(tokens, version=version)
 
     def _report_too_few(self, contributors: int) -> None:
         if contributors == MIN_FOR_DIRECTION - 1 and self._is_news("three"):

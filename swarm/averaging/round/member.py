@@ -96,7 +96,7 @@ class Member:
         state = self._applier.ledger.state
         if opening.version != state.version + 1 or opening.base != state.digest:
             return f"this peer is at version {state.version}"
-        if opening.bits != policy.round_bits(self._context.run, state.tokens, crowded=opening.crowded):
+        if not opening.has_right_bits(self._context.run, state.tokens):
             return "that round would have other bits a value"
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= opening.format <= newest:

@@ -107,8 +107,8 @@ class Opener:
         return Opening(
             fragment=self._fragment, version=state.version + 1, base=state.digest, members=everyone, parts=parts,
             nonce=self._context.nonce(), push_s=self.deadlines.push_s(),
-            bits=policy.round_bits(run, state.tokens, crowded=self._crowded), crowded=self._crowded,
-            format=policy.round_format(run, formats),
+            bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
+            crowded=self._crowded, format=policy.round_format(run, formats),
         )
 
     async def _attempt(self, opening: Opening) -> tuple[Commit | None, set[str]]:

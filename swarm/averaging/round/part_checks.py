@@ -15,8 +15,9 @@ import asyncio
 import hashlib
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 
 import torch
 
@@ -40,6 +41,8 @@ CHECKED = 0.03
 TOLERANCE, CHANCE_VALUES = 0.05, 3
 """Two results are the same if they differ by at most this part of their length, and this many values more: in rounds of
 one bit, a value that is rounded the other way changes its sign"""
+KEPT_TOLERANCE = 2
+"""percentage points by which the kept share of a contribution may differ between processors"""
 MOST_MOVED = 0.3
 """A reducer that has seen fewer rounds believes other numbers of tokens. At most this part of all weight may lie with
 others than the checking peer would give it to"""
@@ -120,6 +123,8 @@ class PartChecker:
             raise WrongWork("it has weighted the contributors as it liked")
         num_blocks, fine = part.end - part.start, self._applier.layout.fine_in(part.start, part.end)
         known = before.contributor_history
+        in_order = contributors_of({one.member: one.tokens for one in commit.contributors})
+        claimed = {opening.members[member]: tokens for member, tokens in in_order}
         warm = {} if opening.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
         def is_same() -> bool:
@@ -127,7 +132,9 @@ class PartChecker:
                 peer_id: compress.decompress_values(sent, num_blocks, fine, opening.bits)
                 for peer_id, sent in work.contributions.items()
             }
-            weighting = self._trust.judge(values, work.believed, warm, work.peers)
+            weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed)
+            if policy.holds_back(self._context.run) and not _is_same_kept(result.kept, weighting.kept_percent(claimed)):
+                return False
             wanted = combine(values, work.believed, weighting)
             if work.feedback is not None:
                 wanted.add_(work.feedback.read())
@@ -219,6 +226,10 @@ def _moved_weight(believed: Mapping[str, int], expected: Mapping[str, int]) -> f
     """The part of the whole weight that lies with other contributors than expected."""
     shares, usual = policy.contribution_shares(believed), policy.contribution_shares(expected)
     return math.fsum(abs(share - usual[peer_id]) for peer_id, share in shares.items()) / 2
+
+
+def _is_same_kept(said: Sequence[int], found: Sequence[int]) -> bool:
+    return all(abs(one - other) <= KEPT_TOLERANCE for one, other in zip_longest(said, found, fillvalue=100))
 
 
 def _is_close(mine: torch.Tensor, theirs: torch.Tensor, size: float) -> bool:

@@ -33,7 +33,7 @@ from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
 from swarm.averaging.state import contributor_history
-from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS
+from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, holds_back
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerRefused
@@ -106,7 +106,9 @@ class PartReducer:
         self._feedback: dict[tuple[int, int], Feedback] = {}
         """by the first and the end block of a part"""
         self.archive = WorkArchive(context)
-        self.trust = Trust(context.run.averaging, fragment=applier.fragment, emit=context.emit)
+        self.trust = Trust(
+            context.run.averaging, fragment=applier.fragment, emit=context.emit, trusts=context.run.trusts
+        )
 
     async def expect(self, opening: Opening) -> None:
         """Take contributions to `opening` from now on: this peer takes part in it."""
@@ -221,7 +223,7 @@ class PartReducer:
 
             def compute() -> tuple[bytes, QuantisedVector | None, RobustWeighting]:
                 feedback = torch.zeros(num_values) if before is None else before.values.read()
-                fine, verdict = self._layout.fine_in(*span), self.trust.judge(values, tokens, warm, peers)
+                fine, verdict = self._layout.fine_in(*span), self.trust.judge(values, tokens, warm, peers, claimed)
                 data, left = reduce_part(values, tokens, feedback, num_fine=fine, bits=opening.bits, weighting=verdict)
                 return data, QuantisedVector.of(left) if opening.bits < 32 else None, verdict
 
@@ -231,9 +233,10 @@ class PartReducer:
             result_hash = self._context.results.put(data)
             named = [Contributor(member=member, tokens=count) for member, count in contributors]
             listed = worksheet.hash if worksheet is not None else ""
-            message = result_message(opening.id, index, named, result_hash, listed)
+            kept = verdict.kept_percent(claimed) if holds_back(self._context.run) else []
+            message = result_message(opening.id, index, named, result_hash, listed, kept)
             signature = self._context.keypair.sign(message).hex()
-            result = PartResult(hash=result_hash, signature=signature, worksheet=listed)
+            result = PartResult(hash=result_hash, signature=signature, worksheet=listed, kept=kept)
             gathered.results[index, contributors] = _Reduced(result, left, worksheet)
         self._on_result(opening, index, contributors, result)
         header = {

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Sequence
 
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Contributor, Opening, PartResult, result_message
+from swarm.averaging.commits.messages import Contributor, Opening, PartResult
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network import records
@@ -144,5 +144,5 @@ def _missing_by_reducer(
 def is_signed(opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> bool:
     """Has the reducer of this part signed this result of these contributors?"""
     named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
-    message = result_message(opening.id, part, named, result.hash, result.worksheet)
-    return verify(opening.reducer_of(opening.parts[part]), message, bytes.fromhex(result.signature))
+    reducer, message = opening.reducer_of(opening.parts[part]), result.message(opening.id, part, named)
+    return result.fits(opening, len(named)) and verify(reducer, message, bytes.fromhex(result.signature))

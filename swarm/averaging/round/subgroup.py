@@ -68,7 +68,8 @@ class SubgroupLeader:
         self._context, self._fragment, self._me = context, applier.fragment, context.keypair.peer_id
         layout = applier.layout
         fine = layout.num_fine_blocks
-        deadlines = RoundDeadlines(compress.usual_bytes(fine, layout.num_blocks - fine, policy.most_bits(context.run)))
+        bits = policy.round_bits(context.run, 0, crowded=True)
+        deadlines = RoundDeadlines(compress.usual_bytes(fine, layout.num_blocks - fine, bits))
         self.invitations = Invitations(
             context, deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.is_stranger
         )

@@ -9,14 +9,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 import torch
 
+from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.state.policy import is_last_round
-from swarm.averaging.state.whitening import whitened
-from swarm.codec.quantise import QuantisedVector
+from swarm.averaging.state.whitening import is_whitened, whitened
+from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
+
+
+class KeptShare(NamedTuple):
+    """The share of a contribution that a reducer has used, in the blocks [start, end)."""
+
+    start: int
+    end: int
+    share: float
+
+
+KeptShares = tuple[KeptShare, ...]
+
+
+def mean_share(kept: KeptShares) -> float:
+    """The share of the whole contribution that was used."""
+    return sum((one.end - one.start) * one.share for one in kept) / sum(one.end - one.start for one in kept)
 
 
 @dataclass(frozen=True, eq=False)
@@ -27,9 +44,20 @@ class Contribution:
     version: int
     """that its round makes"""
     tokens: int
+    kept: KeptShares = field(default=(), kw_only=True)
+    """known once it is in a commit; blocks that are not listed count in full"""
 
     def absorbed_values(self) -> torch.Tensor:
         """What a commit with this contribution takes off the drift, fp32 [numel]."""
+        values, held_back = self.all_values(), [one for one in self.kept if one.share < 1]
+        if held_back:
+            values = values.clone()
+        for start, end, share in held_back:
+            values[start * BLOCK_VALUES:end * BLOCK_VALUES].mul_(share)
+        return values
+
+    def all_values(self) -> torch.Tensor:
+        """`absorbed_values` if all of the contribution is kept."""
         raise NotImplementedError
 
     def set_aside(self) -> SetAsideContribution | None:
@@ -46,11 +74,13 @@ class OfferedContribution(Contribution):
     values: torch.Tensor = field(repr=False)
     """d, fp32 [numel]"""
     feedback: QuantisedVector | None = field(repr=False)
+    base_history: ContributorHistory = field(default=(), repr=False)
+    """of that version"""
 
     def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
         """The values, whitened if the run says so, plus the error feedback: a new tensor, fp32 [numel]. It needs no
         lock, so training goes on meanwhile."""
-        whitens = run.averaging.whiten and not is_last_round(run, self.base_tokens)  # which is a plain average
+        whitens = is_whitened(run, self.base_tokens, self.base_history)
         offered = replace(self, values=whitened(layout, self.values)) if whitens else self
         return offered.with_feedback(run.averaging.error_feedback)
 
@@ -61,7 +91,7 @@ class OfferedContribution(Contribution):
         feedback = self.feedback.read()
         return torch.add(self.values, feedback, alpha=share, out=feedback)
 
-    def absorbed_values(self) -> torch.Tensor:
+    def all_values(self) -> torch.Tensor:
         return self.values
 
     def set_aside(self) -> None:
@@ -79,11 +109,11 @@ class SentContribution(Contribution):
     feedback: QuantisedVector | None = field(default=None, repr=False)
     """the feedback that was added to the values before they were encoded"""
 
-    def absorbed_values(self) -> torch.Tensor:
+    def all_values(self) -> torch.Tensor:
         return self.values
 
     def set_aside(self) -> SetAsideContribution:
-        return SetAsideContribution(self.opening_id, self.version, self.tokens, self.decode_sent)
+        return SetAsideContribution(self.opening_id, self.version, self.tokens, self.decode_sent, kept=self.kept)
 
 
 @dataclass(frozen=True, eq=False)
@@ -92,7 +122,7 @@ class SetAsideContribution(Contribution):
 
     decode_sent: Callable[[], torch.Tensor] = field(repr=False)
 
-    def absorbed_values(self) -> torch.Tensor:
+    def all_values(self) -> torch.Tensor:
         return self.decode_sent()
 
     def set_aside(self) -> SetAsideContribution:

@@ -20,13 +20,15 @@ import threading
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Concatenate, ParamSpec, TypeVar
 
 import torch
 
+from swarm.averaging.state import scaling
 from swarm.averaging.state.contribution import (
     Contribution,
+    KeptShares,
     OfferedContribution,
     SentContribution,
     SetAsideContribution,
@@ -97,6 +99,11 @@ class Ledger:
     def previous(self) -> GlobalState | None:
         return self._applied.before if self._applied else None
 
+    def expected_progress(self, peer_id: str) -> int:
+        """The token count of an adaptive run including uncommitted work, as the peer with this ledger estimates it."""
+        state = self.state
+        return state.tokens + int(self.pending_tokens * scaling.progress_per_token(state.contributor_history, peer_id))
+
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
         """An inner step is done. A `sync` run gives the `gradients` of the mean loss over `tokens`."""
         if not isinstance(self._work, GradientAccumulator):
@@ -131,7 +138,8 @@ class Ledger:
                 self._work.snapshot(snapshot)
             values = self._work.pseudo_gradient(self.state.weights, snapshot)
             contribution = OfferedContribution(
-                opening_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback
+                opening_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback,
+                self.state.contributor_history,
             )
             self._contributions[opening_id] = contribution
             return contribution
@@ -168,10 +176,12 @@ class Ledger:
                 del self._contributions[key]
 
     @_alone
-    def apply(self, state: GlobalState, opening_id: str, *, included: bool) -> None:
+    def apply(self, state: GlobalState, opening_id: str, *, included: bool, kept: KeptShares = ()) -> None:
         """Move on to `state`, which the commit of `opening_id` made. `included` says that it has this peer's
-        contribution."""
+        contribution, and `kept` how much of it: the rest stays in the drift."""
         contribution = self._contribution_to(opening_id) if included else None
+        if contribution is not None and kept != contribution.kept:
+            contribution = self._contributions[opening_id] = replace(contribution, kept=kept)
         applied = _Applied(opening_id, self.state, contribution, self._feedback)
         self._work.move(self.state.weights, state.weights)
         if contribution is not None:

@@ -7,7 +7,9 @@ buffers.
 All peers must get the same bits (I1). So every operation is elementary and rounded by itself as IEEE 754 says: add,
 multiply, divide, square root, but never addcmul, lerp or `alpha=`, whose kernels may fuse two of them.
 
-Where the run config leaves learning rate and momentum open, they follow from the number of rounds (`outer_settings`).
+An adaptive run has no momentum, and its learning rate follows from the contributors (scaling.py).
+
+Where another run leaves learning rate and momentum open, they follow from the number of rounds (`outer_settings`).
 Momentum m remembers about 1 / (1 - m) rounds. If that is a third of the run, it still pushes in a direction from which
 the weights have long turned away: DiLoCo's 0.9, ten rounds, is meant for runs of many rounds. So the memory is a
 seventh of the run and at most ten rounds. The learning rate is such that an average moves the weights at most seven
@@ -24,7 +26,8 @@ from dataclasses import dataclass
 
 import torch
 
-from swarm.averaging.state import contributor_history, credit
+from swarm.averaging.state import contributor_history, credit, scaling
+from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import is_last_round, round_tokens
 from swarm.config import RunConfig
@@ -48,6 +51,8 @@ class OuterStep:
     tokens_after: int
     restart: bool = False
     """the momentum starts again, since most contributors were replaced (contributor_history.py)"""
+    adaptive_rate: float = 1.0
+    """the learning rate in an adaptive run"""
 
     @property
     def is_last(self) -> bool:
@@ -69,6 +74,8 @@ def num_buffers(run: RunConfig) -> int:
 def outer_settings(run: RunConfig, tokens: float = math.inf) -> tuple[float, float]:
     """(learning rate, momentum) of the outer step after which a fragment has `tokens`; inf: late in the run."""
     averaging = run.averaging
+    if averaging.adaptive:
+        return 1.0, 0.0
     momentum, rate = averaging.outer_momentum, averaging.outer_learning_rate
     if momentum is None:
         rounds = expected_rounds(run)
@@ -98,6 +105,17 @@ def expected_rounds(run: RunConfig) -> float:
     return growing / middle + (total - growing) / averaging.tokens_per_round
 
 
+def inner_rate(run: RunConfig, swarm_tokens: int, history: ContributorHistory) -> float:
+    """`learning_rate`, scaled for the recent contributors if the run is adaptive."""
+    scale = scaling.inner_rate_scale(scaling.last_parallelism(history)) if run.averaging.adaptive else 1.0
+    return scale * learning_rate(run, swarm_tokens)
+
+
+def progress_of_commit(run: RunConfig, contributions: Mapping[str, int]) -> Mapping[str, int]:
+    """What the tokens of each contribution add to the run's token count."""
+    return scaling.progress_of(contributions) if run.averaging.adaptive else contributions
+
+
 def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
     """Learning rate of inner steps: linear warm-up, then a cosine down to a fraction. It follows the tokens of the
     whole swarm, so it does not depend on how many peers there are."""
@@ -114,6 +132,10 @@ def advance(
     run: RunConfig, state: GlobalState, contributions: Mapping[str, int], average: torch.Tensor, decay: torch.Tensor
 ) -> GlobalState:
     """The next version. `contributions`: peer id -> tokens in the commit; `average`, `decay`: see `apply`."""
+    rate = scaling.outer_rate(
+        scaling.parallelism(contributions.values()), before=scaling.last_parallelism(state.contributor_history)
+    )
+    contributions = progress_of_commit(run, contributions)
     version, tokens = state.version + 1, state.tokens + sum(contributions.values())
     history = contributor_history.updated_history(
         state.contributor_history, version, contributions
@@ -121,7 +143,7 @@ def advance(
     shock = contributor_history.is_membership_shock(
         state.contributor_history, history, version=version, limit=run.averaging.momentum_restart
     )
-    step = OuterStep(run, version, state.tokens, tokens, restart=shock)
+    step = OuterStep(run, version, state.tokens, tokens, restart=shock, adaptive_rate=rate)
     weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
     return GlobalState(
         state.fragment, version, tokens, weights, tuple(buffers), history,
@@ -136,6 +158,9 @@ def apply(
     the gradient in `sync` runs; `decay`: 1 where weight decay applies, else 0."""
     if step.run.averaging.mode == "sync":
         return _adamw(step, weights, buffers, average, decay)
+    if step.run.averaging.adaptive:
+        change = torch.mul(average, step.adaptive_rate)
+        return torch.sub(weights, change, out=change), []
     # the outer learning rate of a run that whitens is too high for its last rounds, which are not whitened
     if step.is_last or (step.run.averaging.whiten and is_last_round(step.run, step.tokens_before)):
         return weights - average, [torch.zeros_like(buffer) for buffer in buffers]

@@ -33,6 +33,7 @@ MAX_WAIT_S = 600.0
 """the longest wait for any step of a round"""
 CROWDED_BITS = 4
 """the fewest bits of a value in a crowded round"""
+LONE_BITS = 8
 WEIGHT_CAP = 2.0
 """a contribution weighs at most this many times the median, so that nobody takes a round over by claiming tokens"""
 
@@ -118,16 +119,19 @@ def round_tokens(averaging: AveragingConfig, tokens: int) -> int:
     return first + (full - first) * tokens // averaging.ramp_tokens
 
 
-def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False) -> int:
+def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False, alone: bool = False) -> int:
     """Bits of a value in the round that follows a state with `tokens`.
 
     The last round of a run, and any after it, have at least `last_bits`, since no later round can correct their
     quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
     improve the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4, since nobody keeps the
-    quantisation error of the subgroups' averages.
+    quantisation error of the subgroups' averages. A peer that is `alone` in a round of an adaptive run sends nothing,
+    so it keeps 8.
     """
     if crowded:
-        return most_bits(run)
+        return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
+    if alone and run.averaging.adaptive:
+        return max(run.averaging.bits, LONE_BITS)
     return max(run.averaging.bits, run.averaging.last_bits) if is_last_round(run, tokens) else run.averaging.bits
 
 
@@ -145,7 +149,7 @@ def round_format(run: RunConfig, formats: Iterable[Sequence[int]]) -> int:
 
 def most_bits(run: RunConfig) -> int:
     """The most bits of a value in any round of the run."""
-    return max(run.averaging.bits, run.averaging.last_bits, CROWDED_BITS)
+    return max(round_bits(run, 0, crowded=True), round_bits(run, 0, alone=True))
 
 
 def most_reducers(num_blocks: int) -> int:
@@ -182,20 +186,32 @@ def waves(reducers: Sequence[int]) -> list[list[int]]:
     return list(order.values())
 
 
-def contribution_shares(tokens: Mapping[str, int], warmth: Mapping[str, float] | None = None) -> dict[str, float]:
+def holds_back(run: RunConfig) -> bool:
+    """Whether the share of a contribution that reducers leave out stays in its peer's drift."""
+    return run.format >= 3 and run.averaging.mode == "local"
+
+
+def contribution_shares(
+    tokens: Mapping[str, int], warmth: Mapping[str, float] | None = None, trusted: Collection[str] = ()
+) -> dict[str, float]:
     """Peer id -> share of its contribution in the average, by the tokens that count (`counted`). Shares add up to 1."""
-    counts = counted(tokens, warmth)
+    counts = counted(tokens, warmth, trusted)
     total = math.fsum(counts.values())
     return {peer_id: count / total for peer_id, count in counts.items()}
 
 
-def counted(tokens: Mapping[str, int], warmth: Mapping[str, float] | None = None) -> dict[str, float]:
-    """Peer id -> tokens of its contribution that count: at most `WEIGHT_CAP` times the median, times the peer's
-    `warmth` (contributor_history.py), which is over 0 and at most 1. Peers that `warmth` does not name count in
-    full."""
+def counted(
+    tokens: Mapping[str, int], warmth: Mapping[str, float] | None = None, trusted: Collection[str] = ()
+) -> dict[str, float]:
+    """Peer id -> tokens of its contribution that count: at most `WEIGHT_CAP` times the median unless it is `trusted`,
+    times the peer's `warmth` (contributor_history.py), which is over 0 and at most 1. Peers that `warmth` does not name
+    count in full."""
     cap = WEIGHT_CAP * statistics.median(tokens.values())
     warm = warmth or {}
-    return {peer_id: min(float(count), cap) * warm.get(peer_id, 1.0) for peer_id, count in sorted(tokens.items())}
+    return {
+        peer_id: min(float(count), math.inf if peer_id in trusted else cap) * warm.get(peer_id, 1.0)
+        for peer_id, count in sorted(tokens.items())
+    }
 
 
 def deadline_s(

@@ -14,13 +14,24 @@ import math
 
 import torch
 
+from swarm.averaging.state import scaling
+from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.policy import is_last_round
+from swarm.config import RunConfig
 
 WHITENED_COLUMNS = 512
 """at most so many are whitened together, so that the time for a value does not grow with the model's width"""
 ROWS_AT_ONCE = 2048
 DAMPING = 0.01
 """added to each squared singular value, as a share of their mean: directions in which nothing was learnt stay small"""
+
+
+def is_whitened(run: RunConfig, tokens: int, history: ContributorHistory) -> bool:
+    """Whether contributions are whitened in the round that follows a state with these tokens and contributors."""
+    if run.averaging.adaptive:
+        return scaling.whitens(history)
+    return run.averaging.whiten and not is_last_round(run, tokens)  # which is a plain average
 
 
 def whitened(layout: FragmentLayout, values: torch.Tensor) -> torch.Tensor:

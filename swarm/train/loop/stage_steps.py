@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Mapping
 import torch
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig
 from swarm.pipeline.compute import StageCompute
 from swarm.train.optim.optimizers import OptimizerSet
@@ -55,7 +54,7 @@ class StageSteps:
                 self._announce()
             else:
                 self._compute.before_write(fragment)
-                rate = learning_rate(self._run, self._averager.estimated_tokens())
+                rate = self._averager.learning_rate()
                 with self._averager.weights_lock(fragment):
                     if not self._inner.step_fragment(fragment, gradients, rate):
                         continue

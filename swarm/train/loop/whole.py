@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig
 from swarm.data.text_stream import TextClosed, TextStream
 from swarm.network.network import Network
@@ -63,7 +62,7 @@ class WholeModelTrainer(Trainer):
             self._averager.trained(tokens, gradients)
         else:
             self._serving.compute.before_write()
-            rate = learning_rate(self._run, self._averager.estimated_tokens())
+            rate = self._averager.learning_rate()
             if not self._inner.step(rate, within=partial(self._fragment_step, tokens)):
                 return
         self._tokens += tokens

@@ -16,7 +16,7 @@ from swarm.config import TrainConfig
 from swarm.model import split_bf16
 from swarm.train.optim.moments import Moments, moments_of
 
-RAMP_STEPS = 20
+RAMP_STEPS = TrainConfig.ramp_steps
 """steps until the learning rate is reached: without second moments, the first steps of a new optimizer would be as long
 as the learning rate allows"""
 EPS = 1e-8
@@ -89,6 +89,6 @@ def _can_fuse(values: torch.Tensor) -> bool:
     return values.device.type != "mps"
 
 
-def ramp(number: int) -> float:
+def ramp(number: int, steps: int = RAMP_STEPS) -> float:
     """The part of the learning rate for step `number`, counted from 1."""
-    return min(1.0, number / RAMP_STEPS)
+    return min(1.0, number / steps)

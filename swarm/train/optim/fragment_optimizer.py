@@ -88,7 +88,7 @@ class FragmentOptimizer:
 
     def step(self, learning_rate: float) -> None:
         self._steps += 1
-        gradients, rate = self._gradients(), learning_rate * ramp(self._steps)
+        gradients, rate = self._gradients(), learning_rate * ramp(self._steps, self._train.ramp_steps)
         for index, adamw in self._embeddings.items():  # first, since each waits for a GPU
             if (gradient := gradients[index]) is not None:
                 rms = self._scale * float(torch.linalg.vector_norm(gradient)) / math.sqrt(gradient.numel())

@@ -50,8 +50,8 @@ class Books:
     def weights_lock(self, fragment: int) -> AbstractContextManager[object]:
         return nullcontext()
 
-    def estimated_tokens(self) -> int:
-        return 0
+    def learning_rate(self) -> float:
+        return 1e-3
 
 
 class Inner:

@@ -1,0 +1,62 @@
+"""How much of this peer's own work goes into the commits of a fragment, and what its user is told about that."""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from collections.abc import Callable
+
+from swarm.averaging.state.contribution import KeptShares, mean_share
+from swarm.averaging.state.policy import holds_back
+from swarm.config import RunConfig
+from swarm.events import Event, Warning
+
+SHARE_WINDOW_ROUNDS = 8
+LOW_SHARE, RECOVERED_SHARE = 0.5, 0.7
+SHARE_TOPIC = "counted"
+
+
+class OwnShare:
+    def __init__(self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> None:
+        self._is_reported = holds_back(run)
+        self._fragment, self._emit = fragment, emit
+        self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
+        self._has_warned = False
+
+    def gives_up(self, kept: KeptShares) -> bool:
+        """Whether to discard the drift, because this commit completes a window in which none of it was used. A peer
+        whose weights have diverged would otherwise be left out for ever."""
+        shares = [*self._recent, mean_share(kept)][-SHARE_WINDOW_ROUNDS:]
+        return len(shares) == SHARE_WINDOW_ROUNDS and not any(shares)
+
+    def record(self, kept: KeptShares) -> float | None:
+        """Note an applied commit, and return the share of this peer's contribution in it. None if it has not
+        contributed, or if the run's reducers do not report shares."""
+        if not kept or not self._is_reported:
+            return None
+        share = mean_share(kept)
+        if self.gives_up(kept):
+            self._recent.clear()
+            self._emit(Warning(
+                f"this peer's work on fragment {self._fragment} was left out of {SHARE_WINDOW_ROUNDS} rounds in a row; "
+                "it is discarded, and training continues from the swarm's weights. Check the loss and your text"
+            ))
+        else:
+            self._recent.append(share)
+            self._warn_if_low()
+        return round(share, 2)
+
+    def _warn_if_low(self) -> None:
+        if self._fragment != 0 or len(self._recent) < SHARE_WINDOW_ROUNDS:
+            return  # fragments have similar shares, so one warning is enough
+        mean = statistics.fmean(self._recent)
+        if mean < LOW_SHARE and not self._has_warned:
+            self._has_warned = True
+            self._emit(Warning(
+                f"only {mean:.0%} of this peer's update counts in each round, and the rest waits for later rounds: an "
+                "open run limits updates that differ from the others'. In a run started with --private all count in "
+                "full", topic=SHARE_TOPIC,
+            ))
+        elif mean > RECOVERED_SHARE and self._has_warned:
+            self._has_warned = False
+            self._emit(Warning("most of this peer's update counts again", topic=SHARE_TOPIC, is_over=True))

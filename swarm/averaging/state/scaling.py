@@ -1,0 +1,106 @@
+"""How a run with `averaging.adaptive` follows the peers that contribute to it.
+
+The run config describes a run of one peer. Everything else is a function of the *parallelism* P of a commit: its tokens
+divided by those of its largest contribution. Four equal peers have P = 4, and speeds of 30:1:1 give P = 1.07. With
+P = 1 the run is a plain training loop.
+
+To first order, the sum of P drifts is the drift of one peer that has trained on all their tokens. The sum overshoots in
+directions of high curvature, in which each peer has already reached the minimum. So the swarm takes `speed_up(P)` times
+the step of one peer, which levels off like the gain of a larger batch (https://arxiv.org/abs/1812.06162), and the same
+factor converts tokens into progress. More peers therefore end the run sooner, and make up for their diminishing returns
+with more tokens.
+
+Results that enter the state use only the basic operations of IEEE 754, which give the same bits everywhere (I1).
+The constants were chosen with `scripts/bench.py speed-up`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping
+
+from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.config import RunConfig
+
+CRITICAL_PEERS = 9.0
+"""critical batch size, in batches of one peer: the speed-up approaches this value plus one"""
+INNER_SHARE = 0.25
+"""share of the additional step length that comes from a higher inner learning rate; the outer step adds the rest"""
+WHITENING_PARALLELISM = 1.5
+"""contributions are whitened from this parallelism on. A single peer learns less with whitening"""
+LONE_ROUNDS = 20
+"""rounds in a run of one peer, which needs them only for checkpoints, validation and newcomers"""
+
+
+def parallelism(tokens: Iterable[float]) -> float:
+    """The sum of these token counts divided by the largest; 1 if there are none."""
+    counts = sorted(tokens)
+    return sum(counts) / counts[-1] if counts and counts[-1] > 0 else 1.0
+
+
+def last_contributions(history: ContributorHistory) -> dict[str, int]:
+    """Progress of each contributor to the newest commit, by peer id."""
+    newest = max((entry.version for entry in history), default=0)
+    return {entry.peer_id: entry.tokens for entry in history if entry.version == newest}
+
+
+def last_parallelism(history: ContributorHistory) -> float:
+    return parallelism(last_contributions(history).values())
+
+
+def speed_up(peers: float) -> float:
+    """Progress of a swarm with parallelism `peers`, as a multiple of the progress of its fastest peer alone."""
+    return (CRITICAL_PEERS + 1) * peers / (CRITICAL_PEERS + peers)
+
+
+def efficiency(peers: float) -> float:
+    """Progress per trained token, at most 1."""
+    return speed_up(peers) / peers
+
+
+def pending_progress(tokens: Collection[float]) -> float:
+    """What contributions with these token counts would add to the run's token count."""
+    return sum(tokens) * efficiency(parallelism(tokens))
+
+
+def progress_of(tokens: Mapping[str, int]) -> dict[str, int]:
+    """What each contribution to a commit adds to the run's token count, by peer id."""
+    factor = efficiency(parallelism(tokens.values()))
+    return {peer_id: max(1, round(count * factor)) for peer_id, count in tokens.items()}
+
+
+def progress_per_token(history: ContributorHistory, peer_id: str) -> float:
+    """Expected progress of the whole swarm for each token that this peer trains, judged by the newest commit."""
+    last = last_contributions(history)
+    if peer_id not in last:
+        return 1.0
+    return sum(last.values()) / last[peer_id] * efficiency(parallelism(last.values()))
+
+
+def inner_rate_scale(peers: float) -> float:
+    """Factor on the learning rate of inner steps."""
+    return 1 + INNER_SHARE * (speed_up(peers) - 1)
+
+
+def outer_rate(peers: float, *, before: float) -> float:
+    """Learning rate of the outer step for a commit with parallelism `peers`, whose inner steps were scaled for the
+    parallelism `before`. Contributions that were not whitened overshoot sooner, so they get a shorter step."""
+    rate = max(1.0, speed_up(peers) / inner_rate_scale(before))
+    return rate if before >= WHITENING_PARALLELISM else math.sqrt(rate)
+
+
+def whitens(history: ContributorHistory) -> bool:
+    return last_parallelism(history) >= WHITENING_PARALLELISM
+
+
+def is_round_due(run: RunConfig, pending: Collection[float], *, fragment: int, version: int, tokens: int) -> bool:
+    """Whether to open a round of a fragment that has `tokens` at `version`, if its holders have trained `pending`.
+
+    A round is due when the fastest holder has trained `tokens_per_round`, or when it would complete the run. The first
+    round of each fragment has a different length, so that fragments take turns on the uplink."""
+    length, left = run.averaging.tokens_per_round, run.train.total_tokens - tokens
+    if parallelism(pending) == 1:
+        length = max(length, run.train.total_tokens // LONE_ROUNDS)
+    if version == 0:
+        length = length * (fragment + 1) // run.fragments
+    return max(pending) >= length or 0 < left <= pending_progress(pending)

@@ -1,0 +1,95 @@
+"""How an adaptive run follows its contributors."""
+
+import dataclasses
+
+import pytest
+import torch
+
+from swarm.averaging.state import outer_step, policy, scaling
+from swarm.averaging.state.contributor_history import updated_history
+from swarm.averaging.state.global_state import initial_state
+from swarm.averaging.state.whitening import is_whitened
+from swarm.errors import ConfigError
+
+
+@pytest.fixture
+def run(make_run):
+    plain = make_run({"total_tokens": 200_000}, tokens_per_round=1000, bits=2, last_bits=2)
+    return dataclasses.replace(plain, format=3, averaging=dataclasses.replace(plain.averaging, adaptive=True))
+
+
+def equal(peers, tokens=1000):
+    return {f"peer-{number}": tokens for number in range(peers)}
+
+
+def advance(run, state, contributions):
+    return outer_step.advance(run, state, contributions, torch.ones(4), torch.zeros(0))
+
+
+def test_parallelism_is_the_swarms_speed_over_that_of_its_fastest_peer():
+    assert [scaling.parallelism(tokens) for tokens in ([], [0], [7], [5] * 4, [4, 2, 1, 1])] == [1, 1, 1, 4, 2]
+
+
+def test_a_lone_peer_trains_like_a_plain_loop(run):
+    state = initial_state(0, torch.zeros(4), outer_step.num_buffers(run))
+    for version in (1, 2, 3):
+        state = advance(run, state, {"me": 1000})
+        assert state.weights.tolist() == [-version] * 4 and state.tokens == 1000 * version and state.buffers == ()
+        assert outer_step.inner_rate(run, 5000, state.contributor_history) == outer_step.learning_rate(run, 5000)
+        assert not is_whitened(run, state.tokens, state.contributor_history)
+    assert [policy.round_bits(run, 0, alone=alone) for alone in (True, False)] == [8, 2]
+    assert policy.most_bits(run) == 8, "memory is planned for it"
+
+
+def test_each_friend_shortens_the_run_by_less_than_the_one_before():
+    progress = [sum(scaling.progress_of(equal(peers, 10**6)).values()) for peers in range(1, 65)]
+    gains = [later - earlier for earlier, later in zip([0, *progress], progress, strict=False)]
+    assert gains == sorted(gains, reverse=True) and gains[-1] > 0
+    assert progress[1] >= 1.7e6 and progress[3] >= 3e6 and progress[7] >= 4e6
+    assert sum(scaling.progress_of({"gpu": 3000, "one": 100, "two": 100}).values()) > 3000
+
+
+@pytest.mark.parametrize("peers", [2, 4, 16])
+def test_the_step_of_a_swarm_grows_as_its_progress_does(run, peers):
+    first = advance(run, initial_state(0, torch.zeros(4), 0), equal(peers))
+    second = advance(run, first, equal(peers))
+    inner = outer_step.inner_rate(run, 5000, first.contributor_history) / outer_step.learning_rate(run, 5000)
+    outer = float(first.weights[0] - second.weights[0])
+    assert inner * outer == pytest.approx((second.tokens - first.tokens) / 1000, rel=0.01)
+    assert is_whitened(run, first.tokens, first.contributor_history)
+    assert -float(first.weights[0]) < inner * outer, "the first round is not whitened, and takes a shorter step"
+    assert sum(second.credit.values()) == second.tokens
+
+
+def test_a_peer_that_is_left_alone_returns_to_plain_steps(run):
+    state = initial_state(0, torch.zeros(4), 0)
+    for contributions in (equal(8), equal(8)):
+        state = advance(run, state, contributions)
+    alone = advance(run, state, equal(1))
+    assert torch.equal(alone.weights, state.weights - 1) and alone.tokens == state.tokens + 1000
+    assert not is_whitened(run, alone.tokens, alone.contributor_history)
+
+
+def test_a_peer_expects_the_others_to_keep_its_pace():
+    tokens = {"fast": 4000, "slow": 1000}
+    history = updated_history((), 1, scaling.progress_of(tokens))
+    for peer_id, count in tokens.items():
+        expected = count * scaling.progress_per_token(history, peer_id)
+        assert expected == pytest.approx(sum(scaling.progress_of(tokens).values()), rel=0.01)
+    assert scaling.progress_per_token(history, "newcomer") == 1
+
+
+@pytest.mark.parametrize("pending, tokens, is_due", [
+    ([999, 999, 999], 0, False), ([1000, 1], 0, True), ([9999, 0], 0, False), ([10_000, 0], 0, True),
+    ([300, 300], 199_500, True), ([200, 200], 199_500, False), ([300, 300], 200_000, False),
+])
+def test_a_round_is_due_by_the_fastest_peer_or_at_the_end(run, pending, tokens, is_due):
+    assert scaling.is_round_due(run, pending, fragment=0, version=3, tokens=tokens) == is_due
+
+
+@pytest.mark.parametrize("key, value", [("whiten", True), ("outer_momentum", 0.5), ("outer_learning_rate", 2.0)])
+def test_a_key_that_the_run_would_ignore_is_refused(run, key, value):
+    with pytest.raises(ConfigError, match=f"averaging.{key} cannot be set"):
+        dataclasses.replace(run, averaging=dataclasses.replace(run.averaging, **{key: value}))
+    with pytest.raises(ConfigError, match="needs format 3"):
+        dataclasses.replace(run, format=2)
