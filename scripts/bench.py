@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Benchmarks: each prints a table and writes a JSON file with figures, spread, machine and commit.
 
+    scripts/bench.py speed-up DATA   how much sooner 1 to 16 peers reach the score of one tuned process (hours)
     scripts/bench.py loss       held-out loss by bits on the wire (about 20 minutes)
     scripts/bench.py yardstick  loss and right answers of a list of ideas for averaging, beside one process (hours)
     scripts/bench.py step       tokens a second of an inner step, beside a plain loop or an older commit (minutes)
@@ -21,7 +22,7 @@
     scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
     scripts/bench.py poison     loss with poisoners among the peers, with and without the defence (an hour)
     scripts/bench.py recipe     GPT-JT's recipe in small, in a swarm of four, against causal only (about 20 minutes)
-    scripts/bench.py finetune   right answers after a chat fine-tune, by three peers and by one process (half an hour)
+    scripts/bench.py finetune DATA   README's fine-tune with one and three real peers, beside PEFT (an hour)
     scripts/bench.py first-minutes   seconds from a fresh clone to an exported model, with a recording
 """
 
@@ -53,6 +54,7 @@ from benches import (
     placement,
     poison,
     recipe,
+    speed_up,
     step,
     text,
     traffic,
@@ -67,7 +69,7 @@ BENCHES = {
     bench.NAME: bench
     for bench in (
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
-        overlap, crowd, many, large, text, finetune, first_minutes, yardstick, step,
+        overlap, crowd, many, large, text, finetune, first_minutes, yardstick, step, speed_up,
     )
 }
 
