@@ -15,6 +15,8 @@ from swarm.averaging.commits.messages import Commit
 MAX_EXTRAPOLATION_S = 3.0
 STALE_S = 2.5
 """a status takes no longer than this to arrive"""
+FORGET_S = 600.0
+"""a peer that has been silent for this long is forgotten"""
 MOST_LEFT = 4
 """a peer is doubted that kept back more than this many times the tokens that it gave; see `HolderProgress`"""
 
@@ -48,6 +50,8 @@ class HolderProgress:
         known = self._entries.get(peer_id)
         if known is not None and known.version > version and now - known.heard_at < STALE_S:
             return  # sent before a commit that it was part of; a later one would mean that it went back
+        if known is None:
+            self._entries = {key: entry for key, entry in self._entries.items() if now - entry.heard_at < FORGET_S}
         believed = known.believed if known is not None else math.inf
         self._entries[peer_id] = _Entry(version, digest, pending, tokens_per_s, now, leaving, believed)
 

@@ -39,6 +39,8 @@ class Opener:
         self.at_other_version: list[str] = []
         """invited peers that are at another version: this peer follows them before it opens again"""
         self._at_least, self._crowded = 0, False
+        self._announced = ""
+        """id of the newest opening whose commit this peer has sent out"""
         fine = self._layout.num_fine_blocks
         self.deadlines = RoundDeadlines(
             compress.usual_bytes(fine, self._layout.num_blocks - fine, context.run.averaging.bits)
@@ -75,6 +77,8 @@ class Opener:
             for peer_id in opening.members[1:]:
                 self._spawn_tell(peer_id, "abort", {"fragment": self._fragment, "id": opening.id})
             self._member.abort(opening.id, by=opening.opener)
+            if self._announced != opening.id:  # nobody can commit it, so it must not displace contributions that count
+                self._applier.ledger.withdraw(opening.id)
             if not failed or self.at_other_version:
                 return None
             names = ", ".join(peer_id[-6:] for peer_id in failed)
@@ -145,6 +149,7 @@ class Opener:
         commit = make_commit(self._context.keypair, opening, named, results, signatures)
         if not self._applier.has_majority(commit):
             return None, set()  # nobody would follow it: those who are missing may be in a round of their own
+        self._announced = opening.id
         for peer_id in opening.members[1:]:
             self._spawn_tell(peer_id, "commit", {"commit": commit.document})
         await self._applier.try_apply(commit, began_at=began)
