@@ -24,6 +24,7 @@ from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.sync.heads import SwarmTokenCounter
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.network.records import Head, Status
@@ -124,6 +125,10 @@ class Averager:
     def states(self) -> list[GlobalState]:
         """The states of the fragments held, in their order in the run."""
         return [fragment.ledger.state for fragment in self._ready()]
+
+    def ledgers(self) -> dict[int, Ledger]:
+        """Fragment -> its ledger, of the fragments held."""
+        return {fragment.index: fragment.ledger for fragment in self._ready()}
 
     def commits(self, states: Iterable[GlobalState]) -> dict[int, list[Commit]]:
         """The commits that led to these states of this peer, by fragment (`CommitHistory.leading_to`)."""

@@ -36,6 +36,7 @@ from swarm.averaging.state.contribution import (
 )
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.unfinished import UnfinishedWork, open_contributions
 from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import FULL_RETENTION, Retention
 
@@ -269,6 +270,24 @@ class Ledger:
         self._absorbed.extend(settled)
         self._passed_over.extend(passed_over.values())
         self.state, self._applied = state, None
+
+    def unfinished(self) -> UnfinishedWork:
+        """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""
+        with self.weights_lock, self._lock:
+            self._work.snapshot(snapshot := torch.zeros_like(self.state.weights))
+            drift = self._work.pseudo_gradient(self.state.weights, snapshot)
+            unsettled = [*self._passed_over, *all_set_aside(self._contributions.values())]
+            still_open = open_contributions(unsettled, self._absorbed, self.pending_tokens)
+            return UnfinishedWork(self.state.digest, self.pending_tokens, drift, self._feedback, still_open)
+
+    def resume(self, work: UnfinishedWork) -> None:
+        """Continue with the `unfinished` work of an earlier process, before anything else is done with this ledger."""
+        assert work.base == self.state.digest and not self.pending_tokens
+        self._work.release(work.drift, work.tokens)
+        self._count(work.tokens)
+        self._feedback = work.feedback
+        self._contributions = {contribution.opening_id: contribution for contribution in work.contributions()}
+        self.write_pending_updates()
 
     @_alone
     def recent(self) -> dict[str, int]:

@@ -48,6 +48,18 @@ class PlainAdamW:
             group.update(lr=learning_rate, eps=eps)
         self._optimizer.step()
 
+    def state(self) -> list[torch.Tensor]:
+        """See `FragmentOptimizer.state`."""
+        tensors: list[torch.Tensor] = []
+        for group in self._optimizer.param_groups:
+            for parameter in group["params"]:
+                state = self._optimizer.state[parameter]
+                if not state:  # torch creates it in the first step
+                    state["step"] = torch.zeros((), device=parameter.device if group["fused"] else "cpu")
+                    state.update(exp_avg=torch.zeros_like(parameter), exp_avg_sq=torch.zeros_like(parameter))
+                tensors += state["step"], state["exp_avg"], state["exp_avg_sq"]
+        return tensors
+
 
 class StridedAdamW:
     """For parameters in fp32, or in bfloat16 with further bits. Stochastic rounding has a fixed seed, so that a run can
@@ -58,13 +70,14 @@ class StridedAdamW:
         self._decay = train.weight_decay
         self._moments: dict[int, Moments] = {}
         self._random = torch.Generator(self._parameters[0].device).manual_seed(0)
-        self._steps = 0
+        self._steps = torch.zeros((), dtype=torch.int64)
 
     @torch.no_grad()
     def step(
         self, gradients: Sequence[torch.Tensor | None], learning_rate: float, *, scale: float = 1.0, eps: float = EPS
     ) -> None:
         """One step with these gradients, of any floating type, times `scale`. Parameters without one stay."""
+        earlier = int(self._steps)
         self._steps += 1
         for index, (parameter, gradient) in enumerate(zip(self._parameters, gradients, strict=True)):
             if gradient is None:
@@ -77,11 +90,20 @@ class StridedAdamW:
                 weights, (first, second) = split_bf16.read_fp32(parameter, start, end), moments.read(start, end)
                 functional_adamw(
                     [weights], [flat[start:end].to(torch.float32) * scale], [first], [second], [],
-                    [weights.new_full((), self._steps - 1)], fused=_can_fuse(weights), amsgrad=False, maximize=False,
+                    [weights.new_full((), earlier)], fused=_can_fuse(weights), amsgrad=False, maximize=False,
                     beta1=self._betas[0], beta2=self._betas[1], lr=learning_rate, weight_decay=decay, eps=eps,
                 )
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
                 moments.write(start, first, second)
+
+    def state(self) -> list[torch.Tensor]:
+        """See `FragmentOptimizer.state`."""
+        tensors = [self._steps]
+        for index, parameter in enumerate(self._parameters):
+            if index not in self._moments:
+                self._moments[index] = moments_of(parameter, self._bits)
+            tensors += self._moments[index].state()
+        return tensors
 
 
 def _can_fuse(values: torch.Tensor) -> bool:

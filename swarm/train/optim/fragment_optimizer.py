@@ -50,7 +50,7 @@ class FragmentOptimizer:
             self._groups.append((others, adamw_of(others)))
         self._given: list[torch.Tensor | None] | None = None
         self._scale = 1.0
-        self._steps = 0
+        self.steps = 0
 
     def zero_grad(self) -> None:
         self._given = None
@@ -87,8 +87,8 @@ class FragmentOptimizer:
         return norm
 
     def step(self, learning_rate: float) -> None:
-        self._steps += 1
-        gradients, rate = self._gradients(), learning_rate * ramp(self._steps, self._train.ramp_steps)
+        self.steps += 1
+        gradients, rate = self._gradients(), learning_rate * ramp(self.steps, self._train.ramp_steps)
         for index, adamw in self._embeddings.items():  # first, since each waits for a GPU
             if (gradient := gradients[index]) is not None:
                 rms = self._scale * float(torch.linalg.vector_norm(gradient)) / math.sqrt(gradient.numel())
@@ -97,6 +97,12 @@ class FragmentOptimizer:
         for indices, optimizer in self._groups:
             optimizer.step([gradients[index] for index in indices], rate, scale=self._scale)
         self._scale = 1.0
+
+    def state(self) -> list[torch.Tensor]:
+        """The tensors that, with `steps`, are all that the optimizer remembers. They are no copies: copy into them to
+        restore a state."""
+        optimizers = [*self._embeddings.values(), *(optimizer for _, optimizer in self._groups)]
+        return [tensor for optimizer in optimizers for tensor in optimizer.state()]
 
     def _gradients(self) -> list[torch.Tensor | None]:
         return self._given if self._given is not None else [parameter.grad for parameter in self._parameters]

@@ -28,6 +28,9 @@ class Moments(Protocol):
 
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None: ...
 
+    def state(self) -> list[torch.Tensor]:
+        """The tensors in which the moments are stored; no copies."""
+
 
 def moments_of(parameter: torch.Tensor, bits: int) -> Moments:
     """New moments, all zero. `bits`: 32 or 8."""
@@ -43,6 +46,9 @@ class Fp32Moments:
 
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None:
         """Nothing to do: `read` returns views."""
+
+    def state(self) -> list[torch.Tensor]:
+        return [self._both]
 
 
 class EightBitMoments:
@@ -68,6 +74,9 @@ class EightBitMoments:
             codes, state = _bitsandbytes().quantize_blockwise(values, code=self._maps[which], blocksize=MOMENTS_BLOCK)
             self._codes[which, start:start + values.numel()] = codes
             self._scales[which, start // MOMENTS_BLOCK:start // MOMENTS_BLOCK + len(state.absmax)] = state.absmax
+
+    def state(self) -> list[torch.Tensor]:
+        return [self._codes, self._scales]
 
 
 def eight_bit_problem(device: torch.device) -> str:

@@ -54,6 +54,10 @@ class Muon:
             for first in range(0, len(alike), count):
                 self._step_stack(dict(alike[first:first + count]), learning_rate, scale)
 
+    def state(self) -> list[torch.Tensor]:
+        """See `FragmentOptimizer.state`."""
+        return list(self._momenta)
+
     def _step_stack(self, gradients: dict[int, torch.Tensor], learning_rate: float, scale: float) -> None:
         """`gradients`: of one shape, by the number of their parameter."""
         stack = torch.stack(list(gradients.values())).to(torch.float32).mul_(scale)

@@ -43,6 +43,9 @@ class OptimizerSet:
         self._names[fragment.index] = list(held)
         self.parameters.update(held)
 
+    def by_fragment(self) -> dict[int, FragmentOptimizer]:
+        return dict(self._optimizers)
+
     def remove(self, fragment: FragmentSpec) -> None:
         """Remove a fragment, with its moments and gradients."""
         del self._optimizers[fragment.index], self._names[fragment.index]
