@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import psutil
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.state import scaling
 from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.endpoint import Endpoint
@@ -52,7 +53,10 @@ class ProgressReporter:
         )
         missing = missing_fragments(self._run.fragments, averager.held(), others) if averager is not None else []
         if progress is not None:
-            yield with_outlook(progress, statuses.values(), total=self._run.train.total_tokens, is_stuck=bool(missing))
+            yield with_outlook(
+                progress, statuses.values(), total=self._run.train.total_tokens, is_stuck=bool(missing),
+                is_adaptive=self._run.averaging.adaptive,
+            )
         names = new_names(statuses.items(), self._names)
         if names:
             self._names |= set(names)
@@ -79,20 +83,26 @@ class ProgressReporter:
         return Activity("training")
 
 
-def with_outlook(progress: Progress, statuses: Iterable[Status], *, total: int, is_stuck: bool) -> Progress:
+def with_outlook(
+    progress: Progress, statuses: Collection[Status], *, total: int, is_stuck: bool, is_adaptive: bool = False
+) -> Progress:
     """With how far the run is and how long it will take. `statuses`: of this peer and all others; `total`: tokens of
-    the run; `is_stuck`: a fragment has no holder, so the speeds that peers have measured are of the past."""
-    committed, pending = Counter[int](), Counter[int]()
+    the run; `is_stuck`: a fragment has no holder, so the speeds that peers have measured are of the past;
+    `is_adaptive`: the run counts progress, which grows more slowly than the tokens of several peers."""
+    committed, pending = Counter[int](), defaultdict[int, list[int]](list)
     for status in statuses:
         for index, (head, tokens) in enumerate(zip(status.heads, status.pending, strict=False)):
             if head is not None:
                 committed[index] = max(committed[index], head.tokens)
-                pending[index] += tokens
-    trained = max(progress.swarm_tokens, min((committed[index] + pending[index] for index in committed), default=0))
+                pending[index].append(tokens)
+    coming = {i: round(scaling.pending_progress(each)) if is_adaptive else sum(each) for i, each in pending.items()}
+    trained = max(progress.swarm_tokens, min((committed[index] + coming[index] for index in committed), default=0))
     speed = 0.0 if is_stuck else progress.tokens_per_s
+    peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.head(0) is not None)
+    progress_per_s = speed * scaling.efficiency(peers) if is_adaptive else speed
     return dataclasses.replace(
         progress, tokens_per_s=speed, trained_tokens=trained, total_tokens=total,
-        seconds_left=round(max(0, total - trained) / speed, 1) if speed else None,
+        seconds_left=round(max(0, total - trained) / progress_per_s, 1) if speed else None,
         memory_bytes=psutil.Process().memory_info().rss,
     )
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from swarm.averaging.state.scaling import speed_up
 from swarm.network.keys import friendly_name
 from swarm.network.records import Head, Status
 from swarm.train.life import report
@@ -97,6 +98,15 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
         data_parallel=report.DataParallelTraffic(num_values=1000, tokens_per_step=100),
     )
     assert event is not None and event.data_parallel_bytes == 3 * 2000
+
+
+def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
+    head = Head(version=1, tokens=1000, digest="a" * 64)
+    statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=[head], pending=[100], tokens_per_s=10)]
+    now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=80.0, peers=8)
+    found, gain = report.with_outlook(now, 8 * statuses, total=9000, is_stuck=False, is_adaptive=True), speed_up(8)
+    assert found.trained_tokens == 1000 + round(100 * gain) < 1800 and found.tokens_per_s == 80
+    assert found.seconds_left == round((9000 - found.trained_tokens) / (10 * gain), 1)
 
 
 def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
