@@ -116,7 +116,7 @@ def test_for_people_it_is_short_and_names_what_counts(tmp_path: Path, capsys: py
     [published] = [line for line in text.splitlines() if "GPT-JT, as published" in line]
     assert published.split()[-5:] == ["12.7", "TB", "633", "TB", "50"] and "--line 20/100/30ms" in text
     assert len(text.splitlines()) <= 30 and "|" not in text
-    lines = [line for line in text.splitlines() if "memory for the past" not in line]
+    lines = [line for line in text.splitlines() if "-bit moments" not in line]
     assert max(map(len, lines)) <= 85, "it can be read on a terminal"
     assert plan.main(["--run", run_file(tmp_path), "--memory", "24GB+56GB", "--tables"]) == 0
     assert "| weights of graphs under way (GPU)" in capsys.readouterr().out

@@ -21,6 +21,8 @@ from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
 from swarm.train.optim.moments import eight_bit_problem
 
+RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
+
 
 @dataclass(frozen=True)
 class MemoryMode:
@@ -64,8 +66,9 @@ class MemoryMode:
             ", blocks computed twice" if self.recompute else "",
             f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
             if self.forward_sequences else "",
+            RETENTION_WORDS.get(self.retention.name, ""),
         ])
-        return f"{weights}, {self.optimizer_bits}-bit moments{how}, memory for the past: {self.retention.name}"
+        return f"{weights}, {self.optimizer_bits}-bit moments{how}"
 
 
 def memory_modes(

@@ -71,7 +71,7 @@ def plan_holding(
     modes = MemoryModeSelector(base, config, device=device)
     everything = (0, run.fragments)
     if config.fragment_span is not None:
-        plan = modes.best(config.fragment_span, "as it was told to")
+        plan = modes.best(config.fragment_span, "as set with --fragments")
         check_fits(plan.memory_plan)
         return plan
     plan = modes.best(everything, "it fits")
@@ -165,7 +165,7 @@ class MemoryPlanner:
         in_flight = max(self.max_in_flight(range(*part)), least)
         plan = self._plan(range(*part), in_flight)
         is_whole = part == (0, len(self.sizes))
-        which = "the whole model" if is_whole else f"fragments {part[0]}:{part[1]} of {len(self.sizes)}"
+        which = "the whole model" if is_whole else f"{part[1] - part[0]} of the model's {len(self.sizes)} parts"
         text = f"{which}: {why}; {self.memory_mode.description}"
         if is_whole or not self.spares:
             return HoldingPlan(part, in_flight, plan, text, self)

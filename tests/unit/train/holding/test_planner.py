@@ -72,7 +72,7 @@ def test_where_it_fits_a_peer_holds_the_whole_model() -> None:
 def test_a_peer_holds_what_it_was_told_to_also_where_more_would_fit() -> None:
     chosen = place(fragments="1:3")
     assert chosen.fragment_span == (1, 3) and chosen.max_in_flight == MAX_IN_FLIGHT
-    assert "fp32 weights, 32-bit moments" in chosen.description and "ample" in chosen.description
+    assert chosen.description.endswith("fp32 weights, 32-bit moments") and chosen.planner.memory_mode.retention.leases
     assert chosen.memory_plan.main_bytes < place().memory_plan.main_bytes
 
 
