@@ -62,7 +62,7 @@ def find_run_file(
     found = matching_files(files, options, fingerprint, home=home, expected_peers=config.expected_peers)
     if not found:
         _refuse_to_pass_over_edits(files, options)
-        return None, [_unused(file) for file in files if file.inputs is None]
+        return None, [_unused(file) for file in files if file.inputs is None or file.is_edited]
     file, run = found[0], load_run(found[0].path)
     check_sharing_options(config, run, str(file))
     edited = [other for other in files if other != file and other.is_edited and _is_for(other, options)]

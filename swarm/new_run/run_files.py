@@ -80,7 +80,7 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(RunOptions)}
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
-    return RunOptions(**values | {"model": _normalised(model), "data": _normalised(text.pattern)})
+    return dataclasses.replace(RunOptions(**values), model=_normalised(model), data=_normalised(text.pattern))
 
 
 def list_run_files(home: Path, name: str) -> list[RunFile]:

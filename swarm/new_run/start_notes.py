@@ -10,14 +10,15 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from swarm.config import PeerConfig, RunConfig, load_run, run_from_json
+from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import saved_runs
 from swarm.model.hf_folder import RUN_FILE
-from swarm.new_run.chosen_text import with_tilde
+from swarm.new_run.chosen_text import choose_text, fingerprint_of, with_tilde
+from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
 from swarm.program import default_home, start_words
 from swarm.train.storage.checkpoint import MANIFEST
@@ -38,7 +39,8 @@ def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Chec
         return
     for earlier in saved_runs(home.path):
         if _is_related(earlier, run) and (tokens := trained_tokens(home, earlier)):
-            if not _starts_from_export(config, earlier):
+            config = _with_edited_file(config, home)
+            if not _is_superseded(earlier, config, home):
                 yield from _restart_notes(config, run, earlier, tokens, home)
             return
 
@@ -59,16 +61,30 @@ def trained_tokens(home: Home, run: RunConfig) -> int:
     return 0
 
 
+def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
+    """A command with `--model` as one with `--run`, if its file may have edits: another `--model` would lose them."""
+    if config.model is None:
+        return config
+    with contextlib.suppress(OSError, SwarmError):  # the files may have changed since the start
+        text = choose_text(str(config.data), all_files=config.all_files)
+        file, _ = find_run_file(config, home.path, text, fingerprint_of(text))
+        if file is not None and (file.inputs is None or file.is_edited):
+            return dataclasses.replace(config.without_model(), run=str(file.path))
+    return config
+
+
 def _is_related(earlier: RunConfig, run: RunConfig) -> bool:
     """Whether a user could take `run` for a continuation of `earlier`."""
     same_start = (earlier.initial_digests, earlier.base_digests) == (run.initial_digests, run.base_digests)
     return earlier.name == run.name or (same_start and earlier.named_sources() == run.named_sources())
 
 
-def _starts_from_export(config: PeerConfig, earlier: RunConfig) -> bool:
+def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
+    """Whether the new run starts from an export of `earlier`, or from one that the user has made since then."""
     with contextlib.suppress(OSError, SwarmError):
         source = config.model or load_run(run_file(config.run)).model.source or ""
-        return run_from_json((Path(source).expanduser() / RUN_FILE).read_bytes()).run_id == earlier.run_id
+        exported, stored = Path(source).expanduser() / RUN_FILE, home.run_folder(earlier.run_id) / "run.json"
+        return exported.read_bytes() == stored.read_bytes() or exported.stat().st_mtime > stored.stat().st_mtime
     return False
 
 
@@ -81,7 +97,8 @@ def _restart_notes(
     if config.model is not None:
         then = f"repeat this command with --model {folder}"
     else:
-        then = f"set model.source to {folder} in {with_tilde(str(run_file(config.run)))} and start it again"
+        file = with_tilde(str(run_file(config.run)))
+        then = f"set model.source to {folder} in the run file, and start that with --new-swarm --run {file}"
     yield Warning(
         f"this is a new run: it does not use the {format_count(tokens)} tokens that {earlier.run_id} has trained, and "
         f"friends need a new line. Changed: {_changes(earlier, run)}"

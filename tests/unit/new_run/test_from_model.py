@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -113,6 +114,8 @@ def test_an_edited_file_of_another_command_is_mentioned(asked):
     edit(adapters, "join: open", "join: invite")
     file, _, [warning] = start(asked)
     assert file == plain and "letters-2.yaml is not used by this command" in warning
+    shutil.copytree("model", "export")
+    assert start(asked, model="export")[2] == [warning]
 
 
 def test_a_run_is_never_open_if_the_command_says_private(asked):

@@ -1,8 +1,10 @@
 """A start says who can join, and never drops earlier training without saying how to keep it."""
 
 import json
+import os
 import re
 import shlex
+import time
 from dataclasses import replace
 
 import pytest
@@ -73,5 +75,9 @@ def test_there_is_no_warning_where_no_training_is_dropped(home, tmp_path):
     assert warnings(home, replace(FIRST, name="poems", data=DataConfig(files=["poems"]))) == [], "an unrelated run"
     (tmp_path / "run.json").write_bytes(canonical_json(FIRST))
     assert warnings(home, CHANGED, replace(ONE_LINE, model=str(tmp_path))) == [], "it starts from the export"
+    store(home, replace(FIRST, seed=1), 5)
+    for age_s, num_warnings in ((60, 3), (-60, 0)):  # a run after the export is dropped; one before it was given up
+        os.utime(tmp_path / "run.json", (time.time() - age_s,) * 2)
+        assert len(warnings(home, CHANGED, replace(ONE_LINE, model=str(tmp_path)))) == num_warnings
     store(home, CHANGED, 5)
     assert warnings(home, CHANGED) == [], "it is resumed"

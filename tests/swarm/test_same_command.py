@@ -1,0 +1,72 @@
+"""The same command in the same home folder resumes its run, also one that an earlier release has started."""
+
+import io
+import json
+import re
+import shlex
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from swarm import export, peer
+from tests.unit.asking.support import TEXT, adapted
+
+ROOT = Path(__file__).parents[2]
+RELEASE = "866728e"
+"""The release whose run files have no stored inputs."""
+
+
+def unpack_release(folder):
+    archive = subprocess.run(["git", "-C", ROOT, "archive", RELEASE, "swarm", "peers"], capture_output=True)
+    if archive.returncode != 0:
+        pytest.skip(f"commit {RELEASE} is not in this checkout's history")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(folder, filter="data")
+    return folder
+
+
+def summary(output):
+    """(run id, where the state came from, warnings) in a peer's JSON events."""
+    events = [json.loads(line) for line in output.splitlines() if line.startswith("{")]
+    [run_id] = [event["run_id"] for event in events if event["event"] == "ready"]
+    [state] = [event["text"] for event in events if event.get("name") == "state"]
+    return run_id, state, [event["text"] for event in events if event["event"] == "warning"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("run_peer")
+def test_a_released_run_is_resumed_and_a_changed_one_can_go_on_from_its_weights(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    adapted(tmp_path / "model")
+    (tmp_path / "letters").mkdir()
+    for number in range(10):
+        (tmp_path / "letters" / f"{number}.txt").write_text(f"Dear {number}, {TEXT * 500}")
+    common = ["--home", str(tmp_path / "home"), "--ui", "json", "--no-validation", "--until-tokens", "100"]
+    line = ["--new-swarm", f"--model={tmp_path}/model", f"--data={tmp_path}/letters", "--expected-peers=8", *common]
+
+    def start(arguments=line):
+        assert peer.main(arguments) == 0
+        return summary(capsys.readouterr().out)
+
+    released = subprocess.run(
+        [sys.executable, "-m", "swarm.peer", *line], cwd=unpack_release(tmp_path / "release"), capture_output=True,
+        text=True, check=True, timeout=200,
+    )
+    [file] = (tmp_path / "home" / "run-files").iterdir()
+    first, written = summary(released.stdout)[0], file.read_text()
+    run_id, state, warnings = start()
+    assert run_id == first and "checkpoint" in state and not warnings and file.read_text() == written
+
+    file.write_text(written.replace("learning_rate: 0.00005", "learning_rate: 0.0001"))
+    run_id, _, warnings = start()
+    assert run_id != first and f"that {first} has trained" in warnings[0]
+    assert warnings[0].endswith("Changed: train.learning_rate 5e-05 -> 0.0001")
+
+    assert export.main(shlex.split(re.search("swarm export (.*)`", warnings[2])[1])) == 0
+    assert f"set model.source to ./{first} in the run file" in warnings[2] and warnings[2].endswith(file.name)
+    file.write_text(re.sub("source: .*", f"source: ./{first}", file.read_text()))
+    continued, _, warnings = start(["--new-swarm", "--run", str(file), *common])
+    assert continued not in (first, run_id) and not warnings
