@@ -113,7 +113,7 @@ def held_out_chats(
 
 def _held(samples: SampleSource) -> Iterator[Sample]:
     """The held-out samples; of a streamed source only those near the beginning of its first shards."""
-    if not samples.source.streaming:
+    if samples.is_shared or not samples.source.streaming:
         yield from samples.held_out()
         return
     for shard in samples.shards()[:STREAMED_SHARDS]:

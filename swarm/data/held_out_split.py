@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +19,7 @@ from swarm.config import DataConfig, SourceConfig
 from swarm.data.local_files import LocalFiles
 from swarm.data.sample import Sample
 from swarm.data.shards import Shard, find_shards
+from swarm.data.shared.shared_files import SharedFiles
 from swarm.errors import ConfigError, NetworkError
 
 if TYPE_CHECKING:
@@ -34,6 +36,10 @@ class SplitSample(NamedTuple):
     is_held_out: bool
     is_first: bool
     """whether it begins a document, or what is held out of one. The parts of a long document follow each other"""
+
+
+class HeldOutShard(Shard):
+    """Its samples are all held out."""
 
 
 def load_documents(
@@ -65,7 +71,7 @@ def find_documents(
     data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None,
     warn: Callable[[str], None] = lambda text: None,
 ) -> list[Shard]:
-    """The text of a run with `data`, of which nothing is read yet.
+    """The text of a run with `data`, of which nothing is read yet. Of a shared text, only the held-out part.
 
     `cache`: folder for what `hub` downloads (default: Hugging Face's own). `files`: those of this machine that may be
     read (default: all). `warn` gets a message about what is left out. Raises ConfigError if there is no such text."""
@@ -74,6 +80,8 @@ def find_documents(
             "this run has several sources, and no one text", why="it has `sources` instead of `data`",
             do="use a run with `data` here",
         )
+    if isinstance(files, SharedFiles) and files.is_shared("data"):
+        return [HeldOutShard("held out", functools.partial(files.held_out, "data"))]
     with _hub_errors(data):
         source = SourceConfig(**dataclasses.asdict(data))
         return find_shards(source, cache=cache, patterns_together=True, files=files, warn=warn)
@@ -84,6 +92,9 @@ def split_documents(shards: Sequence[Shard], data: DataConfig | None) -> Iterato
 
     Raises ConfigError for text that cannot be read, a missing `text_field`, no text at all, or too little to split."""
     assert data is not None
+    if shards and isinstance(shards[0], HeldOutShard):
+        yield from (SplitSample(sample, is_held_out=True, is_first=True) for sample in shards[0].samples())
+        return
     sides = set()
     with _hub_errors(data):
         for found in split_samples([shard.samples for shard in shards], held_out_percent=data.held_out_percent):

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -231,23 +231,31 @@ def _count(value: object) -> int:
     return value
 
 
+def _without(phase: PhaseConfig, names: Container[str]) -> PhaseConfig:
+    shares = {name: share for name, share in phase.mixture.items() if name not in names}
+    if shares == phase.mixture:
+        return phase
+    return replace(phase, mixture={name: share / sum(shares.values()) for name, share in shares.items()})
+
+
 def open_mixture(
     run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, reader: str,
     swarm_tokens: Callable[[], int], warn: Callable[[str], None] = lambda text: None, cache: Path | None = None,
-    files: LocalFiles | None = None,
+    files: LocalFiles | None = None, without: Container[str] = (),
 ) -> Mixture:
     """The mixture of a run for one peer. Call `load_state`, if there is a state, and then `start`.
 
     `vocabulary`: rows of the model's embedding; `reader`: the peer's name, so that each peer reads in an order of its
-    own; `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all).
+    own; `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all);
+    `without`: names of sources that are read elsewhere.
     Raises ConfigError for missing files, wrong columns, or an objective that needs a larger vocabulary.
     """
-    phases, special = run.all_phases(), SpecialTokens.of(tokenizer, vocabulary)
+    phases, special = [_without(phase, without) for phase in run.all_phases()], SpecialTokens.of(tokenizer, vocabulary)
     samples = {
         name: SampleSource(name, source, cache=cache, warn=warn, files=files)
-        for name, source in run.named_sources().items()
+        for name, source in run.named_sources().items() if name not in without
     }
-    if PLAIN in str(tokenizer.chat_template) and any(found.source.format == "chat" for found in samples.values()):
+    if PLAIN in str(tokenizer.chat_template) and any(source.format == "chat" for source in run.sources.values()):
         warn("the tokenizer has no chat template: chats are written as User: and Assistant:, and so is the export's")
     for found in samples.values():
         if found.source.hub is None:

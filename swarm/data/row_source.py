@@ -30,6 +30,7 @@ from swarm.data.sample_reader import (
 )
 from swarm.data.seeded_rng import seeded_rng
 from swarm.data.shards import Shard, find_shards
+from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.special_tokens import SpecialTokens
 from swarm.data.text_cache import TextCache
 from swarm.data.tokenizer import is_byte_tokenizer
@@ -61,6 +62,11 @@ class SampleSource:
         self._shards: list[Shard] | None = None
         self._train: list[Sample] | SampleFile | TextCopy | None = None
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether the source is a part of the run's shared text, and so not read from files."""
+        return isinstance(self._files, SharedFiles) and self._files.is_shared(self.name)
+
     def shards(self) -> list[Shard]:
         """Raises ConfigError and NetworkError. The next call then tries again."""
         with self._lock:
@@ -86,7 +92,9 @@ class SampleSource:
             return self._train
 
     def held_out(self) -> Iterator[Sample]:
-        """What is held out of a source that is not streamed. Raises the errors of `shards`."""
+        """What is held out of a source that is shared or not streamed. Raises the errors of `shards`."""
+        if isinstance(self._files, SharedFiles) and self.is_shared:
+            return self._files.held_out(self.name)
         return self._side(is_held_out=True)
 
     def open_reader(self, key: str, settings: ReadSettings) -> SampleReader:

@@ -129,6 +129,25 @@ Formats = Annotated[list[Annotated[int, Field(ge=1, le=10_000)]], Field(min_leng
 """the lowest and the highest format that a peer speaks"""
 
 
+MAX_TEXT_READINGS, MAX_READ_RANGES = 16, 32
+SlotRange = Annotated[list[Annotated[int, Field(ge=0, le=2**53)]], Field(min_length=2, max_length=2)]
+
+
+class TextReading(Strict):
+    """What has been read of one shared source, and what a peer will read next (data/shared/pass_split.py)."""
+
+    read: Annotated[list[SlotRange], Field(max_length=MAX_READ_RANGES)]
+    claim: SlotRange
+
+
+class TextStatus(Strict):
+    """A peer's part in the shared text of a run."""
+
+    chunks: Annotated[int, Field(ge=0, le=2**40)]
+    """how many it has"""
+    readings: Annotated[dict[Annotated[str, Field(max_length=60)], TextReading], Field(max_length=MAX_TEXT_READINGS)]
+
+
 class Status(Strict):
     """What one peer says of itself."""
 
@@ -161,10 +180,12 @@ class Status(Strict):
     """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
     caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []
     """peers whose work was wrong when this one did it again (reputation.py)"""
+    text: TextStatus | None = None
+    """None: the run shares no text, or this peer does not train"""
 
     def as_format_1(self) -> Status:
         """Without the keys that peers of format 1 refuse."""
-        return self.model_copy(update={"formats": [1, 1], "abstains": [], "caught": []})
+        return self.model_copy(update={"formats": [1, 1], "abstains": [], "caught": [], "text": None})
 
     def head(self, fragment: int) -> Head | None:
         """The head of a fragment; None: this peer does not hold it."""

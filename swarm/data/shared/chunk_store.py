@@ -79,6 +79,11 @@ class ChunkStore:
                 self._sizes[chunk.digest] = self._sizes.pop(chunk.digest)
         return _decode_samples(found[1])
 
+    def held_out(self, source: str) -> list[Sample] | None:
+        """The held-out samples of a source; None if they are not here."""
+        found = self.manifest.sources.get(source)
+        return [] if found is None or found.held_out is None else self.samples(found.held_out)
+
     def add(self, chunk: TextChunk, compressed: bytes) -> None:
         """Keep what a peer has sent. Raises BadMessage if it is not this chunk, and DiskFull."""
         if _checked(chunk, compressed) is None:
@@ -88,11 +93,10 @@ class ChunkStore:
             self._sizes[chunk.digest] = len(compressed)
             self._changed.notify_all()
 
-    def shrink(self, max_bytes: int) -> None:
-        """Delete the least recently used chunks until the rest fits. Wanted and held-out chunks stay."""
-        held_out = [source.held_out for source in self.manifest.sources.values() if source.held_out is not None]
+    def shrink(self, max_bytes: float) -> None:
+        """Delete the least recently used chunks until the rest fits. Wanted chunks stay."""
         with self._changed:
-            kept, excess = {chunk.digest for chunk in [*held_out, *self.wanted()]}, self.disk_bytes - max_bytes
+            kept, excess = {chunk.digest for chunk in self.wanted()}, self.disk_bytes - max_bytes
             for digest in [digest for digest in self._sizes if digest not in kept]:
                 if excess <= 0:
                     break
@@ -105,8 +109,10 @@ class ChunkStore:
             self._wanted[source] = chunks
 
     def wanted(self) -> list[TextChunk]:
+        """The held-out chunks, and then those that training will read next."""
+        held_out = [source.held_out for source in self.manifest.sources.values() if source.held_out is not None]
         with self._changed:
-            return [chunk for chunks in self._wanted.values() for chunk in chunks]
+            return [*held_out, *(chunk for chunks in self._wanted.values() for chunk in chunks)]
 
     def wait_for_any(self, chunks: Iterable[TextChunk], *, timeout_s: float) -> bool:
         """Wait until one of these chunks is here. False: the time is over."""

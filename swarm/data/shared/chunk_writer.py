@@ -51,13 +51,15 @@ PIECE_CHARS = 2**16
 
 
 def write_shared_text(
-    run: RunConfig, folder: Path, *, files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None
+    run: RunConfig, folder: Path, *, files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None,
+    on_file: Callable[[str], None] = lambda name: None,
 ) -> str:
-    """Write the run's files to `folder` as chunks. Returns the run's `text_digest`. Raises ConfigError and DiskFull."""
+    """Write the run's files to `folder` as chunks, and return the run's `text_digest`. `on_file` gets the name of each
+    file that has given any text. Raises ConfigError and DiskFull."""
     sources = {}
     for name, source in file_sources(run).items():
         shards = find_shards(source, files=files, warn=warn, patterns_together=run.data is not None)
-        found = _write_source(folder, shards, source, key=f"{run.seed}/{name}")
+        found = _write_source(folder, shards, source, key=f"{run.seed}/{name}", on_file=on_file)
         if found is None:
             raise ConfigError(
                 f"the source {name!r} holds nothing to train on", why="every document is empty or held out",
@@ -72,9 +74,8 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
     files and of held-out samples are left out, since training on those would spoil the measurements of all peers."""
     sources = {}
     for name, found in shards.items():
-        theirs = shared.manifest.sources[name]
-        held_out = (shared.samples(theirs.held_out) if theirs.held_out is not None else None) or []
-        known, copies = {(sample.prompt, sample.text) for sample in held_out}, set(theirs.files)
+        known = {(sample.prompt, sample.text) for sample in shared.held_out(name) or []}
+        copies = set(shared.manifest.sources[name].files)
         with _Spool(folder) as train:
             for shard in found:
                 if _file_digest(shard.samples()) not in copies:
@@ -86,16 +87,20 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
     return _write_manifest(folder, TextManifest(sources=sources))
 
 
-def _write_source(folder: Path, shards: list[Shard], source: SourceConfig, *, key: str) -> SharedSource | None:
+def _write_source(
+    folder: Path, shards: list[Shard], source: SourceConfig, *, key: str, on_file: Callable[[str], None]
+) -> SharedSource | None:
     digests: dict[int, str] = {}
 
     def reader(number: int) -> Callable[[], Iterator[Sample]]:
         def read() -> Iterator[Sample]:
-            digest = hashlib.sha256()
+            digest, has_text = hashlib.sha256(), False
             for sample in shards[number].samples():
                 digest.update(_content(sample))
+                has_text |= bool(sample.text)
                 yield sample
-            digests[number] = digest.hexdigest()[:16]
+            if has_text:
+                digests[number] = digest.hexdigest()[:16]
 
         return read
 
@@ -104,6 +109,8 @@ def _write_source(folder: Path, shards: list[Shard], source: SourceConfig, *, ke
             (held_out if found.is_held_out else train).add(found.sample)
         if not len(train):
             return None
+        for number in sorted(digests):
+            on_file(shards[number].name)
         return SharedSource(
             train=train.write_chunks(key), held_out=held_out.write_sample(key), samples=len(train),
             files=sorted(set(digests.values()))[:MAX_FILE_DIGESTS],

@@ -39,6 +39,8 @@ class SplitReader:
         """the chunk that is being read, counted through all passes, and its rows"""
         self._position = 0, 0, 1
         """(that chunk's first slot, its next row, number of its rows)"""
+        self._awaited: TextChunk | None = None
+        """a chunk with unread rows of an earlier pass, which this peer turns to as soon as it arrives"""
 
     def next_row(self) -> PackedRow:
         """Waits if no chunk is here. Raises TextClosed, and ConfigError if the text gives no rows."""
@@ -72,7 +74,9 @@ class SplitReader:
 
     def _choose_slot(self) -> int:
         slot = self.split.next_slot()
-        if slot is not None and slot // CHUNK_SLOTS == self._block:
+        if self._awaited is not None and self._store.has(self._awaited):
+            self._awaited = None
+        elif slot is not None and slot // CHUNK_SLOTS == self._block:
             return slot
         while not self._store.wait_for_any(self._source.chunks, timeout_s=0):
             self._want(self.split.jump_target() // CHUNK_SLOTS)
@@ -103,7 +107,8 @@ class SplitReader:
         self._block, self._rows = block, rows
         if not self._store.is_complete:
             earliest = self.split.jump_target() // CHUNK_SLOTS
-            self._want(earliest if earliest // count < block // count else block + 1)
+            self._awaited = self._chunk(earliest) if earliest // count < block // count else None
+            self._want(block + 1 if self._awaited is None else earliest)
         if (block + 1) % count:
             arguments = block // count, self._chunk(block + 1)
             threading.Thread(target=self._prepare, args=arguments, name="shared-text").start()

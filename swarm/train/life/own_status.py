@@ -11,6 +11,7 @@ from swarm.network.records import Status
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.life.arrive import SwarmEntry
 from swarm.train.life.mover import Mover
+from swarm.train.life.shared_text import SharedText
 from swarm.train.loop.trainer import Trainer
 
 MAX_OWN_MADDRS = 8
@@ -40,6 +41,7 @@ class OwnStatus:
     trainer: Trainer | None = None
     mover: Mover | None = None
     """only of a peer with a part of the model"""
+    shared_text: SharedText | None = None
 
     def current(self, entry: SwarmEntry) -> Status:
         """The message for the other peers, as of now."""
@@ -61,4 +63,5 @@ class OwnStatus:
             loss=trainer.loss if trainer else None, leaving=self.phase is not PeerPhase.ACTIVE,
             formats=list(SPOKEN_FORMATS), abstains=averager.abstains() if averager else [],
             caught=averager.context.reputation.caught() if averager else [],
+            text=self.shared_text.status() if self.shared_text else None,
         )

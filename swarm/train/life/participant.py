@@ -29,7 +29,6 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.sync.heads import attested_tokens
 from swarm.config import PeerConfig, RunConfig
-from swarm.data.text_stream import TextStream
 from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes, choose_device
@@ -52,11 +51,12 @@ from swarm.train.life.first_part import first_part, plan_part
 from swarm.train.life.join_line import JoinLine
 from swarm.train.life.lazy_text import LazyText
 from swarm.train.life.own_status import OwnStatus, PeerPhase
-from swarm.train.life.report import ProgressReporter
+from swarm.train.life.peer_text import PeerText
+from swarm.train.life.report import ProgressReporter, no_work_warning
 from swarm.train.life.restore import restore_state
 from swarm.train.life.run_choice import RunChoice, choose_run, noted_folder
-from swarm.train.life.text import open_text
 from swarm.train.life.text_found import check_text_found
+from swarm.train.life.text_origin import sharing_checks
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.trainer import Trainer
 from swarm.train.storage.autosave import Autosave
@@ -95,8 +95,9 @@ class Participant:
         self._join_line: JoinLine | None = None
         self._all_threads = torch.get_num_threads()
         self._receiver: ModelReceiver | None = None
+        self._peer_text: PeerText | None = None
         self._text: LazyText | None = None
-        self._on_step = on_step
+        self._on_step, self._was_idle = on_step, False
         self._moving: concurrent.futures.Future[None] | None = None
         self._boundary = Boundary()
         self._saving = Autosave(bus.emit)
@@ -133,7 +134,10 @@ class Participant:
         self._check("device", f"{device}: {reason}", began)
 
         began = time.monotonic()
-        choice = choose_run(config, self.home, device, peer_id=network.peer_id)
+        choice = choose_run(config, self.home, device, peer_id=network.peer_id, emit=self.bus.emit)
+        if choice.run is not None:  # before any other peer can connect
+            for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
+                self.bus.emit(check)
         self._status.plan = choice.plan if config.role == "trainer" else None
         entry = self.entry = enter_swarm(config, self.home, network, choice)
         on_run(entry.folder)
@@ -143,13 +147,19 @@ class Participant:
         self._contributors = ContributorBook(entry.folder, network, entry.run.fragments)
 
         if config.role == "trainer":
+            text = self._peer_text = PeerText(
+                entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
+            )
+            if text.shared is not None:
+                self._status.shared_text = text.shared
+                text.shared.join()
             plan, self._held = self._build_part(choice, device)
             self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
             ModelSender(entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder)
-            self._restore_state(plan, self._held)
+            self._restore_state(plan, self._held, text)
             if config.new_swarm:
                 self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
-        self._reporter = ProgressReporter(entry.run, self.blocks)
+        self._reporter = ProgressReporter(entry.run, self.blocks, was_idle=self._was_idle)
         network.submit(self._background())
 
     def _check_network(self, meeting: Meeting, began: float) -> None:
@@ -174,6 +184,9 @@ class Participant:
             plan = plan_part(entry.run, config, device, statuses=statuses, peer_id=peer_id)
             if plan.fragment_span[0] == 0:
                 check_text_found(entry.run, entry.files)
+            elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
+                self.bus.emit(warning)  # now, before this peer downloads what it may never use
+                self._was_idle = True
             self._status.plan = plan  # before the model is built, which can take minutes: other peers plan with it
             part = first_part(entry.run, plan, entry.folder, statuses=statuses, peer_id=peer_id)
             self.network.run(self._fetch_base(range(*part)))
@@ -193,7 +206,7 @@ class Participant:
         if self._receiver is not None:
             await self._receiver.fetch(fragments)
 
-    def _restore_state(self, plan: HoldingPlan, held: HeldModel) -> None:
+    def _restore_state(self, plan: HoldingPlan, held: HeldModel, text: PeerText) -> None:
         """Bring the part of the model to the swarm's newest state, and the text to where this peer was."""
         began, network, entry = time.monotonic(), self.network, self.entry
         context = Context(
@@ -201,28 +214,14 @@ class Participant:
             retention=plan.planner.memory_mode.retention,
             trusted=entry.trusted,
         )
-        restored = restore_state(
-            held, context, network, entry.folder, spare_disk=self.config.spare_disk, spares_fit=plan.spares_fit
-        )
+        disk = self.config.spare_disk if text.shared is None else text.shared.spare_disk()
+        restored = restore_state(held, context, network, entry.folder, spare_disk=disk, spares_fit=plan.spares_fit)
         self._status.averager = restored.averager
         self._check("state", restored.summary, began)
-        self._text = LazyText(lambda: self._open_text(restored.stream_position))
+        is_whole = plan.fragment_span == (0, entry.run.fragments)
+        self._text = LazyText(lambda: text.open(restored.stream_position, is_whole_model=is_whole))
         if held.fragments[0].index == 0:
             self._text.open()  # now, so that a mistake in the run's data ends the join
-
-    def _open_text(self, position: dict[str, Any]) -> TextStream:
-        began, files = time.monotonic(), self.entry.files
-        stream = open_text(
-            self.run, reader=self.keypair.peer_id, saved=position, cache=self.home.path / "cache",
-            swarm_tokens=self.swarm_tokens, warn=lambda words: self.bus.emit(Warning(words)), files=files,
-            base=self.entry.base_folder,
-        )
-        if summary := files.summary():
-            plan = self._status.plan
-            alone = plan is not None and plan.fragment_span == (0, self.run.fragments)
-            readers = "" if alone else "; peers that hold later parts of the model can read them"
-            self._check("text", f"{summary}{readers}", began)
-        return stream
 
     # -- train ------------------------------------------------------------------------------------------------------
 
@@ -251,10 +250,12 @@ class Participant:
             setup = set_up_training(
                 self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
                 may_move=self.config.fragment_span is None and self.run.averaging.mode != "sync", emit=self.bus.emit,
-                may_read_text=self.entry.files.problem() is None, on_step=self._on_step, fetch_base=self._fetch_base,
+                may_read_text=self.entry.files.problem() is None, on_step=self._stepped, fetch_base=self._fetch_base,
             )
             status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
             setup.trainer.start()
+            if status.shared_text is not None:
+                status.shared_text.start()
             # now, because other peers would learn only from the next heartbeat that this one serves
             self.network.submit(self.network.directory.exchange_all_statuses())
             self._held = None
@@ -262,6 +263,11 @@ class Participant:
                 self._moving = self.network.submit(setup.mover.run_forever())
         stop = "stop with Ctrl+C (it finishes the round first)"
         self._check("training", f'you are "{self.name}"; {stop}', began)
+
+    def _stepped(self, loss: float, tokens: int) -> None:
+        assert self._peer_text is not None
+        self._peer_text.on_step(tokens)
+        self._on_step(loss, tokens)
 
     def leave_reason(self) -> str | None:
         """Why it is time to leave, or None. Raises SwarmError where training or libp2p's daemon has ended."""
@@ -332,6 +338,8 @@ class Participant:
             await asyncio.sleep(PROGRESS_S)
             try:
                 self._emit_progress()
+                if self._peer_text is not None and self.trainer is not None:
+                    self._peer_text.tell_news()
             except Exception:  # the checkpoints below matter more than a line on the screen
                 log.exception("cannot tell the progress")
             if self._contributors is not None:
@@ -387,6 +395,8 @@ class Participant:
                 limit_s = leave.FINAL_ROUND_S
                 self.bus.emit(Warning(f"{lost} tokens of this peer did not get into a round within {limit_s:.0f} s"))
             self.write_checkpoint()
+        if self._status.shared_text is not None and not self.is_complete():
+            self._status.shared_text.warn_before_leaving()
         with contextlib.suppress(Exception):
             self._emit_progress()
 
@@ -403,6 +413,8 @@ class Participant:
                 self._status.averager = None
             if self._text is not None:
                 self._text.close()
+            if self._status.shared_text is not None:
+                self._status.shared_text.close()
             self.network.stop()
             if hasattr(self, "entry"):
                 save_news(self.entry.folder, self.network.membership)

@@ -22,19 +22,21 @@ from swarm.units import format_layers
 
 MAX_NAMES = 1000
 GRADIENT_VALUE_BYTES = 2
+NO_WORK_TOPIC = "no work"
 
 
 class ProgressReporter:
     """Makes the events of each second. News is told once."""
 
-    def __init__(self, run: RunConfig, blocks: Sequence[tuple[int, int]]) -> None:
-        """`blocks`: [first, end) of each fragment."""
+    def __init__(self, run: RunConfig, blocks: Sequence[tuple[int, int]], *, was_idle: bool = False) -> None:
+        """`blocks`: [first, end) of each fragment; `was_idle`: the owner has had the `no_work_warning`."""
         self._run, self._blocks = run, blocks
         self._activity: Activity | None = None
         self._names: set[str] = set()
         """contributors that were told of"""
         self._missing: list[int] = []
         """fragments that no peer held the last time"""
+        self._was_idle = was_idle
         self._data_parallel: DataParallelTraffic | None = None
 
     def events(
@@ -67,17 +69,28 @@ class ProgressReporter:
             self._missing = missing
             yield missing_fragments_warning(missing)
         if trainer is not None or averager is None:
-            activity = self._activity_of(trainer, missing)
+            span = peer.mover.status_serving() if peer.mover is not None else None
+            idle = no_work_warning(span, others.values(), self._run.fragments) if span and not missing else None
+            if (idle is not None) != self._was_idle:
+                self._was_idle = idle is not None
+                yield idle or Warning("this peer has a part in the training", NO_WORK_TOPIC, is_over=True)
+            activity = self._activity_of(trainer, missing, span, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity
 
-    def _activity_of(self, trainer: Trainer | None, missing: list[int]) -> Activity:
+    def _activity_of(
+        self, trainer: Trainer | None, missing: list[int], span: Sequence[int] | None, *, is_idle: bool
+    ) -> Activity:
         if trainer is None:
             return Activity("waiting", "for peers that join through this one")
         if missing:
             layers = format_layers(block for index in missing for block in range(*self._blocks[index]))
             return Activity("waiting", f"for somebody with {layers}")
+        if is_idle:
+            return Activity("waiting", "for a peer that holds only earlier layers: nobody else sends this one work")
+        if span and span[0] > 0 and not trainer.tokens:
+            return Activity("waiting", "for its first microbatch from a peer with earlier layers")
         if trainer.tokens and not trainer.tokens_per_s:
             return Activity("waiting", "for text or for other peers: nothing was trained here lately")
         return Activity("training")
@@ -157,6 +170,19 @@ def missing_fragments(num_fragments: int, held: Collection[int], others: Mapping
     """Fragments that neither this peer nor any other one that is alive holds."""
     found = set(range(num_fragments)) - set(held)
     return sorted(found - {fragment for status in others.values() for fragment in status.held()})
+
+
+def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments: int) -> Warning | None:
+    """For a peer with the fragments [first, end) of `span`, if those that draw text all hold the whole model. Such
+    peers train by themselves, and send no microbatches."""
+    ends = {stage[1] for status in others if (stage := status.target or status.serving) and stage[0] == 0}
+    if span[0] == 0 or ends != {num_fragments}:
+        return None
+    return Warning(
+        "this peer has no work: it holds later layers only, and the peers with text hold the whole model and train by "
+        "themselves. To help, hold the first layers too: leave out --fragments or allow more memory, and bring text "
+        "with --data unless the run shares it", NO_WORK_TOPIC,
+    )
 
 
 def missing_fragments_warning(missing: list[int]) -> Warning:

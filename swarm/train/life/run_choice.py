@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import os
 import secrets
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,9 +18,12 @@ import torch
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.found_format import with_found_formats
 from swarm.data.local_files import FROM_NETWORK, FilesBelow, LocalFiles, no_such_folder
+from swarm.data.shared.manifest import file_sources
+from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.tokenizer import BYTES, load_tokenizer
 from swarm.data.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
+from swarm.events import Event
 from swarm.host.home import Home, atomic_write
 from swarm.host.presets import run_file
 from swarm.host.saved_run import saved_run
@@ -34,6 +37,7 @@ from swarm.train.holding.held_model import HeldModel, build_held_model, check_mo
 from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.life.first_part import plan_part
+from swarm.train.life.text_origin import TEXT_FOLDER, is_text_origin, with_shared_text
 from swarm.units import is_path
 
 DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
@@ -70,7 +74,10 @@ class RunDraft:
     """folder whose weights the run starts from; None: they are drawn, or come from the hub"""
 
 
-def choose_run(config: PeerConfig, home: Home, device: torch.device, *, peer_id: str) -> RunChoice:
+def choose_run(
+    config: PeerConfig, home: Home, device: torch.device, *, peer_id: str,
+    emit: Callable[[Event], None] = lambda event: None,
+) -> RunChoice:
     """Start a new run, or resume the last one where no initial peers are given. Uses no network, so that a bad run file
     fails first. Raises SwarmError."""
     if config.data is not None and not Path(config.data).expanduser().exists():
@@ -83,13 +90,14 @@ def choose_run(config: PeerConfig, home: Home, device: torch.device, *, peer_id:
     plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
     run, held = complete_run(draft, part=plan.fragment_span)
     run = as_started_here(run, home, is_ready_made=config.run is None)
-    return RunChoice(run, draft.base_folder, plan, held)
+    files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
+    return RunChoice(with_shared_text(run, home, files, emit), draft.base_folder, plan, held)
 
 
 def draft_run(file: str | None, base: str | None = None) -> RunDraft:
     """Read and check a run file (the demo run without one). `base`: folder of the frozen base model, where the run file
     does not name it. Raises ConfigError."""
-    draft = with_found_formats(load_run(run_file(file)))
+    draft = dataclasses.replace(with_found_formats(load_run(run_file(file))), text_digest="")
     base = None if base == FROM_PEERS else base  # there are none yet
     check_has_base(draft, base)
     source = draft.model.source
@@ -134,19 +142,21 @@ def complete_run(draft: RunDraft, *, part: tuple[int, int] | None = None) -> tup
 
 def as_started_here(run: RunConfig, home: Home, *, is_ready_made: bool = False) -> RunConfig:
     """The run with these settings that the home folder has, or else a new one with a nonce of its own. Without it, a
-    peer that comes back from an earlier run of the same file would replace the new model with its own.
+    peer that comes back from an earlier run of the same file would replace the new model with its own. The shared text
+    is no setting: an earlier run keeps the one that it has.
 
     `is_ready_made`: the file came with this program, so the same command meant a run of format 1 at the first release.
     """
-    if run.lowest_format < 2 or run.nonce:
+    if run.lowest_format < 2 or (run.nonce and not run.share_text):
         return run
     same = [run, dataclasses.replace(run, format=1, tokenizer_digest="")] if is_ready_made else [run]
     for file in sorted(home.path.glob(f"runs/{run.name}-*/run.json"), key=os.path.getmtime, reverse=True):
         with contextlib.suppress(SwarmError):
             earlier = saved_run(home, file.parent.name)
-            if dataclasses.replace(earlier, nonce="").run_id in (one.run_id for one in same):
+            settings = dataclasses.replace(earlier, nonce=run.nonce and earlier.nonce, text_digest="")
+            if settings.run_id in (one.run_id for one in same):
                 return earlier
-    return dataclasses.replace(run, nonce=secrets.token_hex(8))
+    return dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8))
 
 
 def with_owner(run: RunConfig, peer_id: str) -> RunConfig:
@@ -193,8 +203,9 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
 
 def what_friends_add(run: RunConfig) -> str:
     """What whoever joins the run has to add to the join command, as a line for a person; empty if nothing."""
-    text = any(source.files and source.hub is None for source in run.named_sources().values())
-    needed = ["--data FOLDER (text of their own)"] if text else []
+    formats = set() if run.share_text else {source.format for source in file_sources(run).values()}
+    kinds = sorted({{"text": "text", "chat": "chats"}.get(name, "tasks") for name in formats})
+    needed = [f"--data FOLDER ({' and '.join(kinds)} of their own; this run shares none)"] if kinds else []
     if run.model.lora is not None and run.model.source is None and not shares_base(run):
         needed.append("--base FOLDER (a copy of the model)")
     return f"They add {' and '.join(needed)}" if needed else ""
@@ -220,16 +231,18 @@ def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed
         atomic_write(folder / DATA_FILE, os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
     elif config.new_swarm:
         atomic_write(folder / DATA_FILE, STARTED_HERE.encode())
+    elif run.text_digest and config.initial_peers and not is_text_origin(folder):
+        (folder / DATA_FILE).unlink(missing_ok=True)  # a join line without --data takes back this peer's own text
     return noted_files(run, folder) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
 
 
 def noted_files(run: RunConfig, folder: Path) -> LocalFiles | None:
-    """The same from the run's `folder` alone; None: nothing is written there."""
-    file = folder / DATA_FILE
-    if not file.is_file():
-        return None
-    noted = os.fsdecode(file.read_bytes())
-    return LocalFiles() if noted == STARTED_HERE else FilesBelow(run, Path(noted))
+    """The same from the run's `folder` alone; None: nothing is written there, and the run shares no text."""
+    file, local = folder / DATA_FILE, None
+    if file.is_file():
+        noted = os.fsdecode(file.read_bytes())
+        local = LocalFiles() if noted == STARTED_HERE else FilesBelow(run, Path(noted))
+    return SharedFiles(run, folder / TEXT_FOLDER, local=local) if run.text_digest else local
 
 
 def noted_folder(folder: Path) -> str | None:

@@ -1,16 +1,20 @@
-"""The text that a peer trains on: one packed stream, or the mixture of the run's sources and phases."""
+"""The text that a peer trains on: one packed stream, a mixture of sources, or its part of a shared text."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
+
+from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.data.local_files import LocalFiles
 from swarm.data.mixture import open_mixture
 from swarm.data.opening_stream import open_data
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.data.text_stream import TextStream
 from swarm.data.tokenizer import load_tokenizer
 from swarm.errors import StateError
@@ -28,9 +32,7 @@ def open_text(
     `reader`: the peer's id; each peer draws the text in another order. `swarm_tokens()` decides on the run's phase.
     `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
     """
-    check_model(run)
-    rows = architecture(run).get_text_config().vocab_size
-    tokenizer = load_tokenizer(run, rows=rows, base=base)
+    tokenizer, rows = run_tokenizer(run, base)
     if not run.is_mixture:
         is_resumed = bool(saved) and "opening" not in saved
         stream = open_data(
@@ -44,6 +46,35 @@ def open_text(
     _go_on(mixture, saved)
     mixture.start()
     return mixture
+
+
+def open_shared_stream(
+    run: RunConfig, store: ChunkStore, *, own: ChunkStore | None, others: Callable[[], Mapping[str, ReadingReports]],
+    reader: str, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int], warn: Callable[[str], None],
+    files: LocalFiles, base: str | None = None,
+) -> SharedStream:
+    """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
+    tokenizer, rows = run_tokenizer(run, base)
+    unshared = open_mixture(
+        run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
+        without=store.manifest.sources,
+    )
+    stream = SharedStream(
+        TextRows(run, store, tokenizer, vocabulary=rows, warn=warn), reader=reader, others=others,
+        swarm_tokens=swarm_tokens, unshared=unshared,
+        own=TextRows(run, own, tokenizer, vocabulary=rows, warn=warn) if own is not None else None,
+    )
+    _go_on(stream, saved)
+    unshared.start()
+    stream.start()
+    return stream
+
+
+def run_tokenizer(run: RunConfig, base: str | None) -> tuple[PreTrainedTokenizerBase, int]:
+    """The run's tokenizer, and the rows of its model's embedding. Raises ConfigError."""
+    check_model(run)
+    rows = architecture(run).get_text_config().vocab_size
+    return load_tokenizer(run, rows=rows, base=base), rows
 
 
 def _go_on(stream: TextStream, saved: dict[str, Any]) -> None:
