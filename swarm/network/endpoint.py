@@ -13,7 +13,7 @@ import contextlib
 import logging
 import math
 import secrets
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
@@ -84,6 +84,8 @@ class Endpoint:
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
         self._closed_bytes = [0, 0]
+        self.answered_bytes = Counter[str]()
+        """bytes in the bodies of this peer's answers, by method"""
         self._background = BackgroundTasks()
 
     async def start(self) -> None:
@@ -94,7 +96,12 @@ class Endpoint:
     ) -> None:
         """Let others call `method`, each at most at this rate. `handler(link, header, body)` returns the answer's
         header and body, or raises NetworkError."""
-        self._methods[method] = Method(handler, rate, max_body, steady)
+        async def counting(link: Link, header: dict[str, Any], body: bytes) -> Answer:
+            answer = await handler(link, header, body)
+            self.answered_bytes[method] += len(answer[1])
+            return answer
+
+        self._methods[method] = Method(counting, rate, max_body, steady)
 
     def subscribe(
         self, *, on_link_closed: Callable[[str], None] | None = None, on_dialled: Callable[[str], None] | None = None

@@ -189,6 +189,7 @@ def test_calls_go_both_ways_over_one_link(nets):
     until(lambda: one.endpoint.bytes_sent == two.endpoint.bytes_received > 0, "all bytes to arrive")
     large = os.urandom(10**6)
     assert call(one, two, "echo", body=large, max_answer=10**6)[1] == large
+    assert two.endpoint.answered_bytes["echo"] == 1 + len(large)
 
 
 @pytest.mark.slow

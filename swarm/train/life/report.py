@@ -23,6 +23,8 @@ from swarm.units import format_layers
 MAX_NAMES = 1000
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
+DOWNLOAD_METHODS = ("state", "chunk", "base", "tokenizer", "text_manifest", "text_held", "text_chunk")
+"""with which other peers join or catch up"""
 
 
 class ProgressReporter:
@@ -152,6 +154,7 @@ def progress_event(
         peers=len(others) + 1, versions=[s.version for s in averager.states()] if averager else [],
         fragments=averager.held() if averager else [],
         bytes_sent=endpoint.bytes_sent, bytes_received=endpoint.bytes_received,
+        download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
         data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,
     )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 import pytest
@@ -30,6 +31,7 @@ class Trainer:
 
 class Links:
     bytes_sent, bytes_received = 11, 22
+    answered_bytes = Counter(chunk=4, base=3, result=2)
 
 
 def told(trainer: Any, *others: Status) -> Any:
@@ -84,6 +86,10 @@ def test_names_have_an_end() -> None:
 
 def trained(name: str, *, tokens: int = 5, role: str = "trainer") -> Status:
     return Status(run_id="run-" + "0" * 12, name=name, role=role, tokens=tokens)
+
+
+def test_downloads_of_newcomers_are_counted_apart() -> None:
+    assert told(Trainer()).download_bytes_sent == 7
 
 
 def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
