@@ -199,8 +199,9 @@ def test_the_same_command_resumes_the_run_and_says_that_the_files_have_changed(m
 @pytest.mark.slow
 def test_a_friend_adds_text_that_no_other_peer_gets(make, tmp_path):
     first = start(make, tmp_path)
-    (tmp_path / "mine.txt").write_text("My own words. " * 200)
-    friend = join(make, tmp_path / "friend", first, data=str(tmp_path / "mine.txt"))
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine" / "words.txt").write_text("My own words. " * 200)
+    friend = join(make, tmp_path / "friend", first, data=str(tmp_path / "mine"))
     assert said(friend, Check, "own text")[0].endswith("is added to the shared text, and is not sent to others")
     train(friend)
     assert friend.participant._text.position()["own_rows"]["0/data"] > 0
@@ -219,6 +220,8 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
     wait_until(lambda: said(later, Activity), timeout_s=WAIT_S, what="its activity")
     assert said(later, Activity) == ["for a peer that holds only earlier layers: nobody else sends this one work"]
 
-    join(make, tmp_path / "earlier", first, fragments="0:1").participant.start()
+    earlier = join(make, tmp_path / "earlier", first, fragments="0:1")
+    earlier.participant.start()
     wait_until(lambda: Activity("training") in later.events, timeout_s=WAIT_S, what="work")
     assert [event.is_over for event in later.events if getattr(event, "topic", "") == "no work"] == [False, True]
+    earlier.close()  # first, because it would wait for the others
