@@ -7,8 +7,6 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from transformers import PreTrainedTokenizerBase
-
 from swarm.config import RunConfig
 from swarm.data.local_files import LocalFiles
 from swarm.data.mixture import open_mixture
@@ -32,7 +30,8 @@ def open_text(
     `reader`: the peer's id; each peer draws the text in another order. `swarm_tokens()` decides on the run's phase.
     `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
     """
-    tokenizer, rows = run_tokenizer(run, base)
+    rows = embedding_rows(run)
+    tokenizer = load_tokenizer(run, rows=rows, base=base)
     if not run.is_mixture:
         is_resumed = bool(saved) and "opening" not in saved
         stream = open_data(
@@ -54,7 +53,8 @@ def open_shared_stream(
     files: LocalFiles, base: str | None = None,
 ) -> SharedStream:
     """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
-    tokenizer, rows = run_tokenizer(run, base)
+    rows = embedding_rows(run)
+    tokenizer = load_tokenizer(run, rows=rows, base=base)
     unshared = open_mixture(
         run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
         without=store.manifest.sources,
@@ -70,11 +70,10 @@ def open_shared_stream(
     return stream
 
 
-def run_tokenizer(run: RunConfig, base: str | None) -> tuple[PreTrainedTokenizerBase, int]:
-    """The run's tokenizer, and the rows of its model's embedding. Raises ConfigError."""
+def embedding_rows(run: RunConfig) -> int:
+    """Raises ConfigError for a model that cannot be trained."""
     check_model(run)
-    rows = architecture(run).get_text_config().vocab_size
-    return load_tokenizer(run, rows=rows, base=base), rows
+    return int(architecture(run).get_text_config().vocab_size)
 
 
 def _go_on(stream: TextStream, saved: dict[str, Any]) -> None:

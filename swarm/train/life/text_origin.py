@@ -22,7 +22,7 @@ from swarm.units import format_bytes, printable
 
 TEXT_FOLDER, SHARED_FILE_LIST = "shared-text", "shared-files.txt"
 """in a run's folder: the chunks, and at the peer that has started the run the names of the files that are in them"""
-MAX_NAMES_SHOWN = 8
+MAX_SHARED_SHOWN = 8
 SLOW_TEXT_BYTES = 20_000_000
 """more than this takes seconds to prepare"""
 
@@ -69,9 +69,9 @@ def sharing_checks(run: RunConfig, folder: Path) -> Iterator[Check]:
     if store is None:
         return
     names = (folder / SHARED_FILE_LIST).read_text(encoding="utf-8").splitlines()
-    shown = ", ".join(names[:MAX_NAMES_SHOWN])
-    if len(names) > MAX_NAMES_SHOWN:
-        shown += f" and {len(names) - MAX_NAMES_SHOWN:,} more, all listed in {folder / SHARED_FILE_LIST}"
+    shown = ", ".join(names[:MAX_SHARED_SHOWN])
+    if len(names) > MAX_SHARED_SHOWN:
+        shown += f" and {len(names) - MAX_SHARED_SHOWN:,} more, all listed in {folder / SHARED_FILE_LIST}"
     count = f"{len(names):,} file{'' if len(names) == 1 else 's'} ({format_bytes(store.manifest.size)})"
     yield Check("shared", f"the text of {count} leaves this machine: {shown}", 0.0)
     is_private = run.access is not None and run.access.join == "invite"
