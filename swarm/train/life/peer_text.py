@@ -19,7 +19,7 @@ from swarm.events import Check, Event, Warning
 from swarm.network.network import Network
 from swarm.train.life.arrive import SwarmEntry
 from swarm.train.life.shared_text import SharedText
-from swarm.train.life.text import embedding_rows, open_text
+from swarm.train.life.text import vocabulary_of, open_text
 from swarm.train.life.text_origin import is_text_origin
 from swarm.train.life.text_watch import PassCounter, TextWatch
 
@@ -85,5 +85,5 @@ class PeerText:
         is_only_text = file_sources(run) == run.named_sources()
         is_small = sum(files.found().values()) < SMALL_TEXT_BYTES
         if isinstance(files, FilesBelow) and not self._is_starter and is_only_text and is_small:
-            tokenizer = load_tokenizer(run, rows=embedding_rows(run), base=self._entry.base_folder)
+            tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=self._entry.base_folder)
             self._passes = PassCounter(measure_text(run, tokenizer, files).tokens, self._emit)

@@ -37,7 +37,7 @@ from swarm.train.holding.held_model import HeldModel, build_held_model, check_mo
 from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.life.first_part import plan_part
-from swarm.train.life.text_origin import TEXT_FOLDER, is_text_origin, with_shared_text
+from swarm.train.life.text_origin import TEXT_FOLDER, is_text_origin, prepare_shared_text
 from swarm.units import is_path
 
 DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
@@ -91,7 +91,7 @@ def choose_run(
     run, held = complete_run(draft, part=plan.fragment_span)
     run = as_started_here(run, home, is_ready_made=config.run is None)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
-    return RunChoice(with_shared_text(run, home, files, emit), draft.base_folder, plan, held)
+    return RunChoice(prepare_shared_text(run, home, files, emit), draft.base_folder, plan, held)
 
 
 def draft_run(file: str | None, base: str | None = None) -> RunDraft:

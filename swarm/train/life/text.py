@@ -30,7 +30,7 @@ def open_text(
     `reader`: the peer's id; each peer draws the text in another order. `swarm_tokens()` decides on the run's phase.
     `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
     """
-    rows = embedding_rows(run)
+    rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
     if not run.is_mixture:
         is_resumed = bool(saved) and "opening" not in saved
@@ -53,7 +53,7 @@ def open_shared_stream(
     files: LocalFiles, base: str | None = None,
 ) -> SharedStream:
     """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
-    rows = embedding_rows(run)
+    rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
     unshared = open_mixture(
         run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
@@ -70,7 +70,7 @@ def open_shared_stream(
     return stream
 
 
-def embedding_rows(run: RunConfig) -> int:
+def vocabulary_of(run: RunConfig) -> int:
     """Raises ConfigError for a model that cannot be trained."""
     check_model(run)
     return int(architecture(run).get_text_config().vocab_size)

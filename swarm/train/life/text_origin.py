@@ -27,7 +27,7 @@ SLOW_TEXT_BYTES = 20_000_000
 """more than this takes seconds to prepare"""
 
 
-def with_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Callable[[Event], None]) -> RunConfig:
+def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Callable[[Event], None]) -> RunConfig:
     """A new run with its `text_digest`, and its chunks in its folder. A run that this home folder has started before
     stays as it is, and chunks that it has lost are made again if the files are unchanged. Raises SwarmError."""
     if not run.share_text or not file_sources(run):
