@@ -10,8 +10,8 @@ MODEL_OPTIONS = (
     "lora", "chat", "learning_rate", "epochs", "text_field", "prompt_field", "expected_peers", "expected_upload",
 )
 """Options that only have a meaning together with `model`."""
-SHARING_OPTIONS = ("private", "share_text")
-"""Options that say who can join a new run and read its text."""
+SHARING_OPTIONS = ("private", "share_text", "all_files")
+"""Options that say who can join a new run, and which files they may get to see."""
 
 
 @dataclass(frozen=True)
@@ -118,6 +118,8 @@ class PeerConfig:
     """Column or key that holds the text, or the answer; only with `model`"""
     prompt_field: str | None = None
     """Column or key that holds the prompt; only with `model`"""
+    all_files: bool = False
+    """The new run also reads what folders leave out: credentials, ignored files, dependencies and outside links"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -64,6 +64,7 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
         "chat": ("", "the text is conversations, of which only the answers are learnt (default: detected)"),
         "text_field": ("NAME", "column or key that holds the text; with --prompt-field, the answer"),
         "prompt_field": ("NAME", "column or key that holds the prompt, which is read but not learnt"),
+        "all_files": ("", "also read credentials, files in .gitignore, dependencies, and links that lead outside"),
         "expected_upload": ("RATE", "upload speed of the slowest peer (default: 10mbit)"),
         "expected_peers": ("N", "has no effect on new runs: training adapts to the peers that are there"),
     },

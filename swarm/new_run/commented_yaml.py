@@ -29,6 +29,7 @@ COMMENTS = {
     "access.join": "open: anyone with a peer's address; invite: see swarm invite",
     "share_text": "true: everyone who joins receives a copy of your text",
     "data.files": "your text",
+    "data.all_files": "also credentials and files in .gitignore",
     "data.format": "chat: only the answers are learnt",
     "data.text_field": "column that holds the text or the answer",
     "data.prompt_field": "column that holds the prompt",

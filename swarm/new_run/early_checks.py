@@ -25,7 +25,7 @@ def check_early(config: PeerConfig) -> str:
     if config.model is not None:
         assert config.data is not None, "parse_peer_config asks for it"
         check_model_path(config.model)
-        return warn_of_little_text(choose_text(config.data).num_bytes)
+        return warn_of_little_text(choose_text(config.data, all_files=config.all_files).num_bytes)
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))
     return warn_of_little_text(check_run_file(config)) if config.new_swarm else ""
@@ -40,9 +40,9 @@ def check_run_file(config: PeerConfig) -> int:
     if config.role != "trainer" or (span is not None and span[0] > 0):
         return 0  # only peers with the first fragment read text
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
-    patterns = [name for source in run.named_sources().values() if source.hub is None for name in source.files]
+    local = [source for source in run.named_sources().values() if source.hub is None]
     try:
-        found = {path for pattern in patterns for _, path in files.find([pattern])}
+        found = {path for source in local for _, path in files.find(source.files, all_files=source.all_files)}
     except ConfigError as error:
         first = re.search(r"^# First (.+)$", file.read_text(encoding="utf-8", errors="replace"), re.MULTILINE)
         do = f"first {first[1]}" if first else error.do

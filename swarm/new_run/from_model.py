@@ -33,7 +33,7 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
     """Find the run file of this command, or choose settings and write one. Returns the config of a peer that starts
     from that file. Raises ConfigError for a model, text or run file that cannot be used."""
     assert config.data is not None, "parse_peer_config asks for it"
-    text = choose_text(config.data)
+    text = choose_text(config.data, all_files=config.all_files)
     emit(Check("files", text.summary, 0.0))  # at once: what follows takes seconds
     began, fingerprint = time.monotonic(), fingerprint_of(text)
     file, warnings = find_run_file(config, home.path, text, fingerprint)
@@ -73,11 +73,13 @@ def find_run_file(
 
 
 def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None:
-    """Raises ConfigError where `--private` or `--share-text` is given, and the run file says otherwise. The file is not
-    overridden, because a later start from it without the option would silently be another run."""
+    """Raises ConfigError where the run file lacks what `--private`, `--share-text` or `--all-files` asks for. The file
+    is not overridden, because a later start from it without the option would be another run."""
+    is_filtered = any(source.files and not source.all_files for source in run.named_sources().values())
     for flag, is_missing, lines in (
         ("--private", config.private and not is_private(run), "`access: {join: invite}`"),
         ("--share-text", config.share_text and not run.share_text, "`share_text: true` and `format: 3`"),
+        ("--all-files", config.all_files and is_filtered, "`all_files: true` beside `files`"),
     ):
         if is_missing:
             is_ready_made = config.model is None and not Path(config.run or "").is_file()
@@ -93,7 +95,7 @@ def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
     from swarm.new_run.settings import USUAL_SWARM, choose_settings  # not at the top, since it imports torch
 
     assert config.data is not None, "parse_peer_config asks for it"
-    text = choose_text(config.data)
+    text = choose_text(config.data, all_files=config.all_files)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
     run, size = choose_settings(
         text, options_of(config, text).model, lora=config.lora, chat=config.chat,

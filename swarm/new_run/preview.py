@@ -39,7 +39,7 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     if config.model is None:
         run = load_run(run_file(config.run))
     else:
-        text = choose_text(str(config.data))
+        text = choose_text(str(config.data), all_files=config.all_files)
         file, warnings = find_run_file(config, Path(config.home).expanduser().absolute(), text, fingerprint_of(text))
         run = run_from_model(config)[0] if file is None else load_run(file.path)
         if file is not None:

@@ -42,6 +42,7 @@ class RunOptions:
     chat: bool = False
     private: bool = False
     share_text: bool = False
+    all_files: bool = False
     learning_rate: float | None = None
     epochs: float | None = None
     text_field: str | None = None
@@ -153,6 +154,7 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         _normalised(run.model.source or "") == options.model and files == [options.data]
         and (run.model.lora is not None) == options.lora and ("chats" in sources) == options.chat
         and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
+        and all(source.all_files == options.all_files for source in sources.values())
         and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
         and all(options.text_field in (None, source.text_field) for source in sources.values())
         and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())

@@ -87,6 +87,15 @@ def test_the_options_arrive_in_the_run(asked):
     assert run.train.total_tokens == pytest.approx(7 * size.tokens, rel=0.05)
 
 
+def test_all_files_reads_what_a_folder_leaves_out(asked):
+    Path("letters/.gitignore").write_text("[0-4].txt\n")
+    assert [run_from_model(replace(asked, all_files=value))[1].documents for value in (False, True)] == [5, 10]
+    filtered, whole = start(asked)[0], start(asked, all_files=True)[0]
+    assert load_run(whole).data.all_files and "all_files" not in filtered.read_text()
+    with pytest.raises(ConfigError, match="--all-files does not agree"):
+        check_early(PeerConfig(new_swarm=True, run=str(filtered), all_files=True))
+
+
 def test_the_same_command_finds_its_file_whatever_would_be_chosen_now(asked, monkeypatch):
     commands = [{}, {"lora": True}, {"private": True}, {"epochs": 2.0}]
     files = [start(asked, **changes)[0] for changes in commands]
