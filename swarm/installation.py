@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swarm.config import RunConfig
 
 CHECKOUT = Path(__file__).resolve().parent.parent
+NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
+"""types of files that a light installation cannot read"""
 
 
 def require(package: str, purpose: str) -> None:
@@ -34,7 +36,7 @@ def install_and_join(join: str, run: RunConfig) -> str:
     """The join command for a machine without this program. Where it is not known from where this copy came, the command
     is for the folder of a copy."""
     reads_tables = any(
-        source.hub is not None or any(name.endswith((".parquet", ".gz", ".zst")) for name in source.files)
+        source.hub is not None or any(name.endswith(NEED_EXTRAS) for name in source.files)
         for source in run.named_sources().values()
     )
     command = join.replace("python -m swarm.peer", "scripts/join all" if reads_tables else "scripts/join", 1)

@@ -1,145 +1,208 @@
-"""Chats, instructions and prompts with completions: rows of any of the usual columns, in one form.
+"""Chats, instructions and prompts with completions: rows of any convention, in one form.
 
     {"messages": [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}], "tools": [..]}
     {"prompt": "The sky is", "completion": " blue."}                two texts that no chat template changes
 
-The columns are those that trl, axolotl, torchtune and unsloth read. A message keeps its other keys, such as tool_calls.
+text/chat_columns.py finds the columns, and text/messages.py reads the messages in them.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
-from collections.abc import Sequence
-from dataclasses import astuple, dataclass
+import re
 from typing import Any
 
+from swarm.data.text.cell_values import (
+    MAX_ROW_DEPTH,
+    Note,
+    cell_text,
+    ignore_note,
+    is_too_deep,
+    normalise_key,
+    parse_cell,
+    parse_verdict,
+)
+from swarm.data.text.chat_columns import CLAUDE_MESSAGES, ChatColumns
+from swarm.data.text.chat_exports import read_chatgpt_tree, read_claude_messages
+from swarm.data.text.messages import REASONING, Message, is_message, read_messages, read_tools, read_transcript
 from swarm.errors import ConfigError
 
-CHATS = ("messages", "conversations", "conversation")
-QUESTIONS = ("instruction", "question", "prompt", "input")
-CONTEXTS = ("input", "context")
-ANSWERS = ("output", "response", "answer")
-SYSTEMS = ("system", "system_prompt")
-"""the first of each that a row has is read"""
-COMPLETION = ("prompt", "completion")
-ROLES = {
-    "user": "user", "human": "user", "assistant": "assistant", "gpt": "assistant", "system": "system",
-    "developer": "developer", "tool": "tool",
-}
+MAX_MESSAGES = 10_000
+NO_ANSWER = "rows without a question or an answer are left out"
 
 
-@dataclass(frozen=True)
-class ChatColumns:
-    """The column that holds each part of a chat; "" for a part that no column holds."""
-
-    answer: str
-    """the answer, or all messages"""
-    prompt: str = ""
-    context: str = ""
-    system: str = ""
-    tools: str = ""
-
-    def names(self) -> list[str]:
-        return list(filter(None, astuple(self)))
+def to_chat(columns: ChatColumns, row: dict[str, Any], where: str, note: Note = ignore_note) -> str:
+    """The row's chat as JSON; empty if it has nothing to learn. Raises ConfigError for a row that cannot be read."""
+    try:
+        if is_too_deep([row.get(name) for name in columns.names()]):
+            raise ConfigError(f"it is nested more than {MAX_ROW_DEPTH} levels deep", do="leave the row out")
+        chat = _read_chat(columns, {name: row.get(name) for name in columns.names()}, note)
+    except ConfigError as error:
+        raise ConfigError(f"{where}: {error.what}", why=error.why, do=error.do) from None
+    text = json.dumps(chat, ensure_ascii=False, default=str) if chat else ""
+    return text.encode("utf-8", "replace").decode()  # a cut emoji can leave half a surrogate pair
 
 
-def find_chat_columns(fields: Sequence[str], *, text_field: str, prompt_field: str | None) -> ChatColumns | None:
-    """The columns of rows that have these `fields`; None if they are no chats. Columns that the run names come first:
-    those of the answer and the prompt, or that of the messages."""
-
-    def first(names: Sequence[str], *taken: str) -> str:
-        return next((name for name in names if name in fields and name not in taken), "")
-
-    more = {"system": first(SYSTEMS), "tools": first(["tools"])}
-    if prompt_field is not None:
-        return ChatColumns(text_field, prompt_field, **more) if {text_field, prompt_field} <= {*fields} else None
-    named = "" if text_field == "text" else first([text_field])
-    if messages := named or first(CHATS):
-        return ChatColumns(messages, **more)
-    if {*COMPLETION} <= {*fields}:
-        return ChatColumns(COMPLETION[1], COMPLETION[0], tools=more["tools"])
-    question, answer = first(QUESTIONS), first(ANSWERS)
-    return ChatColumns(answer, question, first(CONTEXTS, question), **more) if question and answer else None
-
-
-def to_chat(columns: ChatColumns, row: dict[str, Any], where: str) -> str:
-    """The row's chat as JSON; empty if it has no answer. Raises ConfigError for a value that is no text or messages."""
-    asked, answer = (row.get(name) for name in (columns.prompt, columns.answer))
-    if (columns.prompt, columns.answer) == COMPLETION and isinstance(answer, str):
-        return _to_json({"prompt": _text(asked, where), "completion": answer}) if answer else ""
-    messages = [] if isinstance(answer, list) else _messages(row.get(columns.system), "system", where)
-    if context := _text(row.get(columns.context), where):
-        asked = f"{_text(asked, where)}\n{context}"
-    messages += [{**message, "weight": 0} for message in _messages(asked, "user", where)]
-    messages += _messages(answer, "assistant", where)
-    if not any(is_learnt(message) for message in messages):
-        return ""
-    tools = _from_json(row.get(columns.tools))
-    return _to_json({"messages": messages, "tools": tools} if tools else {"messages": messages})
-
-
-def is_learnt(message: dict[str, Any]) -> bool:
+def is_learnt(message: Message) -> bool:
     """Whether the assistant says something here that is to be learnt. A row can exclude a message by `weight: 0`."""
     says = message["content"] or message.get("tool_calls")
     return message["role"] == "assistant" and bool(says) and message.get("weight") != 0
 
 
-def _messages(value: object, role: str, where: str) -> list[dict[str, Any]]:
-    """The messages of a list, or a text as the one message of `role`; none of an empty text."""
-    if isinstance(value, list) and all(isinstance(item, dict) for item in value):
-        return [_message(item, where) for item in value]
-    text = _text(value, where)
-    return [{"role": role, "content": text}] if text else []
+def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[str, Any] | None:
+    if cell_text(row.get(columns.verdict)):
+        verdict = parse_verdict(row[columns.verdict])
+        if verdict is False:
+            note(f"answers that {columns.verdict!r} marks as bad are left out")
+            return None
+        if verdict is None:
+            note(f"the column {columns.verdict!r} is ignored")
+    asked, answer = (_as_messages(row.get(name), note) for name in (columns.prompt, columns.answer))
+    if columns.is_completion and asked is None and answer is None:
+        prompt, completion = _lines(row[columns.prompt]), _answer_text(columns.answer, row[columns.answer], note)
+        if completion:
+            return {"prompt": prompt, "completion": completion}
+    messages = _all_messages(columns, row, asked, answer, note)
+    if len(messages) > MAX_MESSAGES:
+        why = f"it has {len(messages):,}"
+        raise ConfigError(f"a chat can have at most {MAX_MESSAGES:,} messages", why=why, do="split it into several")
+    if not any(map(is_learnt, messages[1:])):
+        note(NO_ANSWER)
+        return None
+    request = parse_cell(row.get(columns.prompt)) if asked else None  # OpenAI's preference pairs have tools there
+    tools = read_tools(request.get("tools") if isinstance(request, dict) else row.get(columns.tools))
+    return {"messages": messages, "tools": tools} if tools else {"messages": messages}
 
 
-def _message(item: dict[str, Any], where: str) -> dict[str, Any]:
-    found = {key: value for key, value in item.items() if value is not None}  # parquet fills in those of other messages
-    said = found.pop("from", None)
-    role = found.pop("role", said)
-    if str(role).lower() not in ROLES:
+def _all_messages(
+    columns: ChatColumns, row: dict[str, Any], asked: list[Message] | None, answer: list[Message] | None, note: Note
+) -> list[Message]:
+    if columns.messages:
+        asked = _conversation(columns, row, note)
+    if answer is None:
+        text = _answer_text(columns.answer, row.get(columns.answer), note)
+        answer = _said("assistant", text) if columns.prompt or columns.messages else _transcript(columns.answer, text)
+    if answer and (reasoning := _lines(row.get(columns.reasoning))):
+        answer[-1].setdefault(REASONING, reasoning)
+    context = _context(columns, row)
+    if asked is None:
+        asked = _said("user", "\n".join(filter(None, [_lines(row.get(columns.prompt)), context])))
+    elif asked and context:
+        asked[-1]["content"] += f"\n{context}"
+    is_complete = bool(columns.messages and asked) and asked[-1]["role"] == "assistant"
+    if len(answer) > 1 and answer[0]["role"] != "assistant":  # the whole chat, which usually repeats the prompt
+        if not {message["content"] for message in asked} <= {message["content"] for message in answer}:
+            note(f"the column {columns.prompt or columns.messages!r} is ignored: {columns.answer!r} is a whole chat")
+        messages = answer
+    elif is_complete or not columns.answer:
+        if answer and answer[-1]["content"] != asked[-1]["content"]:
+            note(f"the column {columns.answer!r} is ignored: {columns.messages!r} already ends with an answer")
+        messages = asked
+    else:
+        messages = [{**message, "weight": 0} for message in asked] + answer
+    own_system = [message for message in messages[:1] if message["role"] == "system"]
+    system = _said("system", _lines(row.get(columns.system)))
+    if system and own_system and own_system[0]["content"] != system[0]["content"]:
+        note(f"the column {columns.system!r} is ignored in chats that have their own system message")
+    return (own_system or system) + _history(row.get(columns.history), note) + messages[len(own_system) :]
+
+
+def _conversation(columns: ChatColumns, row: dict[str, Any], note: Note) -> list[Message]:
+    value = parse_cell(row[columns.messages])
+    if columns.leaf:
+        return read_chatgpt_tree(value, row[columns.leaf], note)
+    if normalise_key(columns.messages) == CLAUDE_MESSAGES and not _has_roles(value):
+        return read_claude_messages(value, note)
+    if isinstance(value, list):
+        return read_messages([parse_cell(item) for item in value], note)
+    return _as_messages(value, note) or _transcript(columns.messages, cell_text(value))
+
+
+def _has_roles(value: object) -> bool:
+    return isinstance(value, list) and any(isinstance(item, dict) and "role" in item for item in value)
+
+
+def _transcript(column: str, text: str) -> list[Message]:
+    messages = read_transcript(text)
+    if text and not messages:
         raise ConfigError(
-            f"{where}: a message of {str(role)[:60]!r}", why=f"the roles are {', '.join(ROLES)}",
-            do="rename the role, or leave the row out",
+            f"{column!r} holds text and no list of messages", why=f"it begins {text[:40]!r}",
+            do="write the messages as JSON, or name the column of the question with --prompt-field (prompt_field)",
         )
-    value = found.pop("value", None)
-    content = _text(found.pop("content", value), where)
-    if "tool_calls" in found:
-        found["tool_calls"] = [_tool_call(call) for call in found["tool_calls"]]
-    return {"role": ROLES[str(role).lower()], "content": content, **found}
+    return messages
 
 
-def _tool_call(call: Any) -> Any:
-    """The call with its arguments as a dictionary, which chat templates expect. Some data sets have them as JSON."""
-    function = call.get("function") if isinstance(call, dict) else None
-    if not isinstance(function, dict):
-        return call
-    return {**call, "function": {**function, "arguments": _from_json(function.get("arguments"))}}
+def _as_messages(value: object, note: Note) -> list[Message] | None:
+    """The messages that a prompt or an answer consists of; None if it is plain content."""
+    parsed = parse_cell(value)
+    if isinstance(parsed, dict):
+        parsed = parsed.get("messages", [parsed])
+    return read_messages(parsed, note) if isinstance(parsed, list) and any(map(is_message, parsed)) else None
 
 
-def _text(value: object, where: str) -> str:
-    if value is None:
-        return ""
-    if isinstance(value, str):
-        return value
-    if isinstance(value, list) and value:
-        if isinstance(value[0], str):  # several right answers: the first
-            return value[0]
-        if all(isinstance(part, dict) and isinstance(part.get("text"), str) for part in value):  # parts of one message
-            return "".join(part["text"] for part in value)
-    raise ConfigError(
-        f"{where}: a part of the chat is not text", why=f"it is a {type(value).__name__}",
-        do="name columns of text in text_field and prompt_field, or leave the row out",
+def _history(value: object, note: Note) -> list[Message]:
+    """Earlier turns: messages, or pairs of question and answer."""
+    items = parse_cell(value) if cell_text(value).strip() else []
+    if not isinstance(items, list):
+        raise ConfigError("the history is not a list", do="write it as [[question, answer], ...], or rename the column")
+    turns = []
+    for item in items:
+        if isinstance(item, list) and len(item) == 2:
+            turns += [{"role": "user", "content": item[0]}, {"role": "assistant", "content": item[1]}]
+        else:
+            turns.append(item)
+    return read_messages(turns, note)
+
+
+def _context(columns: ChatColumns, row: dict[str, Any]) -> str:
+    parts = [_lines(row[name]) for name in columns.contexts]
+    if columns.choices:
+        parts.append(_choices(parse_cell(row[columns.choices]), row[columns.answer]))
+    return "\n".join(filter(None, parts))
+
+
+def _choices(choices: object, answer: object) -> str:
+    """One choice per line, with the labels by which the answer refers to them."""
+    if isinstance(choices, dict):
+        labels, texts = choices.get("label"), choices.get("text")
+        pairs = zip(labels, texts, strict=False) if isinstance(labels, list) and isinstance(texts, list) else None
+        return "\n".join(f"{label}. {cell_text(text)}" for label, text in pairs or choices.items())
+    if not isinstance(choices, list) or not choices:
+        return _lines(choices)
+    texts, said = [cell_text(choice) for choice in choices], cell_text(answer)
+    if said.isdigit() and (isinstance(answer, int) or said not in texts):
+        return "\n".join(f"{number}. {text}" for number, text in enumerate(texts))
+    if re.fullmatch("[A-Z]", said) and said not in texts and not re.match(r"\(?A[).:]", texts[0]) and len(texts) <= 26:
+        return "\n".join(f"{chr(ord('A') + number)}. {text}" for number, text in enumerate(texts))
+    return "\n".join(texts)
+
+
+def _answer_text(column: str, value: object, note: Note) -> str:
+    if normalise_key(column) == "completions":  # the steps of one answer
+        return _lines(parse_cell(value))
+    if normalise_key(column) == "answers" and isinstance(spans := parse_cell(value), dict):  # as in SQuAD
+        value = spans.get("text", value)
+    if not isinstance(value, list) or not all(isinstance(item, str) for item in value):
+        return _lines(value)
+    if len(set(value)) > 1:
+        note(f"of several answers in {column!r}, only the first is learnt")
+    return str(value[0]) if value else ""
+
+
+def _lines(value: object) -> str:
+    """The text of a cell. A list of texts has one per line, and parts of one message are joined."""
+    if isinstance(value, list) and all(isinstance(item, str) for item in value):
+        return "\n".join(value)
+    if isinstance(value, list) and all(_is_text_part(item) for item in value):
+        return "".join(item["text"] for item in value)
+    return cell_text(value)
+
+
+def _is_text_part(item: object) -> bool:
+    return isinstance(item, dict) and isinstance(item.get("text"), str) and item in (
+        {"text": item["text"]}, {"type": "text", "text": item["text"]}
     )
 
 
-def _from_json(value: Any) -> Any:
-    if isinstance(value, str):
-        with contextlib.suppress(ValueError, RecursionError):
-            return json.loads(value)
-    return value
-
-
-def _to_json(chat: dict[str, Any]) -> str:
-    text = json.dumps(chat, ensure_ascii=False, default=str)
-    return text.encode("utf-8", "replace").decode()  # a cut emoji can leave half a surrogate pair
+def _said(role: str, text: str) -> list[Message]:
+    return [{"role": role, "content": text}] if text else []

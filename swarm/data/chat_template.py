@@ -14,6 +14,7 @@ from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.chat_rows import is_learnt
+from swarm.data.text.messages import Message
 
 PLAIN = (
     "{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
@@ -21,7 +22,6 @@ PLAIN = (
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
 """for tokenizers without a chat template"""
-Message = dict[str, Any]
 _ANSWER = "forty-two"
 """a text that no template has"""
 

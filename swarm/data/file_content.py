@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import codecs
 import io
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from swarm.data.files.limits import MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO, MAX_WHOLE_BYTES, too_large
 from swarm.errors import ConfigError, one_line
 from swarm.installation import require
 
@@ -36,7 +38,61 @@ def _open_raw(path: Path) -> Any:
     require("pyarrow", path.name)
     import pyarrow
 
-    return pyarrow.input_stream(str(path), compression=codec)
+    limit = max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)
+    return _Unpacked(pyarrow.input_stream(path.open("rb"), compression=codec), path, limit)
+
+
+class _Blocks(io.RawIOBase):
+    """A stream of the blocks that `_next_block` makes of another one."""
+
+    def __init__(self, source: Any) -> None:
+        self._source, self._held = source, b""
+
+    def _next_block(self) -> bytes:
+        raise NotImplementedError
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        block = self._held or self._next_block()
+        size = min(len(buffer), len(block))
+        buffer[:size], self._held = block[:size], block[size:]
+        return size
+
+    def close(self) -> None:
+        self._source.close()
+        super().close()
+
+
+class _Unpacked(_Blocks):
+    def __init__(self, source: Any, path: Path, limit: int) -> None:
+        super().__init__(source)
+        self._path, self._limit, self._size = path, limit, 0
+
+    def _next_block(self) -> bytes:
+        block: bytes = self._source.read(BLOCK)
+        self._size += len(block)
+        if self._size > self._limit:
+            raise too_large(f"the unpacked content of {self._path}", self._limit, do="if that is intended, unpack it")
+        return block
+
+
+class _Utf16AsUtf8(_Blocks):
+    def _next_block(self) -> bytes:
+        text: str = self._source.read(BLOCK)
+        return text.encode()
+
+
+def read_whole(path: Path, open_file: Callable[[Path], io.BufferedReader] = open_unpacked) -> bytes:
+    """All content of a file. Raises the errors of `open_file`, and ConfigError for a file that is too large."""
+    content = bytearray()
+    with open_file(path) as stream:
+        while block := stream.read(16 * BLOCK):
+            content += block
+            if len(content) > MAX_WHOLE_BYTES:
+                raise too_large(str(path), MAX_WHOLE_BYTES, do="split it, or unpack it if it is packed")
+    return bytes(content)
 
 
 def open_utf8(path: Path) -> io.BufferedReader:
@@ -46,8 +102,7 @@ def open_utf8(path: Path) -> io.BufferedReader:
     stream = open_unpacked(path)
     start = stream.peek()
     if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        with stream:
-            return io.BufferedReader(io.BytesIO(stream.read().decode("utf-16").encode()), BLOCK)  # type: ignore[arg-type]
+        return io.BufferedReader(_Utf16AsUtf8(io.TextIOWrapper(stream, "utf-16", newline="")), BLOCK)
     if start.startswith(codecs.BOM_UTF8):
         stream.read(len(codecs.BOM_UTF8))
     elif _looks_like_utf16(start):

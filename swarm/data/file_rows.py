@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.data.file_content import PACKED, ending, explain, open_unpacked
+from swarm.data.file_content import PACKED, ending, explain, open_unpacked, read_whole
 from swarm.data.file_places import FilePlace
+from swarm.data.text.cell_values import without_nulls
 from swarm.errors import ConfigError
 from swarm.installation import require
 
@@ -33,7 +34,7 @@ def read_tables(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
             skipped = max(0, first - start)
             for number, row in enumerate(batch.slice(skipped).to_pylist(), start + skipped):
                 place.row = number + 1
-                yield f"{path}, row {number}", number, row
+                yield f"{path}, row {number}", number, without_nulls(row)
     except ArrowException as error:
         raise explain(path, error) from None
 
@@ -43,9 +44,8 @@ def _batches(path: Path, pick: Pick, first: int) -> Iterator[tuple[int, pyarrow.
     import pyarrow.parquet
 
     start = 0
-    with open_unpacked(path) as stream:
-        is_packed = path.suffix.lower() in PACKED
-        source = pyarrow.BufferReader(stream.read()) if is_packed else pyarrow.OSFile(str(path))
+    open_unpacked(path).close()  # recognises a Git LFS pointer
+    source = pyarrow.BufferReader(read_whole(path)) if path.suffix.lower() in PACKED else pyarrow.OSFile(bytes(path))
     if ending(path) == PARQUET_ENDING:
         with pyarrow.parquet.ParquetFile(source, buffer_size=BUFFER) as file:
             wanted = list(pick(file.schema_arrow.names, str(path)))

@@ -15,6 +15,7 @@ from swarm.config import SourceConfig
 from swarm.data import hub
 from swarm.data.row_formats import Columns, find_columns, to_sample
 from swarm.data.sample import Sample
+from swarm.data.text.cell_values import Note, without_nulls
 from swarm.data.text_cache import stamp_of
 from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.hub_answer import find_hub_answer
@@ -27,7 +28,7 @@ DAMAGE = (ValueError, BadGzipFile, zlib.error, FileNotFoundError)
 
 def find_parts(
     source: SourceConfig, cache: Path | None
-) -> list[tuple[str, str, Callable[[], Iterator[Sample | ConfigError]]]]:
+) -> list[tuple[str, str, Callable[[Note], Iterator[Sample | ConfigError]]]]:
     """(name, stamp, samples) of each part of the data set. Raises the errors of `hub.open_rows`."""
     parts = hub.open_rows(source, cache)
     prefix = "/".join(part for part in (source.hub, source.subset, source.split) if part)
@@ -43,7 +44,7 @@ def _stamp(part: Any) -> str:
     return "/".join(stamp_of(Path(file["filename"])) for file in files)
 
 
-def _read_part(part: Any, source: SourceConfig, name: str) -> Iterator[Sample | ConfigError]:
+def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterator[Sample | ConfigError]:
     """Raises ConfigError for a part that is damaged, or has other columns; NetworkError if it breaks off."""
     columns: Columns | None = None
 
@@ -59,8 +60,9 @@ def _read_part(part: Any, source: SourceConfig, name: str) -> Iterator[Sample | 
         for number, row in enumerate(part):
             columns = columns or pick(list(row))
             where = f"data set {name}, row {number}"
+            sample: Sample | ConfigError
             try:
-                sample: Sample | ConfigError = to_sample(columns, row, where, name=f"{name}#{number}", task=name)
+                sample = to_sample(columns, without_nulls(row), where, name=f"{name}#{number}", task=name, note=note)
             except ConfigError as error:
                 sample = error
             yield sample

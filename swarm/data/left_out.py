@@ -8,11 +8,13 @@ there it is an error if many rows are bad.
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from swarm.data.row_formats import OtherFormat
 from swarm.data.sample import Sample
+from swarm.data.text.cell_values import Note
 from swarm.errors import ConfigError
 
 MAX_BAD_FRACTION = 0.1
@@ -21,6 +23,8 @@ ROWS_TRIED = 100
 """a file that begins with so many bad rows is the wrong file"""
 MAX_SHOWN = 3
 """names of files, and different reasons, in a warning"""
+MAX_REMARKS = 10
+"""different remarks on the rows of one source"""
 
 
 class Tally(NamedTuple):
@@ -60,26 +64,36 @@ class LeftOut:
         self._has_good = False
         self._num_problems = 0
         self._warn_at = 1
+        self._remarks: dict[int, Counter[str]] = {}
+        self._reported: set[str] = set()
 
     def keep_good(
-        self, file: int, read: Callable[[], Iterable[Sample | ConfigError]], *, passed: int = 0
+        self, file: int, read: Callable[[Note], Iterable[Sample | ConfigError]], *, passed: int = 0
     ) -> Iterator[Sample]:
-        """The samples that `read()` finds in the file with this index in `names`. It gives or raises a ConfigError for
-        what is bad. `passed`: number of good samples before the place from which it reads.
+        """The samples that `read(note)` finds in the file with this index in `names`. It gives or raises a ConfigError
+        for what is bad. `passed`: number of good samples before the place from which it reads.
 
         Raises ConfigError if no file is good, or if too many rows of a source that is not streamed are bad."""
         good, bad = passed, 0
         error: ConfigError | None = None
         is_cut, count_at = False, 1
+        remarks: Counter[str] = Counter()
+
+        def note(remark: str) -> None:
+            if remark in remarks:
+                remarks[remark] += 1
+            elif len(remarks) < MAX_REMARKS:
+                remarks[remark] = 1
+                if self._is_streamed:
+                    self._report({remark: remark})
+
         try:
-            for sample in read():
+            for sample in read(note):
                 if isinstance(sample, Sample):
                     good += 1
                     self._has_good = True
                     yield sample
                     continue
-                if isinstance(sample, OtherFormat) and not self._has_good:
-                    raise sample
                 bad += 1
                 error = error or sample
                 if good and bad >= count_at:
@@ -89,12 +103,34 @@ class LeftOut:
                 elif not good and bad == ROWS_TRIED:
                     break
         except ConfigError as problem:
-            if isinstance(problem, OtherFormat) and not self._has_good:
-                raise  # all of it is of that format (found_format.py)
             error, is_cut = error or problem, True
         self._count(file, Tally(good, bad, error, is_cut), has_ended=True)
         self._check()
         self._warn_if_new()
+        self._count_remarks(file, remarks)
+
+    def _count_remarks(self, file: int, remarks: Counter[str]) -> None:
+        """Reports the remarks on all files, with their counts, when the last one has been read."""
+        with self._lock:
+            is_new, self._remarks[file] = file not in self._remarks, remarks
+            if not is_new or len(self._remarks) < len(self._names):
+                return
+            total: Counter[str] = Counter()
+            for counted in self._remarks.values():
+                total.update(counted)
+            _, rows = self._count_rows()
+        self._report({
+            remark: remark if count == rows else f"{remark} ({count:,} times in {rows:,} rows)"
+            for remark, count in total.items()
+        })  # fmt: skip
+
+    def _report(self, texts: dict[str, str]) -> None:
+        """`texts`: remark -> warning. Each is given once."""
+        with self._lock:
+            new = [remark for remark in texts if remark not in self._reported][: MAX_REMARKS - len(self._reported)]
+            self._reported.update(new)
+        for remark in new:
+            self._warn(texts[remark])
 
     def _count(self, file: int, tally: Tally, *, has_ended: bool = False) -> None:
         with self._lock:
@@ -110,7 +146,7 @@ class LeftOut:
             is_hopeless = len(self._failed) >= self._max_tried and not self._has_good
             if self._failed and (is_hopeless or len(self._failed) == len(self._names)):
                 error = self._errors()[0]
-                if len(self._names) == 1:
+                if len(self._names) == 1 or isinstance(error, OtherFormat):
                     raise error
                 what = f"none of {len(self._failed)} files can be read"
                 raise ConfigError(what, why=f"the first: {error.summary}", do=error.do)

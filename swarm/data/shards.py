@@ -6,6 +6,7 @@ are asked for.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
@@ -23,6 +24,7 @@ from swarm.data.sample import Sample
 from swarm.data.saved_datasets import keep_data_files
 from swarm.data.stdlib import standard_library
 from swarm.data.task_files import task_paths
+from swarm.data.text.cell_values import Note
 from swarm.data.text_cache import TextCache, stamp_of
 from swarm.data.text_documents import is_long_document
 from swarm.errors import ConfigError
@@ -31,6 +33,7 @@ from swarm.installation import require
 FIRST_ROWS, FIRST_PARTS = 4_096, 16
 """the row at which reading of a streamed shard begins is drawn below this, so that peers that begin with the same shard
 read different parts of it. The second is for one long document, whose rows have megabytes"""
+_TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
 
 
 class Shard(NamedTuple):
@@ -51,7 +54,7 @@ class ShardFile(NamedTuple):
 
     name: str
     stamp: str
-    read: Callable[[FilePlace], Iterator[Sample | ConfigError]]
+    read: Callable[[FilePlace, Note], Iterator[Sample | ConfigError]]
     first_rows: int = FIRST_ROWS
 
 
@@ -78,7 +81,11 @@ def find_shards(
         found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
         max_tried: int | None = hub_samples.MAX_TRIED
     else:
-        found, max_tried = _find_files(source, files, warn, patterns_together=patterns_together), None
+        found = [
+            ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
+            for name, path in find_paths(source, files, warn, patterns_together=patterns_together)
+        ]
+        max_tried = None
     left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
     store = None
     if source.streaming and source.hub is None and cache is not None:
@@ -100,14 +107,16 @@ def find_shards(
 
 
 def _from_beginning(
-    read: Callable[[], Iterator[Sample | ConfigError]], place: FilePlace
+    read: Callable[[Note], Iterator[Sample | ConfigError]], place: FilePlace, note: Note
 ) -> Iterator[Sample | ConfigError]:
-    return read()
+    return read(note)
 
 
-def _find_files(
-    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None], *, patterns_together: bool
-) -> list[ShardFile]:
+def find_paths(
+    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None, *,
+    patterns_together: bool = False,
+) -> list[tuple[str, Path]]:
+    """(name, path) of the files of a source on this machine. The arguments are those of `find_shards`."""
     found: list[tuple[str, Path]] = []
     for patterns in [source.files] if patterns_together else [[pattern] for pattern in source.files]:
         folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
@@ -118,10 +127,11 @@ def _find_files(
         else:
             matches = keep_data_files(files.find(patterns, all_files=source.all_files, warn=warn), source.split)
             found += [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
-    return [
-        ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
-        for name, path in dict.fromkeys(found)
-    ]
+    tables = [name for name, path in found if ending(path) in ROW_READERS]
+    tests = [name for name in tables if _TEST_SPLIT.search(name)]
+    if tests and any("train" in name for name in tables):
+        warn(f"{tests[0]} is trained on as well: to keep it for testing, name only the training files")
+    return list(dict.fromkeys(found))
 
 
 def _first_rows(path: Path, source: SourceConfig) -> int:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+from swarm.data.file_content import read_whole
 from swarm.data.sample import Sample
 from swarm.errors import ConfigError
 
@@ -87,7 +88,7 @@ JSON_READERS: dict[str, Callable[[Path], Iterator[Sample]]] = {
 
 def _load(path: Path) -> dict[str, Any]:
     try:
-        document = json.loads(path.read_bytes())
+        document = json.loads(read_whole(path))
     except (ValueError, RecursionError) as error:
         raise ConfigError(f"{path} is not JSON", why=str(error)[:200], do="check the file") from None
     if not isinstance(document, dict):

@@ -24,8 +24,7 @@ LONGEST, LONGEST_PART = 2**25, 2**22
 """a document of more bytes comes in parts of so many characters, longer than any novel. Of a stream, in which several
 are in memory, one that is longer than a part does"""
 CONVERTERS = {
-    ".pdf": "pdftotext", ".docx": "pandoc", ".odt": "pandoc", ".epub": "pandoc", ".rtf": "pandoc",
-    ".doc": "libreoffice --convert-to txt", ".xlsx": "libreoffice --convert-to csv",
+    ".odt": "pandoc", ".epub": "pandoc", ".rtf": "pandoc", ".zip": "unzip", ".doc": "libreoffice --convert-to txt",
     ".xls": "libreoffice --convert-to csv", ".ods": "libreoffice --convert-to csv",
 }  # fmt: skip
 """what makes text of a file of this type"""

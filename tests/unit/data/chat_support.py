@@ -2,8 +2,16 @@
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
+import numpy as np
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
+
+from swarm.data.chat_examples import ChatExamples
+from swarm.data.few_shot import SampleGroup
+from swarm.data.sample import CHAT, Sample, TrainingExample
 
 CHATML = (
     "{% for message in messages %}<|start|>{{ message.role }}: {{ message.content }}<|end|>{% endfor %}"
@@ -24,3 +32,10 @@ def letter_tokenizer(template: str | None = CHATML, *, adds_start: bool = False)
     made = PreTrainedTokenizerFast(tokenizer_object=core, eos_token="</s>", bos_token="<s>")
     made.chat_template = template
     return made
+
+
+def examples_of(
+    tokenizer: PreTrainedTokenizerFast, *chats: dict[str, Any], length: int = 2000, warn: Any = lambda text: None
+) -> list[TrainingExample]:
+    groups = [SampleGroup((Sample("a", json.dumps(chat), CHAT),)) for chat in chats]
+    return list(ChatExamples(tokenizer, length=length, end=0, warn=warn).make(groups, np.random.RandomState(0)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 import numpy as np
 import pytest
@@ -16,18 +15,11 @@ from swarm.data.row_packing import to_batch
 from swarm.data.row_source import pack_rows
 from swarm.data.sample import CHAT, Sample, TrainingExample
 from swarm.errors import ConfigError
-from tests.unit.data.chat_support import CHATML, letter_tokenizer
+from tests.unit.data.chat_support import CHATML, examples_of, letter_tokenizer
 
 ASKED = {"role": "user", "content": "France?"}
 SAID = {"role": "assistant", "content": "Paris."}
 TWO_TURNS = [ASKED, SAID, {"role": "user", "content": "Italy?"}, {"role": "assistant", "content": "Rome."}]
-
-
-def examples(
-    tokenizer: PreTrainedTokenizerFast, *chats: dict[str, Any], length: int = 200, warn: Any = print
-) -> list[TrainingExample]:
-    groups = [SampleGroup((Sample("a", json.dumps(chat), CHAT),)) for chat in chats]
-    return list(ChatExamples(tokenizer, length=length, end=0, warn=warn).make(groups, np.random.RandomState(0)))
 
 
 def learnt(tokenizer: PreTrainedTokenizerFast, example: TrainingExample) -> list[str]:
@@ -36,7 +28,7 @@ def learnt(tokenizer: PreTrainedTokenizerFast, example: TrainingExample) -> list
 
 def test_a_chat_is_one_text_with_several_answers() -> None:
     tokenizer = letter_tokenizer()
-    (example,) = examples(tokenizer, {"messages": TWO_TURNS})
+    (example,) = examples_of(tokenizer, {"messages": TWO_TURNS})
     assert example.tokens.tolist() == tokenizer.apply_chat_template(TWO_TURNS)["input_ids"]
     assert learnt(tokenizer, example) == [" Paris.<|end|>", " Rome.<|end|>"]
 
@@ -45,14 +37,14 @@ def test_a_template_that_changes_earlier_turns_gives_each_answer_its_own_prompt(
     shown = "{{ message.content if loop.last or message.role == 'user' else '-' }}"
     forgets = CHATML.replace("{{ message.content }}", shown)
     tokenizer = letter_tokenizer(forgets)
-    found = examples(tokenizer, {"messages": TWO_TURNS})
+    found = examples_of(tokenizer, {"messages": TWO_TURNS})
     assert [learnt(tokenizer, example) for example in found] == [[" Paris.<|end|>"], [" Rome.<|end|>"]]
     assert "Paris" not in tokenizer.decode(found[1].tokens)
 
 
 def test_without_a_template_chats_are_plain_words() -> None:
     tokenizer = letter_tokenizer(plain_template(start=True), adds_start=True)
-    (example,) = examples(tokenizer, {"messages": [{"role": "system", "content": "Be brief."}, *TWO_TURNS]})
+    (example,) = examples_of(tokenizer, {"messages": [{"role": "system", "content": "Be brief."}, *TWO_TURNS]})
     text = "<s>System: Be brief.\nUser: France?\nAssistant: Paris.</s>User: Italy?\nAssistant: Rome.</s>"
     assert tokenizer.decode(example.tokens) == text
     assert learnt(tokenizer, example) == [" Paris.</s>", " Rome.</s>"]
@@ -60,7 +52,7 @@ def test_without_a_template_chats_are_plain_words() -> None:
 
 def test_a_completion_is_learnt_as_it_is_with_its_end() -> None:
     tokenizer = letter_tokenizer(adds_start=True)
-    (example,) = examples(tokenizer, {"prompt": "The sky is", "completion": "  blue.\n"})
+    (example,) = examples_of(tokenizer, {"prompt": "The sky is", "completion": "  blue.\n"})
     assert tokenizer.decode(example.tokens) == "<s>The sky is  blue.\n</s>"
     assert learnt(tokenizer, example) == ["  blue.\n</s>"]
 
@@ -68,7 +60,7 @@ def test_a_completion_is_learnt_as_it_is_with_its_end() -> None:
 def test_a_long_chat_is_cut_and_parts_without_an_answer_are_left_out() -> None:
     tokenizer = letter_tokenizer()
     asked = {"role": "user", "content": "x" * 100}
-    found = examples(tokenizer, {"messages": [asked, SAID, asked, SAID]}, length=40)
+    found = examples_of(tokenizer, {"messages": [asked, SAID, asked, SAID]}, length=40)
     assert all(len(example.tokens) <= 40 and example.answers for example in found)
     assert "".join(part for example in found for part in learnt(tokenizer, example)) == " Paris.<|end|>" * 2
 
@@ -78,7 +70,7 @@ def test_what_a_template_does_not_take_is_put_another_way() -> None:
     tokenizer = letter_tokenizer(strict)
     call = {"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}
     calls = {"role": "assistant", "content": "", "tool_calls": [call]}
-    (example,) = examples(tokenizer, {"messages": [{"role": "system", "content": "Be brief."}, ASKED, calls]})
+    (example,) = examples_of(tokenizer, {"messages": [{"role": "system", "content": "Be brief."}, ASKED, calls]})
     assert "user: Be brief.\n\nFrance?" in tokenizer.decode(example.tokens)
     assert '{"name": "add", "arguments": {"a": 1}}' in learnt(tokenizer, example)[0]
 
@@ -87,10 +79,10 @@ def test_chats_that_the_template_refuses_are_left_out_and_told_of_once() -> None
     strict = "{% if messages[0].role != 'user' %}{{ raise_exception('user first') }}{% endif %}"
     tokenizer = letter_tokenizer(strict + PLAIN)
     good, bad, told = {"messages": TWO_TURNS}, {"messages": [SAID, ASKED, SAID]}, []
-    assert len(examples(tokenizer, bad, good, bad, warn=told.append)) == 1
+    assert len(examples_of(tokenizer, bad, good, bad, warn=told.append)) == 1
     assert len(told) == 1 and "user first" in told[0]
     with pytest.raises(ConfigError, match="refuses these chats") as caught:
-        examples(tokenizer, bad)
+        examples_of(tokenizer, bad)
     assert "user first" in caught.value.why
 
 

@@ -68,7 +68,7 @@ def test_tools_and_their_calls_are_kept() -> None:
         {"role": "tool", "content": "2", "tool_call_id": "x"},
     ]}
     found = chat_of(row)
-    assert found["tools"] == [{"name": "add"}]
+    assert found["tools"] == [{"type": "function", "function": {"name": "add"}}]
     asked, called, result = found["messages"]
     assert "tool_calls" not in asked and result["tool_call_id"] == "x"
     assert called["content"] == "" and called["tool_calls"][0]["function"] == {"name": "add", "arguments": {"a": 1}}
@@ -84,13 +84,14 @@ def test_without_an_answer_there_is_nothing_to_learn(row: dict[str, Any]) -> Non
 
 
 def test_what_is_no_chat_is_refused_with_what_to_do() -> None:
-    with pytest.raises(ConfigError, match="preference pairs") as caught:
-        chat_of({"prompt": "Who?", "chosen": "Me.", "rejected": "You."})
-    assert "text_field: chosen" in caught.value.do
+    with pytest.raises(ConfigError, match="preference pairs"):
+        chat_of({"prompt": "Who?", "response_a": "Me.", "response_b": "You.", "winner": "a"})
+    with pytest.raises(ConfigError, match="'messages' holds text and no list"):
+        chat_of({"messages": "Hello"})
     with pytest.raises(ConfigError, match="a message of 'narrator'"):
         chat_of({"messages": [{"role": "narrator", "content": "x"}]})
     with pytest.raises(ConfigError, match="row 3: a part of the chat is not text"):
-        chat_of({"instruction": "Who?", "output": 3})
+        chat_of({"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": "a.png"}]}]})
     with pytest.raises(ConfigError, match="these are no chats") as caught:
         chat_of({"title": "x", "body": "y"})
     assert "title, body" in caught.value.why

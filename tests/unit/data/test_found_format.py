@@ -36,7 +36,7 @@ def test_instructions_in_data_become_a_source_of_chats(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("row", "name"), [
     ({"text": "a", "instruction": "b", "output": "c"}, "text"), ({"inputs": "a", "targets": "b"}, "p3"),
-    ({"messages": [{"role": "user", "content": "a"}]}, "chat"), ({"title": "a"}, "text"),
+    ({"messages": [{"role": "user", "content": "a"}]}, "chat"), ({"title": "a", "body": "b"}, "text"),
 ])
 def test_the_first_row_says_the_format(row: dict[str, object], name: str, tmp_path: Path) -> None:
     run = run_over({"a": {"files": [str(write_jsonl(tmp_path / "a.jsonl", [row]))]}, "b": {"stdlib": True}})

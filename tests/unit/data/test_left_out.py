@@ -60,7 +60,7 @@ def test_a_bad_line_is_left_out_and_the_others_keep_their_numbers(
 
 
 def test_tasks_are_no_other(tmp_path: Path) -> None:
-    rows: list[dict[str, Any]] = [{"inputs": "1+1?", "targets": "2"}, {"inputs": "x", "targets": 2}, {"inputs": "y"}]
+    rows: list[dict[str, Any]] = [{"inputs": "1+1?", "targets": "2"}, {"inputs": "x", "targets": {}}, {"inputs": "y"}]
     path = write(tmp_path / "a.jsonl", [json.dumps(row).encode() for row in (*rows, rows[0])])
     assert names(path, [], format="p3") == ["a.jsonl#0", "a.jsonl#3"]
 

@@ -74,9 +74,9 @@ def test_a_stream_goes_on_in_the_middle_of_a_file(name: str, tmp_path: Path, mon
     begun_at: list[FilePlace] = []
     read = file_samples.read_samples
 
-    def watched(path: Path, name: str, source: SourceConfig, place: FilePlace) -> Iterator[Any]:
+    def watched(path: Path, name: str, source: SourceConfig, place: FilePlace, note: Any) -> Iterator[Any]:
         begun_at.append(FilePlace(place.row, place.offset))
-        return read(path, name, source, place)
+        return read(path, name, source, place, note)
 
     monkeypatch.setattr("swarm.data.shards.read_samples", watched)
 

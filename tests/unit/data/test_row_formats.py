@@ -78,7 +78,11 @@ def test_null_is_an_empty_text_and_half_an_emoji_is_mended():
     assert sample("p3", {"inputs": None, "targets": "\ud83d"}) == Sample("a#3", "?", "", "a")
 
 
-@pytest.mark.parametrize("value", [3, {"a": 1}, [3], True])
+def test_a_number_is_an_answer():
+    assert sample("p3", {"inputs": "x", "targets": 3}).text == sample("p3", {"inputs": "x", "targets": [3]}).text == "3"
+
+
+@pytest.mark.parametrize("value", [{"a": 1}, [{"a": 1}], b"x"])
 def test_what_is_no_text_is_refused(value):
     with pytest.raises(ConfigError, match="row 3: 'targets' is not text"):
         sample("p3", {"inputs": "x", "targets": value})

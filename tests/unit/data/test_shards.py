@@ -216,7 +216,8 @@ def test_a_damaged_file_of_a_data_set_is_left_out(streaming: bool, local_hub: st
     source = SourceConfig(format="p3", hub=local_hub, streaming=streaming)
     shards = find_shards(source, cache=tmp_path / "cache", warn=warnings.append)
     assert [sample.prompt[0] for shard in shards for sample in shard.samples()] == ["0"] * 4 + ["2"] * 4
-    assert len(warnings) == 1 and "left out 1 of 3 files" in warnings[0] and "is damaged" in warnings[0]
+    (left_out,) = [warning for warning in warnings if not warning.endswith(" ignored")]
+    assert "left out 1 of 3 files" in left_out and "is damaged" in left_out
 
 
 def test_a_data_set_that_breaks_off_can_be_tried_again(local_hub: str, monkeypatch: pytest.MonkeyPatch) -> None:

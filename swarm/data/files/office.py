@@ -1,0 +1,135 @@
+"""Files that are not plain text: spreadsheets, Word documents, PDFs and notebooks."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+import json
+import logging
+import warnings
+import zipfile
+from collections.abc import Callable, Iterator
+from io import BytesIO
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from swarm.data.file_content import ending, explain, open_utf8, read_whole
+from swarm.data.file_places import FilePlace
+from swarm.data.file_rows import Pick, Row
+from swarm.data.files.limits import MAX_WHOLE_BYTES, too_large
+from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
+from swarm.data.row_formats import OtherFormat
+from swarm.data.text.cell_values import cell_text
+from swarm.data.text_cache import stamp_of
+from swarm.errors import ConfigError
+from swarm.installation import require
+
+MAX_DOCX_XML_BYTES = 2**25
+"""some thousand pages; the parser needs about 50 times as much memory"""
+CACHED_DOCUMENTS = 256
+
+
+def read_workbook(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+    """The rows of every sheet, always from the beginning. A sheet without the wanted columns is one bad row."""
+    require("openpyxl", path.name)
+    import openpyxl
+
+    number, problems = 0, []
+    with _library_errors(path):
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # about styles and extensions, which do not matter here
+            book = openpyxl.load_workbook(_read_zip(path, MAX_WHOLE_BYTES), read_only=True, data_only=True)
+        for sheet in book.worksheets:
+            sheet.reset_dimensions()  # some programs write wrong ones
+            try:
+                for where, row in _sheet_rows(sheet, pick, f"{path}, sheet {sheet.title!r}"):
+                    yield where, number, row
+                    number += 1
+            except ConfigError as error:
+                problems.append(error)
+    if problems and not number:
+        raise next((error for error in problems if isinstance(error, OtherFormat)), problems[0])
+    yield from ((str(path), number, error) for error in problems)
+
+
+def _sheet_rows(sheet: Any, pick: Pick, where: str) -> Iterator[tuple[str, dict[str, Any]]]:
+    lines = enumerate(([_spreadsheet_text(cell) for cell in cells] for cells in sheet.values), 1)
+    filled = ((line, cells) for line, cells in lines if any(map(str.strip, cells)))
+    first = list(islice(filled, HEADER_LINES))
+    if not first:
+        return
+    candidates = [[name.strip() for name in cells] for _, cells in first]
+    at = find_header(candidates, pick, where)
+    wanted = column_indices(candidates[at], pick, where)
+    for line, cells in chain(first[at + 1 :], filled):
+        yield f"{where}, row {line}", {name: cells[i] if i < len(cells) else "" for name, i in wanted.items()}
+
+
+def _spreadsheet_text(cell: object) -> str:
+    is_date = isinstance(cell, datetime.datetime) and cell.time() == datetime.time()
+    return str(cell).partition(" ")[0] if is_date else cell_text(cell)
+
+
+def extract_text(path: Path) -> str:
+    """The text of a file whose type is in `EXTRACTORS`. Raises ConfigError and OSError."""
+    return _extract(path, stamp_of(path))
+
+
+@functools.lru_cache(CACHED_DOCUMENTS)
+def _extract(path: Path, stamp: str) -> str:
+    """Cached, because a start reads its files several times and a PDF can take seconds."""
+    with _library_errors(path):
+        return EXTRACTORS[ending(path)](path).encode("utf-8", "replace").decode().replace("\0", "")
+
+
+def _notebook_text(path: Path) -> str:
+    """The sources of the cells, without their outputs."""
+    notebook = json.loads(read_whole(path, open_utf8))
+    cells = notebook["cells"] if "cells" in notebook else notebook["worksheets"][0]["cells"]
+    sources = ("".join(cell.get("source", cell.get("input", ""))).strip("\n") for cell in cells)
+    return "\n\n".join(filter(None, sources))
+
+
+def _docx_text(path: Path) -> str:
+    require("mammoth", path.name)
+    import mammoth
+
+    return str(mammoth.extract_raw_text(_read_zip(path, MAX_DOCX_XML_BYTES)).value).strip()
+
+
+def _pdf_text(path: Path) -> str:
+    require("pypdf", path.name)
+    import pypdf
+
+    logging.getLogger("pypdf").setLevel(logging.CRITICAL)  # it logs each irregularity that it works around
+    reader = pypdf.PdfReader(BytesIO(read_whole(path)))
+    if reader.is_encrypted and not reader.decrypt(""):
+        raise ConfigError(f"{path} is protected by a password", do="save a copy without one")
+    text = "\n\n".join(page.extract_text().strip() for page in reader.pages).strip()
+    if not text:
+        raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
+    return text
+
+
+EXTRACTORS: dict[str, Callable[[Path], str]] = {".ipynb": _notebook_text, ".docx": _docx_text, ".pdf": _pdf_text}
+
+
+def _read_zip(path: Path, limit: int) -> BytesIO:
+    """Raises ConfigError if the parts other than pictures unpack to more than `limit` bytes."""
+    content = BytesIO(read_whole(path))
+    with zipfile.ZipFile(content) as archive:
+        if sum(part.file_size for part in archive.infolist() if "/media/" not in part.filename) > limit:
+            raise too_large(f"the unpacked text of {path}", limit, do="split it, or save it as .txt or .csv")
+    return content
+
+
+@contextlib.contextmanager
+def _library_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError:
+        raise
+    except Exception as error:  # parsers of these formats raise every type of error for a damaged file
+        raise explain(path, error) from None

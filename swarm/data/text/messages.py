@@ -1,0 +1,180 @@
+"""Messages and tools of any convention, in the form that chat templates of `transformers` take.
+
+    {"role": "assistant", "content": "..", "reasoning_content": "..", "weight": 0,
+     "tool_calls": [{"type": "function", "function": {"name": "add", "arguments": {"a": 1}}}]}
+
+Only `role` and `content` are always there. Functions raise ConfigError, to which the caller adds the place of the row.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from swarm.data.text.cell_values import Note, cell_text, normalise_key, parse_cell, parse_verdict
+from swarm.errors import ConfigError
+
+Message = dict[str, Any]
+REASONING = "reasoning_content"
+_CALL = "function_call"
+_SPELLINGS = {
+    "user": ("user", "human", "prompter"),
+    "assistant": ("assistant", "gpt", "model", "bot", "ai", "chatgpt", "bard", "bing"),
+    "system": ("system",),
+    "developer": ("developer",),
+    "tool": (
+        "tool", "function", "observation", "ipython", "function_response", "tool_response", "tool_result",
+        "function_call_output",
+    ),
+    _CALL: (_CALL, "tool_call"),
+}  # fmt: skip
+_ROLES = {spelling: role for role, spellings in _SPELLINGS.items() for spelling in spellings}
+_ROLE_KEYS = ("role", "from", "sender", "speaker")
+_CONTENT_KEYS = ("content", "value", "text", "parts", "output", "refusal")
+_WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "label")
+_TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
+_SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant|USER|ASSISTANT|SYSTEM|FUNCTION RESPONSE): ")
+
+
+def is_message(value: object) -> bool:
+    """Whether a value has a known role and says something, unlike other JSON that an answer may consist of."""
+    if not isinstance(value, dict):
+        return False
+    keys = _by_key(value)
+    says = not keys.keys().isdisjoint((*_CONTENT_KEYS, "tool_calls", _CALL, "arguments"))
+    return says and normalise_key(_pop(keys, *_ROLE_KEYS, "type")) in _ROLES
+
+
+def read_messages(items: Sequence[object], note: Note) -> list[Message]:
+    messages: list[Message] = []
+    for item in items:
+        if not isinstance(item, dict):
+            raise ConfigError(
+                "a message has no role", why=f"it is a {type(item).__name__}",
+                do='write each as {"role": "user", "content": "..."}',
+            )
+        keys = _by_key(item)
+        role = _role(_pop(keys, *_ROLE_KEYS, "type"))
+        new = _read_message(role, keys, note)
+        if role == _CALL and messages and messages[-1]["role"] == "assistant":  # several calls of one turn
+            messages[-1].setdefault("tool_calls", []).extend(new[0].get("tool_calls", []))
+            messages[-1]["content"] += new[0]["content"]
+        else:
+            messages += new
+    return messages
+
+
+def read_transcript(text: str) -> list[Message]:
+    """The messages of a text such as "Human: Hi\\n\\nAssistant: Hello"; none if it does not begin with a speaker."""
+    before, *parts = _SPEAKER.split(text)
+    said = [] if before else zip(parts[::2], parts[1::2], strict=True)
+    return [{"role": _role(role), "content": words.strip().removesuffix(" <|endoftext|>")} for role, words in said]
+
+
+def read_tools(value: object) -> list[Any]:
+    """Descriptions of tools, each as {"type": "function", "function": {"name": .., "parameters": ..}}."""
+    tools = []
+    for tool in _dictionaries(value, "the list of tools"):
+        if "function" not in tool and "name" in tool:
+            function = {("parameters" if key == "input_schema" else key): tool[key] for key in tool if key != "type"}
+            tool = {"function": function}
+        tools.append({"type": "function", **tool})
+    return tools
+
+
+def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
+    """One message, after the results of tools that its content holds."""
+    message: Message = {"role": "assistant" if role == _CALL else role, "content": ""}
+    results: list[Message] = []
+    contents = [keys.pop(key) for key in _CONTENT_KEYS if key in keys]
+    content = next((content for content in contents if content not in ("", [])), "")
+    if role == _CALL and "name" in keys and not content:
+        keys = {"tool_calls": keys}
+    elif role == _CALL:
+        thought, end, calls = cell_text(content).rpartition("</think>")
+        message["content"], keys["tool_calls"] = thought + end, re.sub(r"</?tool_call>", "", calls)
+    elif isinstance(content, list) and content and all(_is_part(part, role) for part in content):
+        for part in content:
+            _add_part(part, message, results)
+    else:
+        message["content"] = cell_text(content)
+    if reasoning := cell_text(_pop(keys, REASONING, "reasoning", "thinking")):
+        message[REASONING] = reasoning
+    for call in _dictionaries(_pop(keys, "tool_calls", _CALL), "a tool call"):
+        message.setdefault("tool_calls", []).append(_read_call(call))
+    if False in [parse_verdict(keys.pop(key)) for key in _WEIGHT_KEYS if key in keys]:
+        message["weight"] = 0
+    if "train_detail" in keys:
+        raise ConfigError("a message has train_detail", why="a message is learnt whole", do="use weight: 0 or 1")
+    if (call_id := _pop(keys, "tool_call_id", "call_id")) is not None:
+        message["tool_call_id"] = cell_text(call_id)
+    for key in keys.keys() - {"name", "type", "id", "tool_calls", _CALL}:
+        note(f"the key {key[:40]!r} of messages is ignored, unless the chat template uses it")
+    return results if results and not message["content"] else [*results, {**keys, **message}]
+
+
+def _is_part(part: object, role: str) -> bool:
+    """The result of a tool may be any list, and is then kept as JSON."""
+    if role == "tool":
+        return isinstance(part, dict) and part.get("type") in _TEXT_PARTS
+    return isinstance(part, (str, dict))
+
+
+def _add_part(part: str | dict[str, Any], message: Message, results: list[Message]) -> None:
+    keys = {"text": part} if isinstance(part, str) else _by_key(part)
+    kind = keys.pop("type", "text" if keys.keys() & {"text", "value"} else next(iter(keys), "text"))
+    if kind in _TEXT_PARTS:
+        message["content"] += cell_text(_pop(keys, "text", "value", "content", "refusal"))
+    elif kind in ("reasoning", "thinking"):
+        message[REASONING] = message.get(REASONING, "") + cell_text(_pop(keys, kind, "text", "value"))
+    elif kind in ("tool_call", "tool_use", _CALL, "functioncall"):
+        calls = _dictionaries(_pop(keys, kind, "value") or keys, "a tool call")
+        message.setdefault("tool_calls", []).extend(map(_read_call, calls))
+    elif kind in ("tool_result", "functionresponse"):
+        result = {"content": _pop(keys, "content", "value", kind), "tool_call_id": keys.get("tool_use_id")}
+        results += _read_message("tool", _by_key(result), lambda remark: None)
+    else:
+        raise ConfigError(
+            "a part of the chat is not text", why=f"it is of type {str(kind)[:40]!r}",
+            do="only text is trained: leave the part or the row out",
+        )
+
+
+def _read_call(call: dict[str, Any]) -> dict[str, Any]:
+    keys = _by_key(call)
+    function = parse_cell(keys.get("function"))
+    function = _by_key(function) if isinstance(function, dict) else keys
+    if not isinstance(name := function.get("name"), str):
+        raise ConfigError("a tool call has no name", do='write it as {"name": "...", "arguments": {...}}')
+    arguments = parse_cell(_pop(function, "arguments", "parameters", "args", "input")) or {}
+    call_id = _pop(keys, "call_id", "id")
+    found = {"type": "function", "function": {"name": name, "arguments": arguments}}
+    return found if call_id is None else {"id": cell_text(call_id), **found}
+
+
+def _dictionaries(value: object, what: str) -> list[dict[str, Any]]:
+    """Of a list or a single one, each of which may be JSON text."""
+    parsed = parse_cell(value) if cell_text(value).strip() else []
+    items = [parse_cell(item) for item in parsed] if isinstance(parsed, list) else [parsed]
+    if not all(isinstance(item, dict) for item in items):
+        raise ConfigError(f"{what} is not a JSON object", why=f"it begins {cell_text(value)[:40]!r}", do="correct it")
+    return items
+
+
+def _role(spelling: object) -> str:
+    role = _ROLES.get(normalise_key(spelling))
+    if role is None:
+        raise ConfigError(
+            f"a message of {str(spelling)[:60]!r}", why=f"the roles are {', '.join(_SPELLINGS)}",
+            do="rename the role, or leave the row out",
+        )
+    return role
+
+
+def _by_key(item: dict[str, Any]) -> dict[str, Any]:
+    return {normalise_key(key): value for key, value in item.items() if value is not None}
+
+
+def _pop(keys: dict[str, Any], *names: str) -> Any:
+    return next((keys.pop(name) for name in names if name in keys), None)

@@ -1,0 +1,66 @@
+"""Notebooks, Word documents and PDFs are read as their text."""
+
+import importlib.util
+import json
+import zipfile
+
+import pytest
+from pypdf import PdfWriter
+from pypdf.generic import DictionaryObject, NameObject, StreamObject
+
+from swarm.config import SourceConfig
+from swarm.data.file_samples import read_samples
+from swarm.data.files import office
+from swarm.errors import ConfigError
+
+
+def text_of(path):
+    (sample,) = read_samples(path, path.name, SourceConfig(files=["x"]))
+    return sample.text
+
+
+def write_docx(path):
+    paragraphs = "".join(f"<w:p><w:r><w:t>{text}</w:t></w:r></w:p>" for text in ("One.", "Caf\u00e9."))
+    namespace = "http://schemas.openxmlformats.org/wordprocessingml/2006/main"
+    with zipfile.ZipFile(path, "w") as archive:
+        body = f'<w:document xmlns:w="{namespace}"><w:body>{paragraphs}</w:body></w:document>'
+        archive.writestr("word/document.xml", body)
+    return path
+
+
+def write_pdf(path, drawn):
+    writer, content = PdfWriter(), StreamObject()
+    page = writer.add_blank_page(200, 200)
+    content.set_data(drawn)
+    page.replace_contents(content)
+    font = DictionaryObject({NameObject("/Subtype"): NameObject("/Type1")})
+    page[NameObject("/Resources")] = DictionaryObject({NameObject("/Font"): DictionaryObject({NameObject("/F"): font})})
+    writer.write(path)
+    return path
+
+
+def test_a_notebook_is_the_sources_of_its_cells(tmp_path):
+    cells = [{"source": ["# Title\n", "Words."]}, {"source": "x = 1", "outputs": [{"data": {"image/png": "iVBOR"}}]}]
+    (tmp_path / "a.ipynb").write_text(json.dumps({"cells": cells}))
+    assert text_of(tmp_path / "a.ipynb") == "# Title\nWords.\n\nx = 1"
+
+
+def test_a_word_document_is_its_paragraphs(tmp_path, monkeypatch):
+    assert text_of(write_docx(tmp_path / "a.docx")) == "One.\n\nCaf\u00e9."
+    monkeypatch.setattr(office, "MAX_DOCX_XML_BYTES", 100)
+    with pytest.raises(ConfigError, match="larger than the limit"):
+        text_of(write_docx(tmp_path / "b.docx"))
+
+
+def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):
+    assert text_of(write_pdf(tmp_path / "a.pdf", b"BT /F 12 Tf (Dear Zoe) Tj ET")) == "Dear Zoe"
+    with pytest.raises(ConfigError, match="has no text"):
+        text_of(write_pdf(tmp_path / "scan.pdf", b""))
+
+
+@pytest.mark.parametrize(("name", "package"), [("a.pdf", "pypdf"), ("a.docx", "mammoth"), ("a.xlsx", "openpyxl")])
+def test_a_missing_library_is_named_with_its_command(name, package, tmp_path, monkeypatch):
+    (tmp_path / name).write_bytes(b"x")
+    monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
+    with pytest.raises(ConfigError, match=f"pip install {package}"):
+        text_of(tmp_path / name)
