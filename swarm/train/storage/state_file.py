@@ -14,9 +14,10 @@ import contextlib
 import hashlib
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+import torch
 from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state import contributor_history, credit
@@ -27,6 +28,7 @@ from swarm.network import records
 from swarm.network.records import Head
 
 MAX_HEADER_BYTES = 64 * 1024
+_DTYPES = {torch.int64: "I64", torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
 
 
 def file_bytes(numel: int, num_buffers: int) -> int:
@@ -36,10 +38,25 @@ def file_bytes(numel: int, num_buffers: int) -> int:
 
 def write_state(path: Path, state: GlobalState) -> str:
     """Write a state, the whole file or nothing, and return the SHA-256 of the file. Raises HomeError."""
+    tensors = {"weights": state.weights, **{f"buffer-{i}": buffer for i, buffer in enumerate(state.buffers)}}
+    said = {
+        "fragment": f"{state.fragment}", "version": f"{state.version}", "tokens": f"{state.tokens}",
+        "digest": state.digest,
+    }
+    if state.contributor_history:
+        said["roll"] = contributor_history.canonical_history(state.contributor_history).decode()
+    if state.credit:
+        said["credit"] = json.dumps(state.credit, separators=(",", ":"))
+    return write_tensors(path, tensors, said)
+
+
+def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> str:
+    """Write tensors of any device as in `write_state`. Unlike safetensors' own writer, this copies at most one of them
+    to main memory at a time."""
     digest = hashlib.sha256()
 
     def hashed() -> Iterator[bytes | memoryview]:
-        for piece in _pieces(state):
+        for piece in _pieces(tensors, metadata):
             digest.update(piece)
             yield piece
 
@@ -98,28 +115,20 @@ def read_head(path: Path) -> tuple[int, Head]:
         raise StateError(f"{path.name} does not say which state it holds") from None
 
 
-def _pieces(state: GlobalState) -> Iterator[bytes | memoryview]:
+def _pieces(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:
     """The file's content (https://huggingface.co/docs/safetensors: length of the header, header, tensors)."""
-    tensors = {"weights": state.weights, **{f"buffer-{i}": buffer for i, buffer in enumerate(state.buffers)}}
-    said = {
-        "fragment": f"{state.fragment}", "version": f"{state.version}", "tokens": f"{state.tokens}",
-        "digest": state.digest,
-    }
-    if state.contributor_history:
-        said["roll"] = contributor_history.canonical_history(state.contributor_history).decode()
-    if state.credit:
-        said["credit"] = json.dumps(state.credit, separators=(",", ":"))
-    header: dict[str, object] = {"__metadata__": said}
+    aligned = sorted(tensors.items(), key=lambda item: -item[1].element_size())
+    header: dict[str, object] = {"__metadata__": metadata}
     start = 0
-    for name, tensor in tensors.items():
-        end = start + tensor.numel() * 4
-        header[name] = {"dtype": "F32", "shape": [tensor.numel()], "data_offsets": [start, end]}
+    for name, tensor in aligned:
+        end = start + tensor.nbytes
+        header[name] = {"dtype": _DTYPES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": [start, end]}
         start = end
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)  # so that the tensors are aligned
     yield len(text).to_bytes(8, "little") + text
-    for tensor in tensors.values():
-        yield tensor.detach().contiguous().numpy().data.cast("B")
+    for _, tensor in aligned:
+        yield tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data
 
 
 def free_bytes(folder: Path) -> int:

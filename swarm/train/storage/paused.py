@@ -1,0 +1,163 @@
+"""What a peer needs beside its checkpoint to continue after a pause or a clean exit as if it had not stopped: its
+drift, its inner optimizers and its position in the text.
+
+    runs/RUN_ID/paused/fragment-000.safetensors     drift, error feedback, tensors of the optimizer
+    runs/RUN_ID/paused/manifest.json                tokens, open contributions and hashes; written last
+
+It is used at most once. The manifest is deleted before the peer takes part in a round, so a later crash cannot bring
+back a drift that a commit has absorbed meanwhile (I2).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from pydantic import BaseModel, NonNegativeInt, ValidationError
+from safetensors import SafetensorError, safe_open
+
+from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.unfinished import OpenContribution, UnfinishedWork
+from swarm.codec.quantise import QuantisedVector
+from swarm.errors import HomeError
+from swarm.host.home import atomic_write, sync_folder
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.storage import state_file
+from swarm.train.storage.checkpoint import MANIFEST
+
+PAUSED_FOLDER = "paused"
+
+
+class _Fragment(BaseModel):
+    sha256: str
+    base: str
+    tokens: NonNegativeInt
+    open_contributions: tuple[OpenContribution, ...]
+    steps: NonNegativeInt
+    """of the inner optimizer"""
+
+
+class _Manifest(BaseModel):
+    fragments: dict[int, _Fragment] = {}
+    stream: dict[str, Any] = {}
+
+
+class PausedState:
+    """Of one run. Call the methods in the order in which they are defined. Problems with reading are warnings, since a
+    peer can always continue from its checkpoint."""
+
+    def __init__(self, run_folder: Path, *, warn: Callable[[str], None]) -> None:
+        self._folder, self._warn = run_folder / PAUSED_FOLDER, warn
+        self._manifest = _Manifest()
+
+    def resume_ledgers(self, ledgers: Mapping[int, Ledger]) -> dict[str, Any] | None:
+        """Give each ledger its drift, if it is at the state at which the peer stopped. Returns the position in the
+        text; None: nothing was resumed."""
+        try:
+            self._manifest = _Manifest.model_validate_json((self._folder / MANIFEST).read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValidationError):
+            self._warn(f"{self._folder / MANIFEST} is damaged and was left out; this peer continues without its drift")
+            return None
+        saved, self._manifest.fragments = self._manifest.fragments, {}
+        for index, entry in saved.items():
+            ledger = ledgers.get(index)
+            if ledger is None or ledger.state.digest != entry.base:
+                if entry.tokens:
+                    self._warn(
+                        f"{entry.tokens} tokens of fragment {index} from before the last stop are left out: this peer"
+                        " does not continue with the same version of it"
+                    )
+            elif (work := self._read_work(index, entry)) is not None:
+                ledger.resume(work)
+                self._manifest.fragments[index] = entry
+        return self._manifest.stream if self._manifest.fragments else None
+
+    def mark_used(self) -> None:
+        """Call it before the peer takes part in rounds. Raises HomeError."""
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                (self._folder / MANIFEST).unlink()
+                sync_folder(self._folder)
+        except OSError as error:
+            raise HomeError(f"cannot change {self._folder}", why=str(error), do="check its permissions") from None
+
+    def resume_optimizers(self, optimizers: Mapping[int, FragmentOptimizer]) -> None:
+        """Restore the optimizers of the fragments that were resumed, and delete the files."""
+        changed = []
+        for index, entry in self._manifest.fragments.items():
+            if index in optimizers and entry.steps:
+                with self._reading(index), safe_open(self._path(index), framework="pt") as file:
+                    if _copy_state(file, optimizers[index].state()):
+                        optimizers[index].steps = entry.steps
+                    else:
+                        changed.append(index)
+        if changed:
+            self._warn("the inner optimizer starts afresh: it uses another precision than before the last stop")
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def save(
+        self, ledgers: Mapping[int, Ledger], optimizers: Mapping[int, FragmentOptimizer], stream: dict[str, Any]
+    ) -> None:
+        """Call it once training and rounds have stopped. A full disk is a warning."""
+        manifest = _Manifest(stream=stream)
+        try:
+            self._folder.mkdir(exist_ok=True)
+            for index, ledger in ledgers.items():
+                manifest.fragments[index] = self._write(index, ledger.unfinished(), optimizers.get(index))
+            atomic_write(self._folder / MANIFEST, json.dumps(manifest.model_dump(), indent=1).encode())
+        except (HomeError, OSError) as error:
+            shutil.rmtree(self._folder, ignore_errors=True)
+            why = error.summary if isinstance(error, HomeError) else error
+            self._warn(f"the optimizer and training that is in no round yet were not kept for the next start: {why}")
+
+    def _write(self, index: int, work: UnfinishedWork, optimizer: FragmentOptimizer | None) -> _Fragment:
+        tensors = {"drift": work.drift}
+        if work.feedback is not None:
+            tensors["feedback"] = torch.frombuffer(bytearray(work.feedback.data), dtype=torch.uint8)
+        if optimizer is not None and optimizer.steps:
+            tensors |= {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
+        return _Fragment(
+            sha256=state_file.write_tensors(self._path(index), tensors, {}), base=work.base, tokens=work.tokens,
+            open_contributions=work.open_contributions, steps=optimizer.steps if optimizer is not None else 0,
+        )
+
+    def _read_work(self, index: int, entry: _Fragment) -> UnfinishedWork | None:
+        with self._reading(index):
+            if state_file.sha256(self._path(index)) != entry.sha256:
+                raise SafetensorError("it does not match its hash")
+            with safe_open(self._path(index), framework="pt") as file:
+                drift, names, feedback = file.get_tensor("drift"), file.keys(), None
+                if "feedback" in names:
+                    feedback = QuantisedVector(drift.numel(), file.get_tensor("feedback").numpy().tobytes())
+                return UnfinishedWork(entry.base, entry.tokens, drift, feedback, entry.open_contributions)
+        return None
+
+    @contextlib.contextmanager
+    def _reading(self, index: int) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, SafetensorError) as error:
+            self._warn(f"{self._path(index)} is damaged and was left out: {error}")
+
+    def _path(self, index: int) -> Path:
+        return self._folder / f"fragment-{index:03d}.safetensors"
+
+
+def _copy_state(file: Any, state: list[torch.Tensor]) -> bool:
+    """Copy an optimizer's tensors from an open file. False: they have other shapes or types, and nothing was copied."""
+    names, found = [f"optimizer-{number}" for number in range(len(state))], file.keys()
+    if set(names) != {name for name in found if name.startswith("optimizer-")}:
+        return False
+    saved = [file.get_tensor(name) for name in names]  # mapped, so they take no memory
+    if any((old.shape, old.dtype) != (new.shape, new.dtype) for old, new in zip(saved, state, strict=True)):
+        return False
+    for old, new in zip(saved, state, strict=True):
+        new.copy_(old)
+    return True

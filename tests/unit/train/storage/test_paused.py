@@ -1,0 +1,142 @@
+"""A peer that stops and starts again continues exactly where it was, and uses what it has saved at most once."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from swarm.averaging.state.drift import Drift
+from swarm.averaging.state.global_state import GlobalState, initial_state
+from swarm.averaging.state.layout import fragment_layout
+from swarm.averaging.state.ledger import Ledger
+from swarm.codec.quantise import QuantisedVector
+from swarm.config import TrainConfig
+from swarm.errors import DiskFull
+from swarm.model.fragments import FragmentSpec, TensorSpec
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+from swarm.train.storage import state_file
+from swarm.train.storage.paused import PAUSED_FOLDER, PausedState
+from tests.seeds import slow
+
+LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (TensorSpec("b", (64,), True), TensorSpec("w", (64, 64), False))))
+START = initial_state(0, torch.zeros(LAYOUT.numel), 0)
+POSITION = {"row": 17}
+
+
+class Process:
+    def __init__(self, folder: Path, state: GlobalState = START, *, optimizer: str = "adamw", bits: int = 32) -> None:
+        self.parameters = {name: torch.nn.Parameter(values.clone()) for name, values in LAYOUT.views(state.weights)}
+        self.ledger = Ledger(state, Drift(LAYOUT, self.parameters))
+        self.optimizer = FragmentOptimizer(
+            list(self.parameters.values()), TrainConfig(optimizer=optimizer), bits=bits, hidden=[False, True]
+        )
+        self.warnings: list[str] = []
+        self.paused = PausedState(folder, warn=self.warnings.append)
+        self.position = self.paused.resume_ledgers({0: self.ledger})
+        self.paused.mark_used()
+        self.paused.resume_optimizers({0: self.optimizer})
+
+    def train(self, steps: range) -> Process:
+        for step in steps:
+            generator = torch.Generator().manual_seed(step)
+            self.optimizer.set_gradients([torch.randn(p.shape, generator=generator) for p in self.parameters.values()])
+            self.optimizer.clip()
+            self.optimizer.step(0.01)
+            self.ledger.trained(10)
+        return self
+
+    def send(self, opening_id: str, error: QuantisedVector | None = None) -> None:
+        offered = self.ledger.contribute(opening_id, self.ledger.state.version + 1)
+        self.ledger.mark_sent(opening_id, offered.values.clone, error)
+
+    def stop(self) -> None:
+        self.paused.save({0: self.ledger}, {0: self.optimizer}, POSITION)
+
+    def weights(self) -> torch.Tensor:
+        self.ledger.write_pending_updates()
+        return LAYOUT.flatten(self.parameters)
+
+
+def next_state(tokens: int) -> GlobalState:
+    return GlobalState(0, 1, tokens, torch.zeros(LAYOUT.numel), ())
+
+
+@pytest.mark.parametrize(("optimizer", "bits"), [("adamw", 32), ("muon", 32), slow("adamw", 8), slow("muon", 8)])
+def test_training_with_a_stop_gives_the_same_weights_as_without(tmp_path: Path, optimizer: str, bits: int) -> None:
+    unbroken = Process(tmp_path, optimizer=optimizer, bits=bits).train(range(8))
+    Process(tmp_path, optimizer=optimizer, bits=bits).train(range(5)).stop()
+    resumed = Process(tmp_path, optimizer=optimizer, bits=bits).train(range(5, 8))
+    assert torch.equal(resumed.weights(), unbroken.weights())
+    assert resumed.ledger.pending_tokens == 80 and resumed.position == POSITION and not resumed.warnings
+    assert not (tmp_path / PAUSED_FOLDER).exists()
+
+
+def test_a_crash_after_the_restart_does_not_bring_the_drift_back(tmp_path: Path) -> None:
+    Process(tmp_path).train(range(5)).stop()
+    paused = PausedState(tmp_path, warn=pytest.fail)
+    assert paused.resume_ledgers({0: Process(tmp_path / "elsewhere").ledger}) == POSITION
+    paused.mark_used()
+    again = Process(tmp_path)
+    assert again.ledger.pending_tokens == again.optimizer.steps == 0 and again.position is None
+
+
+@pytest.mark.parametrize("how", ["commit", "download", "not at all"])
+def test_a_contribution_that_was_committed_meanwhile_counts_once(tmp_path: Path, how: str) -> None:
+    first = Process(tmp_path).train(range(5))
+    first.send("opening")
+    first.stop()
+    second = Process(tmp_path)
+    assert second.ledger.outstanding() == {"opening": 1}
+    if how == "download":
+        second.ledger.adopt(next_state(50), absorbed=["opening"])
+    else:
+        second.ledger.apply(next_state(50), "opening", included=how == "commit")
+    is_pending = how == "not at all"
+    assert second.ledger.pending_tokens == 50 * is_pending
+    assert torch.equal(second.weights(), first.weights() * is_pending)
+
+
+def test_error_feedback_is_kept_and_a_committed_contribution_is_not_open(tmp_path: Path) -> None:
+    first, error = Process(tmp_path).train(range(2)), QuantisedVector.of(torch.rand(LAYOUT.numel))
+    first.send("failed")
+    first.send("opening", error)
+    first.ledger.apply(next_state(20), "opening", included=True)
+    first.train(range(2, 5)).stop()
+    second = Process(tmp_path, next_state(20))
+    assert second.ledger.pending_tokens == 30 and not second.ledger.outstanding()
+    assert second.ledger.contribute("next", 2).feedback == error
+
+
+def test_a_drift_is_not_added_to_another_version(tmp_path: Path) -> None:
+    Process(tmp_path).train(range(5)).stop()
+    second = Process(tmp_path, next_state(99))
+    assert second.ledger.pending_tokens == 0 and second.position is None
+    assert "50 tokens of fragment 0 from before the last stop are left out" in second.warnings[0]
+
+
+def test_another_kind_of_optimizer_starts_afresh_and_keeps_the_drift(tmp_path: Path) -> None:
+    Process(tmp_path).train(range(5)).stop()
+    second = Process(tmp_path, optimizer="muon")
+    assert second.ledger.pending_tokens == 50 and second.optimizer.steps == 0 and "afresh" in second.warnings[0]
+
+
+@pytest.mark.parametrize("name", ["manifest.json", "fragment-000.safetensors"])
+def test_damaged_files_are_left_out_with_a_warning(tmp_path: Path, name: str) -> None:
+    Process(tmp_path).train(range(5)).stop()
+    path = tmp_path / PAUSED_FOLDER / name
+    path.write_bytes(path.read_bytes()[:-1] + b"\xff")
+    second = Process(tmp_path)
+    assert second.ledger.pending_tokens == second.optimizer.steps == 0
+    assert len(second.warnings) == 1 and "is damaged and was left out" in second.warnings[0]
+
+
+def test_a_full_disk_is_a_warning_and_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_: object) -> None:
+        raise DiskFull("full", why="no space")
+
+    monkeypatch.setattr(state_file, "atomic_write", full)
+    first = Process(tmp_path).train(range(1))
+    first.stop()
+    assert "full (no space)" in first.warnings[0] and not list(tmp_path.iterdir())
