@@ -87,11 +87,11 @@ class Follower:
         return exclusion is not None and asyncio.get_running_loop().time() <= exclusion.until
 
     def _exclude(self, fragment: FragmentAverager, peer_id: str) -> None:
-        excluded, here = self._pursuit(fragment).excluded, fragment.ledger.state.digest
-        last = excluded.get(peer_id)
-        times = last.times + 1 if last is not None and last.digest == here else 0
-        until = asyncio.get_running_loop().time() + min(DISTRUST_S * 2**times, MAX_DISTRUST_S)
-        excluded[peer_id] = _Exclusion(here, times, until)
+        pursuit, here, now = self._pursuit(fragment), fragment.ledger.state.digest, asyncio.get_running_loop().time()
+        pursuit.excluded = {key: old for key, old in pursuit.excluded.items() if now < old.until + MAX_DISTRUST_S}
+        last = pursuit.excluded.get(peer_id)
+        times = min(last.times + 1, 16) if last is not None and last.digest == here else 0
+        pursuit.excluded[peer_id] = _Exclusion(here, times, now + min(DISTRUST_S * 2**times, MAX_DISTRUST_S))
 
     def is_switching_history(self, fragment: FragmentAverager) -> bool:
         """Is this peer moving to a history that outranks its own? Then it opens no rounds: they would only prolong a

@@ -1,6 +1,8 @@
 """Every event as a JSON line with its time, in events.jsonl of the run's folder, for plots and bug reports.
 
-When the disk is full the journal stops with one warning, and training goes on.
+The file stays under `MAX_JOURNAL_BYTES`: when it gets there, frequent events in its older part are thinned out evenly,
+so that a plot still covers the whole run. When the disk is full the journal stops with one warning, and training
+goes on.
 """
 
 from __future__ import annotations
@@ -9,15 +11,20 @@ import contextlib
 import json
 import math
 import os
+import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from swarm.errors import HomeError
 from swarm.events import Event, Progress
+from swarm.host.home import atomic_write
 
 JOURNAL_FILE = "events.jsonl"
 JOURNAL_TAIL_BYTES = 65_536
+MAX_JOURNAL_BYTES = 32 * 10**6
+_LINE_START = re.compile(rb'\{"time": ([0-9]+(?:\.[0-9]+)?), "event": "(\w+)"')
 
 
 class Journal:
@@ -30,7 +37,7 @@ class Journal:
         self._warn, self._clock = warn, clock
         self._descriptor: int | None = None
         try:
-            self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+            self._descriptor = self._open()
             self._end_half_a_line(self._descriptor)
         except OSError as error:
             self._stop(error)
@@ -44,17 +51,41 @@ class Journal:
             written = os.write(self._descriptor, line)
             if written < len(line):  # the disk is full: the next write raises the error
                 os.write(self._descriptor, line[written:])
-        except OSError as error:
+            if os.fstat(self._descriptor).st_size > MAX_JOURNAL_BYTES:
+                self._shrink()
+        except (OSError, HomeError) as error:
             self._stop(error)
+
+    def _open(self) -> int:
+        return os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+
+    def _shrink(self) -> None:
+        """Halve the file. The newest quarter of its limit stays complete."""
+        quarter = MAX_JOURNAL_BYTES // 4
+        with self.path.open("rb") as file:
+            file.seek(-quarter, os.SEEK_END)
+            file.readline()
+            older_bytes, newest = file.tell(), file.read()
+            # a journal of an earlier version may have gigabytes, so it is read piece by piece
+            file.seek(0)
+            older: list[bytes] = []
+            while file.tell() < older_bytes:
+                piece = file.read(min(4 * quarter, older_bytes - file.tell()))
+                piece += b"" if piece.endswith(b"\n") else file.readline()
+                older = thinned_lines([*older, *piece.splitlines(keepends=True)], quarter)
+        atomic_write(self.path, [*older, newest])
+        self.close()
+        self._descriptor = self._open()
 
     def close(self) -> None:
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
 
-    def _stop(self, error: OSError) -> None:
+    def _stop(self, error: OSError | HomeError) -> None:
         self.close()  # first, because `warn` can lead to another event
-        self._warn(f"no more events are written to {self.path}: {error.strerror or error}; training goes on")
+        why = error.summary if isinstance(error, HomeError) else error.strerror or error
+        self._warn(f"no more events are written to {self.path}: {why}; training goes on")
 
     @staticmethod
     def _end_half_a_line(descriptor: int) -> None:
@@ -62,6 +93,28 @@ class Journal:
         size = os.fstat(descriptor).st_size
         if size and os.pread(descriptor, 1, size - 1) != b"\n":
             os.write(descriptor, b"\n")
+
+
+def thinned_lines(lines: Sequence[bytes], max_bytes: int) -> list[bytes]:
+    """Journal lines within `max_bytes`, in their order. Rare kinds of events are kept whole. The others share the rest
+    equally, and keep the first line of each of as many equal periods as fit."""
+    by_kind: dict[bytes, list[tuple[float, int]]] = {}
+    for index, line in enumerate(lines):
+        if match := _LINE_START.match(line):
+            by_kind.setdefault(match[2], []).append((float(match[1]), index))
+    sizes = {kind: sum(len(lines[index]) for _, index in events) for kind, events in by_kind.items()}
+    kept: list[int] = []
+    for done, kind in enumerate(sorted(by_kind, key=sizes.__getitem__)):
+        events, share = by_kind[kind], max_bytes // (len(by_kind) - done)
+        chosen = [index for _, index in events]
+        start, span_s, periods = min(events)[0], max(events)[0] - min(events)[0], len(events)
+        while (size := sum(len(lines[index]) for index in chosen)) > share:
+            periods = min(periods, len(chosen)) * share // size
+            firsts = {int((at - start) / (span_s + 1) * periods): index for at, index in reversed(events)}
+            chosen = list(firsts.values()) if periods else []
+        kept += chosen
+        max_bytes -= size
+    return [lines[index] for index in sorted(kept)]
 
 
 def last_progress(folder: Path) -> Progress | None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from swarm.averaging.commits.history import ResultStore
-from swarm.averaging.follow import DISTRUST_S, FOLLOW_AFTER_S
+from swarm.averaging.follow import DISTRUST_S, FOLLOW_AFTER_S, MAX_DISTRUST_S
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import PeerGone
 from swarm.network.records import Head
@@ -178,5 +178,16 @@ def test_who_claims_a_version_and_gives_nothing_is_left_out_for_a_while(tell: Te
         meet([me, *peers[2:]])
         _, others = me.averager._scheduler.holders(held(me), {**me.alive(), liar.id: status})
         assert liar.id in others, "it is asked again later: it may have had a bad moment"
+
+    tell(story)
+
+
+def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
+    async def story(peers: list[Peer]) -> None:
+        follower = peers[0].averager._follower
+        for number in range(50):
+            follower._exclude(held(peers[0]), f"peer {number}")
+            await asyncio.sleep(DISTRUST_S + MAX_DISTRUST_S + 1)
+        assert list(follower._pursuit(held(peers[0])).excluded) == ["peer 49"]
 
     tell(story)

@@ -1,5 +1,6 @@
 """The journal: every event, in order, readable after any end, and never in the way of training."""
 
+import itertools
 import json
 import os
 import subprocess
@@ -7,6 +8,7 @@ import subprocess
 import pytest
 
 from swarm.events import Bus, Warning
+from swarm.ui import journal as journal_module
 from swarm.ui.journal import JOURNAL_FILE, Journal, json_line
 
 
@@ -123,3 +125,31 @@ def test_a_line_is_valid_json_whatever_the_numbers_and_names(run):
     line = json_line(run.warning(run.EVIL + "\u2028"))
     assert line.isascii() and line.count("\n") == 1 and "\x1b" not in line
     assert json.loads(line)["text"] == run.EVIL + "\u2028"
+
+
+def test_it_stays_within_its_limit_and_still_covers_the_whole_run(tmp_path, run, warnings, monkeypatch):
+    monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 100_000)
+    path, seconds = tmp_path / JOURNAL_FILE, itertools.count()
+    journal = Journal(tmp_path, warn=warnings.append, clock=lambda: float(next(seconds)))
+    for number in range(4000):
+        journal(Warning(f"number {number}") if number % 500 == 0 else run.progress())
+        assert path.stat().st_size <= 100_000
+    journal.close()
+    lines = lines_of(path)
+    times = [line["time"] for line in lines if line["event"] == "progress"]
+    assert [line["time"] for line in lines if line["event"] == "warning"] == list(range(0, 4000, 500))
+    assert times == sorted(times) and times[0] == 1 and times[-30:] == list(range(3970, 4000))
+    assert max(later - earlier for earlier, later in itertools.pairwise(times)) < 200
+    assert warnings == [] and path.stat().st_mode & 0o777 == 0o600
+
+
+def test_an_oversized_journal_of_an_earlier_version_is_thinned_out(tmp_path, run, warnings, monkeypatch):
+    monkeypatch.setattr(journal_module, "MAX_JOURNAL_BYTES", 20_000)
+    path = tmp_path / JOURNAL_FILE
+    path.write_text("".join(json_line(run.progress(), time=float(second)) for second in range(1000)) + '{"time": 1')
+    journal = Journal(tmp_path, warn=warnings.append, clock=lambda: 1000.0)
+    journal(run.left())
+    journal.close()
+    lines = path.read_text().splitlines()
+    assert path.stat().st_size <= 10_000 and warnings == []
+    assert json.loads(lines[0])["time"] == 0 and json.loads(lines[-1])["event"] == "left"
