@@ -9,14 +9,18 @@ from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.spares.keeper import WRITTEN_BYTES_PER_S
 from swarm.errors import HomeError
 from swarm.events import Event, Warning
-from swarm.train.storage import checkpoint
+from swarm.train.storage import checkpoint, thinning
 from swarm.train.storage.checkpoint import Checkpoint
 
 AUTOSAVE_S = 60.0
-"""for a large model it is longer, so that the disk does not wear out: 3 GB every five minutes"""
+"""the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
+BYTES_PER_DAY = 20e9
+MAX_AUTOSAVE_S = 6.5 * 3600
+"""fewer than four a day, however large they are"""
+EARLY_BYTES = 4e9
+"""may be written in addition after a start, at intervals that double, so that a short run has checkpoints too"""
 
 
 class Autosave:
@@ -25,9 +29,11 @@ class Autosave:
     def __init__(self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic) -> None:
         self._emit, self._clock = emit, clock
         self._lock = threading.Lock()
-        self._written: tuple[int, list[int]] | None = None
-        """tokens of the newest checkpoint, and the fragments in it"""
-        self._next_at = clock() + AUTOSAVE_S
+        self._written: list[str] = []
+        """digests of the states in the newest checkpoint"""
+        self._started_at = clock()
+        self._next_at = self._started_at + AUTOSAVE_S
+        self._early_bytes = EARLY_BYTES
 
     def is_due(self) -> bool:
         return self._clock() >= self._next_at
@@ -39,17 +45,26 @@ class Autosave:
         its text; `num_fragments`: of the run. A full disk is a warning, and training goes on."""
         with self._lock:
             began, states = self._clock(), averager.states()
-            newest = (min((state.tokens for state in states), default=-1), [state.fragment for state in states])
+            newest = [state.digest for state in states]
             self._next_at = began + AUTOSAVE_S
             if not states or newest == self._written:
                 return
             num_bytes = sum(state.weights.nbytes + sum(buffer.nbytes for buffer in state.buffers) for state in states)
-            self._next_at = began + max(AUTOSAVE_S, num_bytes / WRITTEN_BYTES_PER_S)
             try:
                 saved = Checkpoint(states, position(), averager.commits(states))
-                checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments)
-                self._written = newest
+                path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
+                self._written, num_bytes = newest, thinning.checkpoint_bytes(path)
+                thinning.thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
                 self._emit(Warning(f"a checkpoint was not written, training goes on: {error.summary}"))
             except OSError as error:  # an older checkpoint cannot be read
                 self._emit(Warning(f"a checkpoint was not written, training goes on: {error}"))
+            self._next_at = began + self._interval_s(num_bytes, began)
+
+    def _interval_s(self, num_bytes: int, now: float) -> float:
+        """Seconds until the next checkpoint, after one of `num_bytes`."""
+        interval_s = min(MAX_AUTOSAVE_S, 86_400 * num_bytes / BYTES_PER_DAY)
+        if now - self._started_at < interval_s and num_bytes <= self._early_bytes:
+            self._early_bytes -= num_bytes
+            interval_s = now - self._started_at
+        return max(AUTOSAVE_S, interval_s)

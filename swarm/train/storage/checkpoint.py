@@ -8,14 +8,14 @@
 A peer writes the fragments that it holds, and the manifest says which they are, and how many the run has. A peer that
 starts again with other fragments reads those that it still holds, and gets the rest from other peers.
 
-A checkpoint is written under a temporary name, synced, and renamed, so it is always whole. The newest three are kept.
-On a full disk older ones are deleted to make room, but never the newest. The newest one that verifies is loaded: the
-digest of each state is computed from what was read, so that a flipped bit never gets into the swarm.
+A checkpoint is written under a temporary name, synced, and renamed, so it is always whole. thinning.py decides which
+are kept. On a full disk older ones are deleted to make room, but never the newest. The newest one that verifies is
+loaded: the digest of each state is computed from what was read, so that a flipped bit never gets into the swarm.
 
-It holds the global state, which all peers agree on, and this peer's position in its text. A peer that leaves has put
-all that it learnt into a round before, so that it skips and repeats no text. After a crash it does, for at most what it
-draws in a round and a minute. Text that was drawn before the checkpoint and is in no commit is skipped, because drift
-is only in memory. Text that was drawn after the checkpoint is drawn again, even where a commit has it. The swarm still
+It holds the global state, which all peers agree on, and this peer's position in its text. A peer that leaves skips and
+repeats no text: what it has learnt is in a round or saved with its drift (paused.py). After a crash, text that was
+drawn before the checkpoint and is in no commit is skipped, because the drift of a running peer is only
+in memory. Text that was drawn after the checkpoint is drawn again, even where a commit has it. The swarm still
 counts every token once, because tokens are counted by commits, and a contribution is in exactly one.
 """
 
@@ -57,9 +57,12 @@ class Checkpoint:
     """written to the manifest, for `read_notes`"""
 
 
-def write_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int, keep: int = KEPT_CHECKPOINTS) -> Path:
+def write_checkpoint(
+    folder: Path, checkpoint: Checkpoint, *, num_fragments: int, keep: int | None = KEPT_CHECKPOINTS
+) -> Path:
     """Write a new checkpoint below `folder` and return its path. Raises HomeError; the newest older one is then still
-    there. `num_fragments`: of the run; a checkpoint may hold fewer."""
+    there. `num_fragments`: of the run; a checkpoint may hold fewer. `keep`: how many of the newest ones remain; None:
+    all that the disk has room for."""
     while True:
         try:
             path = add_checkpoint(folder, checkpoint, num_fragments=num_fragments)
@@ -71,7 +74,7 @@ def write_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int
             shutil.rmtree(kept[0], ignore_errors=True)
             if kept[0].exists():
                 raise
-    for old in all_checkpoints(folder)[:-keep]:
+    for old in all_checkpoints(folder)[:-keep] if keep else ():
         shutil.rmtree(old, ignore_errors=True)
     return path
 

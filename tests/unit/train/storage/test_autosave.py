@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import bisect
+import itertools
+import os
 import threading
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 
-from swarm.averaging.spares.keeper import WRITTEN_BYTES_PER_S
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.events import Event
-from swarm.train.storage import checkpoint
+from swarm.train.storage import checkpoint, thinning
 from swarm.train.storage.autosave import AUTOSAVE_S, Autosave
 from swarm.train.storage.checkpoint import Checkpoint
+
+DAY_S = 86_400
 
 
 class Books:
@@ -63,22 +68,71 @@ def test_only_what_is_new_is_written(tmp_path: Path) -> None:
     assert newest is not None and newest.states[0].version == 2 and newest.stream == {"position": 7}
 
 
-def test_a_small_model_once_a_minute_and_a_large_one_less_often(tmp_path: Path) -> None:
-    """400 million parameters a minute are 4.6 TB a day: a disk lasts four months."""
-    for numel in (256, 10**8):
-        peer = Peer(tmp_path / str(numel))
-        peer.books.state = replace(peer.books.state, weights=torch.ones(1).expand(numel))  # takes no memory
-        assert not peer.saving.is_due()
-        peer.now = AUTOSAVE_S
-        assert peer.saving.is_due()
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(checkpoint, "write_checkpoint", lambda *_, **__: None)
+def times_of_checkpoints(folder: Path, monkeypatch: pytest.MonkeyPatch, num_bytes: int, days: int) -> list[float]:
+    """When a peer that commits all the time writes checkpoints of that size."""
+    peer, times = Peer(folder), list[float]()
+    monkeypatch.setattr(checkpoint, "write_checkpoint", lambda *_, **__: times.append(peer.now))
+    monkeypatch.setattr(thinning, "checkpoint_bytes", lambda path: num_bytes)
+    monkeypatch.setattr(thinning, "thin_out", lambda folder: None)
+    for peer.now in range(0, days * DAY_S, 20):
+        if peer.saving.is_due():
+            peer.goes_on()
             peer.write()
-        wait_s = max(AUTOSAVE_S, 4 * numel / WRITTEN_BYTES_PER_S)
-        peer.now += 0.99 * wait_s
-        assert not peer.saving.is_due()
-        peer.now += 0.02 * wait_s
-        assert peer.saving.is_due()
+    return times
+
+
+@pytest.mark.parametrize("num_bytes", [10**6, 10**8, 10**9, 24 * 10**8, 5 * 10**9, 7 * 10**9, 50 * 10**9])
+def test_a_day_has_under_30_gb_of_checkpoints_or_at_most_four(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, num_bytes: int
+) -> None:
+    times = times_of_checkpoints(tmp_path, monkeypatch, num_bytes, days=2)
+    most = max(bisect.bisect_left(times, start + DAY_S) - index for index, start in enumerate(times))
+    assert most * num_bytes < 30e9 or most <= 4
+    assert times[0] == AUTOSAVE_S and max(b - a for a, b in itertools.pairwise(times)) <= 6.5 * 3600
+
+
+def test_a_small_model_once_a_minute_and_a_large_one_often_at_first(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert times_of_checkpoints(tmp_path, monkeypatch, 10**7, days=1) == list(range(60, DAY_S, 60))
+    assert times_of_checkpoints(tmp_path, monkeypatch, 5 * 10**8, days=1)[:7] == [60, 120, 240, 480, 960, 1920, 3840]
+
+
+def test_a_round_of_one_fragment_is_new_although_another_has_fewer_tokens(tmp_path: Path) -> None:
+    peer, saving = Peer(tmp_path), Autosave(pytest.fail)
+    behind = replace(peer.books.state, fragment=1, tokens=1)
+    books: Any = SimpleNamespace(states=lambda: [peer.books.state, behind], commits=peer.books.commits)
+    for _ in range(2):
+        saving.write(tmp_path, books, dict, num_fragments=2)
+        peer.goes_on()
+    assert len(checkpoint.all_checkpoints(tmp_path)) == 2
+
+
+def test_older_checkpoints_are_thinned_out_by_their_age(tmp_path: Path) -> None:
+    peer = Peer(tmp_path)
+    for minute in (0, 1, 2, 61, 62, 63, 64, 65):
+        peer.goes_on()
+        peer.write()
+        os.utime(checkpoint.all_checkpoints(tmp_path)[-1], (60 * minute, 60 * minute))
+    assert [int(path.name) for path in checkpoint.all_checkpoints(tmp_path)] == [1, 4, 6, 7, 8]
+
+
+def ages_after(minutes: int, *, room: int) -> list[int]:
+    """Ages in minutes of the checkpoints that remain if one is written every five minutes, and `room` fit."""
+    times: list[float] = []
+    for minute in range(0, minutes + 1, 5):
+        times.append(60.0 * minute)
+        times = [times[i] for i in sorted(thinning.checkpoints_to_keep(times, [1] * len(times), room))]
+    return [minutes - int(time) // 60 for time in reversed(times)]
+
+
+def test_there_is_a_way_back_by_minutes_hours_and_days_within_the_budget() -> None:
+    now = 16 * 1440 + 15 * 60 + 45
+    ages = ages_after(now, room=100)
+    assert ages[:7] == [0, 5, 10, 15, 25, 35, 45] and len(ages) <= 3 + 6 + 12 + 14
+    assert {45 + 60 * hours for hours in range(12)} | {945 + 1440 * days for days in range(14)} <= set(ages)
+    assert ages_after(1440 + 945, room=5) == [0, 5, 10, 45, 945]
+    assert ages_after(1440 + 945, room=1) == [0, 5, 10], "the newest three, whatever the budget"
 
 
 def test_who_leaves_while_a_checkpoint_is_written_loses_neither(
