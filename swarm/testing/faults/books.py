@@ -114,7 +114,7 @@ class Books:
 
         def noted(opening_id: str, version: int, **options: Any) -> OfferedContribution:
             contribution = contribute(opening_id, version, **options)
-            self.offers[opening_id, peer.id] = Offer(peer.process.name, contribution, contribution.tokens)
+            self.offers[opening_id, peer.id] = Offer(peer.account, contribution, contribution.tokens)
             self.say(peer, f"offers {contribution.tokens} to {opening_id[:6]} for version {version}")
             return contribution
 
@@ -164,7 +164,7 @@ class Books:
         ledger.adopt = noted  # type: ignore[method-assign]
 
     def _moved(self, peer: Peer, ledger: Ledger, left: GlobalState) -> None:
-        new, name = ledger.state, peer.process.name
+        new, name = ledger.state, peer.account
         before, after = self._path_to(left.digest), self._path_to(new.digest)
         abandoned = before.keys() - after.keys()
         ours, theirs = [before[key] for key in abandoned], [after[key] for key in after.keys() - before.keys()]
@@ -181,6 +181,7 @@ class Books:
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
         own = sum(peer.id in commit.contributions for commit in ours)
         is_forgotten = max(len(ours), len(theirs)) >= remembered or own > (ledger._absorbed.maxlen or 0)
+        is_forgotten |= own > 0 and peer.account != peer.process.name  # committed contributions do not survive a pause
         if is_forgotten or (name, new.fragment) in self.forgone:
             step = self.steps.get(new.digest)
             counted = ledger.pending_tokens + (step.own.get(name, 0) if step is not None else 0)
@@ -240,15 +241,15 @@ class Books:
         step = self.steps.get(ledger.state.digest)
         if step is None and ledger.state.version:
             raise Broken(f"I1: {peer.process.name} is at {ledger.state.digest[:6]}, which no commit leads to")
-        committed = step.own.get(peer.process.name, 0) if step is not None else 0
+        committed = step.own.get(peer.account, 0) if step is not None else 0
         trained = peer.trained[fragment]
-        forgone = self.forgone.get((peer.process.name, fragment))
+        forgone = self.forgone.get((peer.account, fragment))
         if committed + ledger.pending_tokens + (forgone or 0) != trained:
             raise Broken(
                 f"I2: {peer.process.name} has trained {trained} tokens; {committed} are in its history at version "
                 f"{ledger.state.version}, {ledger.pending_tokens} pending"
             )
-        if weights and forgone is None:
+        if weights and forgone is None and not peer.has_estimated_drift:
             self._check_weights(peer, fragment, step)
 
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
@@ -257,7 +258,7 @@ class Books:
         wanted = held.work.pseudo_gradient(held.ledger.state.weights)
         if held.ledger._feedback is not None:
             wanted += held.ledger._feedback.read()
-        for opening_id in step.openings.get(peer.process.name, ()) if step is not None else ():
+        for opening_id in step.openings.get(peer.account, ()) if step is not None else ():
             contribution = self.offers[opening_id, peer.id].contribution
             if isinstance(contribution, SentContribution):
                 wanted += contribution.decode_sent()

@@ -45,13 +45,14 @@ def _episode(dice: random.Random, count: int, at_s: float, for_s: float) -> list
     if dice.random() < 0.5 and 0 not in away:
         away = {0, *sorted(away)[1:]}
     side = tuple(sorted(away))
-    kind = dice.choice(("partition", "partition", "off", "off", "asleep", "storm"))
+    kind = dice.choice(("partition", "partition", "off", "paused", "paused", "asleep", "storm"))
     if kind == "partition":
         return [Cut(at_s, side, for_s)]
     if kind == "storm":  # rounds fail half-way as the partition begins
         return [Storm(at_s, dice.uniform(0.1, 0.4), 4.0), Cut(at_s + 3.0, side, for_s)]
     faults: list[Fault] = [
-        Crash(at_s, peer, dice.randrange(80), for_s) if kind == "off" else Freeze(at_s, peer, dice.randrange(80), for_s)
+        Freeze(at_s, peer, dice.randrange(80), for_s) if kind == "asleep"
+        else Crash(at_s, peer, dice.randrange(80), for_s, is_clean=kind == "paused")
         for peer in side
     ]
     if dice.random() < 0.6:  # they are back before their network is

@@ -19,6 +19,7 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
+from swarm.averaging.state.unfinished import UnfinishedWork
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
@@ -60,6 +61,8 @@ class Disk:
     """that it has had so far"""
     left: list[set[str]] = field(default_factory=list)
     """digests of the states in each history that it has left"""
+    paused: tuple[Peer, dict[int, UnfinishedWork]] | None = None
+    """the process that has paused, and its drift by fragment"""
 
     def keep_left_history(self, states: Sequence[GlobalState], tokens: int) -> Path:
         self.left.append({state.digest for state in states})
@@ -93,8 +96,12 @@ class Peer(Endpoint):
         self.around, self.key, self.disk, self.name, self.holds = around, key, disk, name, holds
         disk.processes += 1
         self.events: list[Event] = []
+        self.account = process.name
+        """under which the books count its tokens; a process that continues after a pause takes over the one before"""
         self.trained = dict.fromkeys(holds, 0)
-        """tokens of this process, by fragment"""
+        """tokens of that account, by fragment"""
+        self.has_estimated_drift = False
+        """it has paused in the middle of a round, whose contribution it then only knows approximately"""
         self.steps = dict.fromkeys(holds, 0)
         self.learns = {index: self._learns(index) for index in holds}
         self.on_status: Callable[[str, Status], None] = lambda peer_id, status: None
@@ -137,6 +144,16 @@ class Peer(Endpoint):
         self.averager = Averager(context, layouts, states, self.parameters)
         self.averager.remember(self.disk.commits)
         self.averager.synchroniser.departures.keep = self.disk.keep_left_history
+        if self.disk.paused is not None:
+            self._resume(*self.disk.paused)
+            self.disk.paused = None
+
+    def _resume(self, before: Peer, unfinished: dict[int, UnfinishedWork]) -> None:
+        self.account, self.learns = before.account, before.learns
+        self.trained, self.steps = before.trained, before.steps
+        self.has_estimated_drift = before.has_estimated_drift or any(w.open_contributions for w in unfinished.values())
+        for index, ledger in self.averager.ledgers().items():
+            ledger.resume(unfinished[index])
 
     # -- a peer's life ----------------------------------------------------------------------------------------------
 
@@ -188,6 +205,10 @@ class Peer(Endpoint):
             states = self.averager.states()
             self.disk.states |= {state.fragment: state for state in states}
             self.disk.commits |= self.averager.commits(states)
+
+    def save_for_pause(self) -> None:
+        self.save()
+        self.disk.paused = self, {index: ledger.unfinished() for index, ledger in self.averager.ledgers().items()}
 
     async def at_boundary(self, function: Callable[[], T]) -> T:
         done: asyncio.Future[T] = self.around.loop.create_future()

@@ -20,6 +20,8 @@ class Crash:
     peer: int
     steps: int
     back_s: float | None
+    is_clean: bool = False
+    """it is a pause: the process saves its checkpoint and its drift, and the next one continues with them"""
 
 
 @dataclass(frozen=True)

@@ -181,7 +181,9 @@ class Story:
 
     def crash(self, fault: Crash, peer: Peer) -> None:
         if not peer.process.dead:
-            self.books.say(peer, f"dies at its step {peer.process.steps}")
+            self.books.say(peer, f"{'pauses' if fault.is_clean else 'dies'} at its step {peer.process.steps}")
+            if fault.is_clean:
+                peer.save_for_pause()
             peer.kill()
             if fault.back_s is not None:
                 self.coming_back += 1
@@ -357,7 +359,8 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     outcome.commits, outcome.simulated_s = len(books.steps), loop.time() - START_S
     outcome.versions = max((state.version for state in states), default=0)
     outcome.left_histories = sum(len(disk.left) for disk in story.disks)
-    outcome.tokens_trained = sum(sum(peer.trained.values()) for peer in books.peers)
+    trained = {peer.account: sum(peer.trained.values()) for peer in books.peers}
+    outcome.tokens_trained = sum(trained.values())
     newest = {state.fragment: state.tokens for state in sorted(states, key=lambda state: state.tokens)}
     outcome.tokens_lost = outcome.tokens_trained - sum(newest.values())
     return outcome

@@ -3,6 +3,7 @@ start."""
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from swarm.train.holding import held_model
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage import checkpoint
 from swarm.train.storage.left_histories import keep_left_history
+from swarm.train.storage.paused import PausedState
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
 from swarm.units import format_count
 
@@ -32,6 +34,8 @@ class RestoredState:
     """how far the model is and where it comes from; on a second line, for `-v`, the versions"""
     stream_position: dict[str, Any] = field(default_factory=dict)
     """where this peer was in its text"""
+    paused: PausedState | None = None
+    """None in `sync` runs, which have neither drift nor inner optimizers"""
 
 
 def restore_state(
@@ -74,12 +78,18 @@ def restore_state(
     held.states |= states
     held_model.load_states(held, states.values())
 
+    paused = PausedState(folder, warn=warn) if run.averaging.mode == "local" else None
+    position = saved.stream if saved is not None else {}
+
     async def join() -> tuple[Averager, int]:
+        nonlocal position
         averager = Averager(context, held.layouts, held.states, dict(held.model.named_parameters()))
         averager.keep_spares(disk, layouts)
         averager.set_valid_starts(trusted)
         averager.synchroniser.departures.keep = partial(keep_left_history, folder, run.fragments)
         averager.remember(saved.commits if saved is not None else {})
+        if paused is not None:  # before the download, which finds out what became of open contributions
+            position = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers()) or position
         averager.synchroniser.rebuild_with(Rebuilder(
             context, averager.synchroniser, held.all_fragments, layouts,
             own=lambda: {state.fragment: state for state in averager.states()},
@@ -103,4 +113,4 @@ def restore_state(
     tokens = min(state.tokens for state in averager.states())
     model = f"the model after {format_count(tokens)} tokens" if tokens else "the initial model"
     summary = f"{model}: {origin}{one}\nversions of the fragments: {versions}"
-    return RestoredState(averager, summary, saved.stream if saved is not None else {})
+    return RestoredState(averager, summary, position, paused)

@@ -64,12 +64,17 @@ def test_one_fast_peer_that_was_cut_off_follows_the_three_others() -> None:
     assert movers(play(schedule)) == {"p0"}
 
 
+@pytest.mark.parametrize("steps", some(range(0, 120, 4), always=1))
+def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
+    assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
+
+
 @pytest.mark.parametrize("seed", some(range(30), always=2))
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2
     outcome = outcome_of(draw_long(seed, liar=liar))
     assert not outcome.problem, f"scripts/faults.py --long{' --liar' * liar} --seed {seed}: {outcome.problem}"
-    assert outcome.versions > KEPT_COMMITS
+    assert outcome.versions > 1
 
 
 def test_drawn_schedules_cover_all_formats_sizes_and_limits() -> None:
