@@ -25,8 +25,7 @@ async def tell_alive_peers(directory: PeerDirectory) -> None:
 
 
 async def hand_over(averager: Averager, directory: PeerDirectory) -> int:
-    """Called after training has ended. Returns the number of tokens that are lost, because no round took them in
-    time."""
+    """Called after training has ended. Returns the number of tokens that no round took in time."""
     await directory.exchange_all_statuses()
     await averager.wait_until_committed(deadline_s=FINAL_ROUND_S)
     loop = asyncio.get_running_loop()
