@@ -62,6 +62,8 @@ class Offer:
     process: str
     contribution: Contribution
     tokens: int
+    held_back: torch.Tensor | None = None
+    """what its reducers did not use, and so stayed in the drift (format 3)"""
 
 
 @dataclass(frozen=True)
@@ -110,7 +112,7 @@ class Books:
         self.log.append(f"{now:8.3f}  {name:6}{text}")
 
     def _watch_offers(self, peer: Peer, ledger: Ledger) -> None:
-        contribute, mark_sent = ledger.contribute, ledger.mark_sent
+        contribute, mark_sent, absorb = ledger.contribute, ledger.mark_sent, ledger._absorb
 
         def noted(opening_id: str, version: int, **options: Any) -> OfferedContribution:
             contribution = contribute(opening_id, version, **options)
@@ -125,7 +127,13 @@ class Books:
             offer = self.offers[opening_id, peer.id]
             offer.contribution = ledger._contributions.get(opening_id, offer.contribution)
 
+        def noted_absorbed(contribution: Contribution) -> None:
+            absorb(contribution)
+            held_back = contribution.all_values() - contribution.absorbed_values()
+            self.offers[contribution.opening_id, peer.id].held_back = held_back if held_back.any() else None
+
         ledger.contribute, ledger.mark_sent = noted, noted_sent  # type: ignore[method-assign]
+        ledger._absorb = noted_absorbed  # type: ignore[method-assign]
 
     def _watch_steps(self, peer: Peer, applier: Applier) -> None:
         """A commit is known from the moment on at which its state is: it may be on a disk before it is in a history."""
@@ -178,10 +186,12 @@ class Books:
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which fewer have worked on")
         if abandoned and not any(abandoned & digests for digests in peer.disk.left):
             raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")
+        mine = [self.offers[share.opening, peer.id] for commit in ours if (share := commit.contributions.get(peer.id))]
+        # of a contribution that was used in part, that part of its quantised values returns to the drift
+        peer.has_estimated_drift |= any(offer.held_back is not None for offer in mine)
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
-        own = sum(peer.id in commit.contributions for commit in ours)
-        is_forgotten = max(len(ours), len(theirs)) >= remembered or own > (ledger._absorbed.maxlen or 0)
-        is_forgotten |= own > 0 and peer.account != peer.process.name  # committed contributions do not survive a pause
+        is_forgotten = max(len(ours), len(theirs)) >= remembered or len(mine) > (ledger._absorbed.maxlen or 0)
+        is_forgotten |= bool(mine) and peer.account != peer.process.name  # a pause keeps no committed contributions
         if is_forgotten or (name, new.fragment) in self.forgone:
             step = self.steps.get(new.digest)
             counted = ledger.pending_tokens + (step.own.get(name, 0) if step is not None else 0)
@@ -259,11 +269,14 @@ class Books:
         if held.ledger._feedback is not None:
             wanted += held.ledger._feedback.read()
         for opening_id in step.openings.get(peer.account, ()) if step is not None else ():
-            contribution = self.offers[opening_id, peer.id].contribution
+            offer = self.offers[opening_id, peer.id]
+            contribution = offer.contribution
+            if offer.held_back is not None:
+                wanted -= offer.held_back
             if isinstance(contribution, SentContribution):
                 wanted += contribution.decode_sent()
             else:
-                wanted += contribution.absorbed_values()
+                wanted += contribution.all_values()
         learnt = peer.learns[fragment] * peer.steps[fragment]
         off = float((wanted - learnt).abs().max())
         if off > CLOSE + FEEDBACK_ERROR * float(learnt.max()):

@@ -101,7 +101,7 @@ class Peer(Endpoint):
         self.trained = dict.fromkeys(holds, 0)
         """tokens of that account, by fragment"""
         self.has_estimated_drift = False
-        """it has paused in the middle of a round, whose contribution it then only knows approximately"""
+        """its drift is right only up to a quantisation error, as after a pause in the middle of a round"""
         self.steps = dict.fromkeys(holds, 0)
         self.learns = {index: self._learns(index) for index in holds}
         self.on_status: Callable[[str, Status], None] = lambda peer_id, status: None
