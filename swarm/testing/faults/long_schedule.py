@@ -7,11 +7,12 @@ One peer starts the run and the others join through it, as in a real swarm.
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule, Storm
 
 KEPT_COMMITS = 12
-ROUND_S = 1.2
+ROUND_S, CROWD_ROUND_S = 1.2, 5.0
 FIRST_FAULT_S = 25.0
 """by then every peer has joined and contributed"""
 MAX_PEERS = 40
@@ -29,14 +30,19 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
         faults += _episode(dice, count, at_s, for_s)
         at_s += for_s + dice.uniform(25.0, 45.0)
     format = dice.choice((2, 3) if liar else (1, 2, 2, 3, 3))
-    return Schedule(
+    schedule = Schedule(
         seed=seed, holds=((0,),) * count, little=tuple(dice.random() < 0.1 for _ in range(count)),
         every_s=tuple(dice.choice((0.1, 0.5, 0.5, 1.0, 3.0)) for _ in range(count)), bits=dice.choice((4, 4, 8, 32)),
         loss=0.0 if is_crowd else dice.choice((0.0, 0.0, 0.0, 0.005)), twice=dice.choice((0.0, 0.02)),
         delay_s=dice.choice((0.01, 0.05)), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
-        places=dice.choice((8, 64)) if is_crowd else 64, protected=format > 1, newest_format=format == 3, liar=liar,
+        protected=format > 1, newest_format=format == 3, liar=liar,
         large=dice.random() < 0.25, kept_commits=KEPT_COMMITS, round_s=ROUND_S,
     )
+    if not is_crowd:
+        return schedule
+    if count < MAX_PEERS:  # all are members, and the fragment has parts for eight of them
+        return replace(schedule, rows=(104,), round_s=CROWD_ROUND_S)
+    return replace(schedule, places=8, kept_contributors=16, round_s=CROWD_ROUND_S)  # like 320 peers with 64 places
 
 
 def _episode(dice: random.Random, count: int, at_s: float, for_s: float) -> list[Fault]:

@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass
 
 from swarm.averaging.commits.history import KEPT_COMMITS
+from swarm.averaging.state.contributor_history import MAX_ENTRIES
 from swarm.averaging.state.policy import MAX_MEMBERS
 
 QUIET_S = 2.0
@@ -89,6 +90,10 @@ class Schedule:
     """a protected run is of format 3"""
     kept_commits: int = KEPT_COMMITS
     """commits, and contributions of its own, that a peer keeps"""
+    kept_contributors: int = MAX_ENTRIES
+    """in a state's list of recent contributors"""
+    rows: tuple[int, ...] = (24, 16)
+    """of the matrix of each fragment, which has 40 columns"""
     round_s: float = 3.5
     """the swarm trains the tokens of a round in about this time"""
 

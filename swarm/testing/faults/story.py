@@ -17,7 +17,7 @@ from functools import partial
 from unittest import mock
 
 from swarm.averaging.commits import history
-from swarm.averaging.state import policy
+from swarm.averaging.state import contributor_history, policy
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
@@ -43,18 +43,23 @@ SETTLE_S = 120.0
 QUIET_S = 70.0
 """the longest deadline that a peer at rest may still have, for a contribution that nobody wants any more"""
 LOOK_S = 1.0
-LAYOUTS: tuple[FragmentLayout, ...] = tuple(
-    fragment_layout(FragmentSpec(index, (index, index + 1), (
-        TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
-        TensorSpec(f"{index}.matrix", (rows, 40), needs_more_bits=False),
-    ))) for index, rows in enumerate((24, 16))
-)
-ROUND_BYTES = {
-    bits: compress.most_bytes(LAYOUTS[0].num_fine_blocks, LAYOUTS[0].num_blocks - LAYOUTS[0].num_fine_blocks, bits)
-    for bits in (4, 8, 32)
-}
-"""of the results of a round"""
-STARTS = tuple(initial_state(index, start_of(layout), 1) for index, layout in enumerate(LAYOUTS))
+
+
+def layouts_with(rows: tuple[int, ...]) -> tuple[FragmentLayout, ...]:
+    return tuple(
+        fragment_layout(FragmentSpec(index, (index, index + 1), (
+            TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
+            TensorSpec(f"{index}.matrix", (count, 40), needs_more_bits=False),
+        ))) for index, count in enumerate(rows)
+    )
+
+
+def starts_of(layouts: tuple[FragmentLayout, ...]) -> tuple[GlobalState, ...]:
+    return tuple(initial_state(index, start_of(layout), 1) for index, layout in enumerate(layouts))
+
+
+LAYOUTS = layouts_with(Schedule.rows)
+STARTS = starts_of(LAYOUTS)
 KEYS = [Keypair(bytes([number]) * 32) for number in range(1, MAX_PEERS + 1)]
 
 
@@ -98,10 +103,8 @@ class Story:
                 tokens_per_round=int(schedule.round_s / fragments * sum(TOKENS / step for step in schedule.every_s)),
             ),
         )
-        starts: tuple[GlobalState, ...] = STARTS[:fragments]
-        self.around = Surroundings(
-            loop, self.network, run, LAYOUTS[:fragments], starts, self.dice, self.books.watch
-        )
+        layouts = layouts_with(schedule.rows[:fragments])
+        self.around = Surroundings(loop, self.network, run, layouts, starts_of(layouts), self.dice, self.books.watch)
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""
         self.coming_back = 0
@@ -144,7 +147,9 @@ class Story:
 
     def keep(self, number: int) -> Retention:
         keep = MINIMAL_RETENTION if self.schedule.little[number] else FULL_RETENTION
-        return replace(keep, results_bytes=ROUND_BYTES[self.schedule.bits]) if self.schedule.large else keep
+        fine, blocks = self.around.layouts[0].num_fine_blocks, self.around.layouts[0].num_blocks
+        round_bytes = compress.most_bytes(fine, blocks - fine, self.schedule.bits)
+        return replace(keep, results_bytes=round_bytes) if self.schedule.large else keep
 
     def alive(self) -> list[Peer]:
         return [peer for _, peer in sorted(self.peers.items()) if not peer.process.dead]
@@ -348,6 +353,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     with (
         mock.patch.object(policy, "MAX_MEMBERS", schedule.places),
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
+        mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
     ):
         loop = play(told, random.Random(f"loop {schedule.seed}"))

@@ -52,11 +52,11 @@ def test_a_step_that_is_not_the_same_everywhere(monkeypatch: pytest.MonkeyPatch)
 def test_tokens_that_are_taken_off_and_weights_that_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Ledger.apply
 
-    def forgets(self: Ledger, state: GlobalState, opening_id: str, *, included: bool) -> None:
+    def forgets(self: Ledger, state: GlobalState, opening_id: str, **options: Any) -> None:
         contribution = self._contributions.get(opening_id)
         if contribution is not None and state.version == 2:
             self._contributions[opening_id] = replace(contribution, values=torch.zeros_like(contribution.values))
-        apply(self, state, opening_id, included=included)
+        apply(self, state, opening_id, **options)
 
     monkeypatch.setattr(Ledger, "apply", forgets)
     assert "of the first weight" in outcome_of(CALM).problem
@@ -64,7 +64,7 @@ def test_tokens_that_are_taken_off_and_weights_that_are_not(monkeypatch: pytest.
 
 def test_a_commit_that_is_taken_for_one_without_us(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Ledger.apply
-    monkeypatch.setattr(Ledger, "apply", lambda self, state, key, *, included: apply(self, state, key, included=False))
+    monkeypatch.setattr(Ledger, "apply", lambda self, state, key, **options: apply(self, state, key, included=False))
     assert outcome_of(CALM).problem.startswith("I2: ")
 
 
