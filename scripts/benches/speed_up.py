@@ -149,11 +149,11 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             key = f"{options.task} {what} {canonical_json(run).decode().replace(str(folder), '')}"
             if (found := kept.figures(key)) is None:
                 kept.keep(key, found := {"curve": train(Trial(run, task, folder))})
-            print(f"  seed {seed}  {what}: {found['curve'][-1]}", flush=True)
+            print(f"  seed {seed}  {what}, rate {run.train.learning_rate}: {found['curve'][-1]}", flush=True)
             return list(found["curve"])
 
         def baseline(factors: str, seed: int) -> Curve:
-            curve = curve_of(as_baseline(chosen, factors), seed, f"baseline {factors}", Trial.alone)
+            curve = curve_of(as_baseline(chosen, factors), seed, "baseline", Trial.alone)
             return [{**point, "seconds": point["seconds"] / tokens_per_s} for point in curve]
 
         best = min(options.baselines, key=lambda factors: baseline(factors, 0)[-1]["loss"])

@@ -17,6 +17,7 @@ from swarm.config import (
     DataConfig,
     LoraConfig,
     ModelConfig,
+    PhaseConfig,
     RunConfig,
     SourceConfig,
     TrainConfig,
@@ -46,11 +47,12 @@ WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
 PEER_BETAS = (0.5, 0.998)
 """A peer takes few steps between two rounds, so its first moment must follow quickly. It sees a rare token less often
 than one process would, so its second moment must remember for longer"""
-LORA_RATE, LORA_RATE_SIZE, RATE_EXPONENT = 5e-4, 10_000_000, 0.3
+LORA_RATE, LORA_RATE_SIZE, RATE_EXPONENT = 7e-4, 10_000_000, 0.35
 """LoRA's learning rate for a model whose layers times squared width are this size (135 M parameters), and the power by
-which it falls with that size: 1.5e-4 for 8 B parameters"""
+which it falls with that size: 1.7e-4 for 8 B parameters"""
 LORA_LEARNING_RATES = 10
 """LoRA's learning rate, as a multiple of the one for all weights (https://thinkingmachines.ai/blog/lora/)"""
+HIGHEST_LORA_RATE, HIGHEST_FULL_RATE = 1e-3, 2e-4
 FP32_BASE_PARAMETERS = 200_000_000
 """a smaller base whose weights are not stored in bfloat16 stays exact"""
 BASE_MEMORY_SHARE = 0.5
@@ -92,6 +94,8 @@ def choose_settings(
         name=text.name, model=ModelConfig(source=model), tokenizer=model, format=3,
         data=None if chat else data, sources={"chats": chats} if chat else {},
     ))
+    if any(source.format not in ("text", "chat") for source in run.sources.values()):
+        run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     config = architecture(run)
     text_config = config.get_text_config()
     size = measure_text(run, load_tokenizer(run, rows=text_config.vocab_size), LocalFiles())
@@ -110,7 +114,8 @@ def choose_settings(
 
 def choose_rate(*, layers: int, width: int, lora: bool) -> float:
     rate = LORA_RATE * (LORA_RATE_SIZE / (layers * width**2)) ** RATE_EXPONENT
-    return float(f"{min(rate, 4 * LORA_RATE) / (1 if lora else LORA_LEARNING_RATES):.2g}")
+    rate = min(rate, HIGHEST_LORA_RATE) if lora else min(rate / LORA_LEARNING_RATES, HIGHEST_FULL_RATE)
+    return float(f"{rate:.2g}")
 
 
 def choose_base(parameters: int, *, is_bf16: bool, memory_bytes: int) -> str:

@@ -23,10 +23,11 @@ def test_epochs_that_are_asked_for_hold_for_a_tiny_text_too():
     assert [choose_steps(500, most=512, epochs=epochs).total_tokens for epochs in (0.5, 1, 20)] == [250, 500, 10_000]
 
 
-@pytest.mark.parametrize("layers, width, rate", [(2, 16, 2e-3), (6, 128, 2e-3), (30, 576, 5e-4), (32, 4096, 1.5e-4)])
-def test_a_larger_model_gets_a_lower_rate(layers, width, rate):
-    assert choose_rate(layers=layers, width=width, lora=True) == rate
-    assert choose_rate(layers=layers, width=width, lora=False) == pytest.approx(rate / 10)
+@pytest.mark.parametrize("layers, width, rates", [
+    (6, 128, [1e-3, 2e-4]), (30, 576, [7e-4, 7e-5]), (32, 4096, [1.7e-4, 1.7e-5]),
+])
+def test_a_larger_model_gets_a_lower_rate(layers, width, rates):
+    assert [choose_rate(layers=layers, width=width, lora=lora) for lora in (True, False)] == rates
 
 
 @pytest.mark.parametrize("is_bf16, parameters, gigabytes, base", [
