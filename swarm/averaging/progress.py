@@ -15,7 +15,7 @@ from swarm.averaging.commits.messages import Commit
 MAX_EXTRAPOLATION_S = 3.0
 STALE_S = 2.5
 """a status takes no longer than this to arrive"""
-FORGET_S = 600.0
+FORGET_HOLDER_S = 600.0
 """a peer that has been silent for this long is forgotten"""
 MOST_LEFT = 4
 """a peer is doubted that kept back more than this many times the tokens that it gave; see `HolderProgress`"""
@@ -51,7 +51,7 @@ class HolderProgress:
         if known is not None and known.version > version and now - known.heard_at < STALE_S:
             return  # sent before a commit that it was part of; a later one would mean that it went back
         if known is None:
-            self._entries = {key: entry for key, entry in self._entries.items() if now - entry.heard_at < FORGET_S}
+            self._entries = {key: old for key, old in self._entries.items() if now - old.heard_at < FORGET_HOLDER_S}
         believed = known.believed if known is not None else math.inf
         self._entries[peer_id] = _Entry(version, digest, pending, tokens_per_s, now, leaving, believed)
 

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from swarm.averaging.commits.history import COMMITS_AT_ONCE
-from swarm.averaging.progress import FORGET_S, HolderProgress
+from swarm.averaging.progress import FORGET_HOLDER_S, HolderProgress
 from swarm.averaging.state.ledger import MIN_SET_ASIDE
 from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import Tell, learn, open_round, opener_of, stay_in_touch
@@ -59,6 +59,6 @@ def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -
 
 def test_peers_that_have_been_silent_for_long_are_forgotten() -> None:
     progress = HolderProgress(tokens_per_round=100)
-    for peer_id, now in (("gone", 0.0), ("here", FORGET_S), ("new", FORGET_S + 1)):
+    for peer_id, now in (("gone", 0.0), ("here", FORGET_HOLDER_S), ("new", FORGET_HOLDER_S + 1)):
         progress.on_status(peer_id, version=1, digest="a", pending=5, tokens_per_s=0.0, leaving=False, now=now)
     assert progress.peers_at("a", ["gone", "here", "new"]) == ["here", "new"]
