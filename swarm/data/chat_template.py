@@ -1,20 +1,26 @@
 """Chats as text, by the tokenizer's own chat template: a model learns them as it is asked later.
 
-Templates differ in what they take. System messages that a template refuses (Gemma) go before the user's next words, and
-tool calls that it leaves out become part of the answer.
+Every answer follows exactly the prompt that the template writes for it at inference, and ends with a stop token.
+text/template_traits.py finds out what a template keeps, and text/template_fitting.py rewrites the rest.
 """
 
 from __future__ import annotations
 
-import json
 import os
+import re
+from functools import cached_property
 from typing import Any, NamedTuple
 
-from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.chat_rows import is_learnt
-from swarm.data.text.messages import Message
+from swarm.data.text.cell_values import Note, ignore_note
+from swarm.data.text.chat_tokens import BREAK, ChatTokens, Spans
+from swarm.data.text.messages import REASONING, Message
+from swarm.data.text.template_fitting import fit_chat, think_block
+from swarm.data.text.template_traits import THINKING_OPTIONS, TemplateTraits, with_reasoning
+from swarm.data.text.turns import Turns
+from swarm.errors import ConfigError
 
 PLAIN = (
     "{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
@@ -22,84 +28,133 @@ PLAIN = (
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
 """for tokenizers without a chat template"""
-_ANSWER = "forty-two"
-"""a text that no template has"""
+TURNS_AT_ONCE = 32
+"""Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
+_MARK = "\ufdd1"
+_OPEN_THOUGHT = re.compile(r"<([\w:]*think\w*)>\s*\Z")
+_END_OF_CALL = r"<\|(call\||eom_id\||eom\||tool_response)>"
+_HEADER_CHARS = 20
 
 
 class ChatText(NamedTuple):
     text: str
-    answers: tuple[tuple[int, int], ...]
+    """to be tokenised by `ChatTemplate.tokens`, since control tokens inside messages are escaped"""
+    answers: Spans
     """the parts [first, last) of it, in characters, that the assistant says, with what ends its turn"""
 
 
 class ChatTemplate:
-    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
-        """`tokenizer`: with a chat template."""
-        self._tokenizer = tokenizer
-        self._has_tool_calls = "tool_calls" in str(tokenizer.chat_template)
-        self._has_system = True
-        try:
-            self._render([{"role": "system", "content": "a"}, {"role": "user", "content": "b"}], None)
-        except TemplateError:
-            self._has_system = False
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
+        """`tokenizer`: with a chat template. `note` is told of each change that the user should know of."""
+        self._tokenizer, self._note, self._traits = tokenizer, note, TemplateTraits(tokenizer)
+        self.tokens = ChatTokens(tokenizer, lambda: self._traits.two_turns)
 
     def write(self, chat: dict[str, Any]) -> list[ChatText]:
         """The whole chat as one text. There are several where the template writes earlier turns in another way once
         others follow, as some do with reasoning: each answer then stands after what its prompt will be.
 
-        Raises TemplateError for a chat that the template refuses."""
-        messages, tools = self._fitting(chat["messages"]), chat.get("tools")
-        found: list[ChatText] = []
-        for index, message in enumerate(messages):
-            if index == 0 or not is_learnt(message):  # nobody has asked for a greeting
-                continue
-            asked = self._render(messages[:index], tools, is_question=True)
-            text = self._render(messages[: index + 1], tools)
-            answer = len(os.path.commonprefix([asked, text])), len(text)  # noqa: RUF071 - characters, not folders
-            if found and text.startswith(found[-1].text):
-                found[-1] = ChatText(text, (*found[-1].answers, answer))
-            else:
-                found.append(ChatText(text, (answer,)))
-        return found
+        Raises TemplateError for a chat that the template refuses, and ConfigError if it can write none."""
+        escaped = self.tokens.escape(chat)
+        if escaped != chat:
+            self._note("control tokens inside messages are learnt as ordinary text")
+        messages, tools = fit_chat(escaped["messages"], escaped.get("tools"), self._traits, self._note)
+        turns = Turns(messages)
+        if len(turns) <= TURNS_AT_ONCE:
+            return self._write(messages, tools)
+        blocks = [
+            text for first in range(0, len(turns), TURNS_AT_ONCE)
+            for text in self._write(turns.excerpt(first, min(first + TURNS_AT_ONCE, len(turns)), context=2), tools)
+        ]
+        return self._joined(blocks, messages, tools) or blocks
 
     def write_question(self, messages: list[Message]) -> str:
-        """The chat up to where the assistant begins to speak. Raises TemplateError for a chat that the template
-        refuses."""
-        return self._render(self._fitting(messages), None, is_question=True)
+        """The chat up to where the assistant begins to speak. Raises the errors of `write`."""
+        return self._traits.render(*fit_chat(messages, None, self._traits, self._note), is_question=True)
+
+    def question_ids(self, messages: list[Message]) -> list[int]:
+        """The same as token ids, in which control tokens inside messages stay text, as in training."""
+        return self.tokens.encode(self.write_question(self.tokens.escape(messages))).ids
 
     def end_of_turn(self) -> int | None:
         """The special token that ends what the assistant says; None if the template has none there, or takes no plain
         question and answer."""
-        chat = [{"role": "user", "content": "?"}, {"role": "assistant", "content": _ANSWER}]
         try:
-            _, _, rest = self._render(chat, None).rpartition(_ANSWER)
-        except TemplateError:
+            ids = self.tokens.encode(self._traits.after_answer).ids
+        except ConfigError:
             return None
-        ids = self._tokenizer(rest, add_special_tokens=False, split_special_tokens=False)["input_ids"]
-        special = self._tokenizer.added_tokens_decoder
-        return next((token for token in ids if token in special), None)
+        added = self._tokenizer.added_tokens_decoder
+        return next((token for token in ids if token in added and added[token].content.strip()), None)
 
-    def _render(self, messages: list[Message], tools: Any, *, is_question: bool = False) -> str:
-        text = self._tokenizer.apply_chat_template(
-            messages, tools=tools, tokenize=False, add_generation_prompt=is_question
-        )
-        assert isinstance(text, str)
-        return text
+    @cached_property
+    def _stop(self) -> re.Pattern[str]:
+        """Matches the tokens at which generation ends. A tool call may have its own."""
+        added, end = self._tokenizer.added_tokens_decoder, self.end_of_turn()
+        stops = [str(self._tokenizer.eos_token), *([] if end is None else [added[end].content])]
+        return re.compile("|".join([*map(re.escape, stops), _END_OF_CALL]))
 
-    def _fitting(self, messages: list[Message]) -> list[Message]:
-        """The messages as the template takes them."""
-        found: list[Message] = []
-        before = ""
-        for message in messages:
-            if not self._has_system and message["role"] == "system":
-                before += message["content"] + "\n\n"
+    def _write(self, messages: list[Message], tools: Any) -> list[ChatText]:
+        found: list[ChatText] = []
+        for index, message in enumerate(messages):
+            if index == 0 or not is_learnt(message):  # nobody has asked for a greeting
                 continue
-            if before and message["role"] == "user":
-                message, before = {**message, "content": before + message["content"]}, ""
-            if not self._has_tool_calls and message.get("tool_calls"):
-                message = {**message, "content": _with_calls(message)}
-            found.append(message)
+            asked, answer = self._prompt_and_answer(messages[:index], message, tools)
+            text = asked + answer
+            span = len(asked), len(text)
+            if found and asked.startswith(found[-1].text):
+                found[-1] = ChatText(text, (*found[-1].answers, span))
+            else:
+                found.append(ChatText(text, (span,)))
         return found
+
+    def _prompt_and_answer(self, before: list[Message], message: Message, tools: Any) -> tuple[str, str]:
+        reasoning = message.get(REASONING, "")
+        options = self._traits.reasoning_options if reasoning else {}
+        if options is None:  # the template would drop it
+            message, options = with_reasoning(message, ""), THINKING_OPTIONS
+        else:
+            reasoning = ""
+
+        def render(*last: Message) -> str:
+            text = self._traits.render([*before, *last], tools, is_question=not last, **options)
+            return text.replace("\\ufdd0", BREAK)  # as JSON in ASCII spells it
+
+        asked, text = render(), render(message)
+        thought = _OPEN_THOUGHT.search(asked[-40:])
+        if text.startswith(asked) and not reasoning and (not thought or f"</{thought[1]}>" in text[len(asked) :]):
+            answer = text[len(asked) :]
+        else:
+            answer = _answer_in(text, render({**message, "content": _MARK + message["content"]}), asked, message)
+            if thought:
+                own_end = re.search(rf"</{thought[1]}>\s*\Z", text[: len(text) - len(answer)][-40:])
+                end = own_end[0] if own_end else f"\n</{thought[1]}>\n\n"
+                answer = (reasoning or message.get(REASONING, "")) + end + answer
+            elif reasoning:
+                answer = think_block(reasoning) + answer
+        return asked, self._stopped(answer, asked)
+
+    def _stopped(self, answer: str, asked: str) -> str:
+        """The answer with a stop token, and without the header of a further answer that some templates always add."""
+        stops = list(self._stop.finditer(answer))
+        if not stops:
+            self._note("the chat template ends answers without a stop token: the end-of-text token is added")
+            return answer + str(self._tokenizer.eos_token)
+        rest = answer[stops[-1].end() :]
+        return answer[: stops[-1].end()] if rest.strip() and asked.endswith(rest) else answer
+
+    def _joined(self, blocks: list[ChatText], messages: list[Message], tools: Any) -> list[ChatText]:
+        """The whole chat with the answers of its blocks; empty if the template does not write them the same there."""
+        learnt = [index for index, message in enumerate(messages) if index and is_learnt(message)]
+        if not learnt:
+            return []
+        whole = "".join(self._prompt_and_answer(messages[: learnt[-1]], messages[learnt[-1]], tools))
+        answers: list[tuple[int, int]] = []
+        for text, spans in blocks:
+            begin = max(0, spans[0][0] - _HEADER_CHARS)
+            at = whole.find(text[begin:], max(0, answers[-1][1] - _HEADER_CHARS) if answers else 0)
+            if at < 0:
+                return []
+            answers += [(first - begin + at, last - begin + at) for first, last in spans]
+        return [ChatText(whole, tuple(answers))]
 
 
 def plain_template(*, start: bool) -> str:
@@ -107,8 +162,16 @@ def plain_template(*, start: bool) -> str:
     return "{{ bos_token }}" + PLAIN if start else PLAIN
 
 
-def _with_calls(message: Message) -> str:
-    """The message's text and its tool calls, as Hermes and Qwen write them."""
-    calls = [call.get("function", call) if isinstance(call, dict) else call for call in message["tool_calls"]]
-    written = [f"<tool_call>\n{json.dumps(call, ensure_ascii=False)}\n</tool_call>" for call in calls]
-    return "\n".join(filter(None, [message["content"], *written]))
+def _answer_in(text: str, marked: str, asked: str, message: Message) -> str:
+    """The end of `text` that is its last `message`, without the header. `marked`: the same text with `_MARK` before the
+    content."""
+    _, mark, rest = marked.rpartition(_MARK)
+    if mark and all(call["function"]["name"] in rest for call in message.get("tool_calls", ())):
+        return rest[len(rest) - _shared_length(rest[::-1], text[::-1]) :]
+    shared = _shared_length(asked, text)  # calls stand before the content, or in its place
+    tag = re.search(r"<[^<>\s]*\Z", text[:shared])
+    return text[tag.start() if tag and shared < len(asked) else shared :]
+
+
+def _shared_length(one: str, other: str) -> int:
+    return len(os.path.commonprefix([one, other]))  # noqa: RUF071 - characters, not folders

@@ -13,7 +13,7 @@ from swarm.data.few_shot import SampleGroup, render_prompt_and_answer
 from swarm.data.objectives import make_objective
 from swarm.data.sample import Objective, TrainingExample
 from swarm.data.special_tokens import SpecialTokens
-from swarm.data.tokenizer import tokenise_texts
+from swarm.data.tokenizer import tokenise_answers, tokenise_texts
 
 
 class ExampleMaker(Protocol):
@@ -30,7 +30,7 @@ class WordedExamples:
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
         texts = [render_prompt_and_answer(group, rng) for group in groups]
         prompts = tokenise_texts([prompt for prompt, _ in texts], self._tokenizer)
-        answers = tokenise_texts([answer for _, answer in texts], self._tokenizer, starts=False)
+        answers = tokenise_answers(texts, self._tokenizer)
         for (asked, _), prompt, answer in zip(texts, prompts, answers, strict=True):
             ids = np.concatenate([prompt, answer])
             yield from self._objective.examples(ids, rng, prompt=len(prompt) if asked else 0)

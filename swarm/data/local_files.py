@@ -216,6 +216,8 @@ class FilesBelow(LocalFiles):
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
         top, matches = super()._match(pattern, may_enter)
         found, ending = list(islice(filter(self.may_read, matches), MAX_FILES + 1)), Path(pattern).suffix
+        if not found and self._only is not None and len(self._patterns) == 1:
+            return self._only.parent, [self._only]
         is_one_file = len(self._patterns) == 1 and ending and not split_pattern(pattern)[1]
         if found or self._folder is None or not is_one_file or self._leads_inside(pattern):
             return top, found

@@ -41,17 +41,17 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
                 chars += len(text)
                 longest = max(longest, len(text))
                 if sample_chars < SAMPLE_CHARS:
-                    part = text[:SAMPLE_CHARS]
-                    sample_chars += len(part)
-                    if sample.prompt == CHAT:
-                        part = _written_chat(sample.text, template)
-                    sample_tokens += len(tokenise_texts([part], tokenizer)[0]) + 1  # and the end of the text
+                    part = text if sample.prompt == CHAT else text[:SAMPLE_CHARS]
+                    written = _written_chat(sample.text, template) if sample.prompt == CHAT else part
+                    measured = written[:SAMPLE_CHARS]
+                    sample_chars += len(part) * len(measured) // max(1, len(written))
+                    sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text
     tokens_per_char = sample_tokens / max(1, sample_chars)
     return TextSize(documents, round(chars * tokens_per_char), round(longest * tokens_per_char))
 
 
 def _written_chat(text: str, template: ChatTemplate | None) -> str:
-    """The chat as the model sees it; as it is, where the template refuses it or the JSON was cut."""
+    """The chat as the model sees it; as it is, where it is empty or the template refuses it."""
     try:
         chat = json.loads(text)
         if "completion" in chat:

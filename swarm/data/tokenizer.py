@@ -18,6 +18,7 @@ from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedToken
 from swarm.config import RunConfig
 from swarm.data.chat_template import plain_template
 from swarm.data.sample import Ids
+from swarm.data.text.chat_tokens import EncodedText, encode_continuation
 from swarm.data.tokenizer_files import has_tokenizer_of, tokenizer_folder
 from swarm.errors import ConfigError, one_line
 from swarm.hub_answer import HubAnswer, find_hub_answer
@@ -152,6 +153,27 @@ def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, 
     ids = tokenizer(list(texts), add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
     before = start_ids(tokenizer) if starts else []
     return [np.asarray([*before, *document], dtype=np.int32) for document in ids]
+
+
+def tokenise_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedTokenizerBase) -> list[Ids]:
+    """Token ids of the answer of each (prompt, answer). They follow those of the prompt, which is tokenised by itself
+    as at inference, without anything in between."""
+    answers = tokenise_texts([answer for _, answer in pairs], tokenizer, starts=False)
+    if not _adds_space(tokenizer):
+        return answers
+
+    def encode(text: str) -> EncodedText:
+        return EncodedText(tokenizer.encode(text, add_special_tokens=False, verbose=False), [])
+
+    return [
+        np.asarray(encode_continuation(answer, encode).ids, dtype=np.int32) if prompt else alone
+        for (prompt, answer), alone in zip(pairs, answers, strict=True)
+    ]
+
+
+def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Whether each text gets a space in front, as with the tokenizers of Llama 2 and Mistral."""
+    return "".join(tokenizer.tokenize("a")).startswith(("\u2581", "\u0120"))
 
 
 def start_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:

@@ -57,11 +57,11 @@ def test_a_completion_is_learnt_as_it_is_with_its_end() -> None:
     assert learnt(tokenizer, example) == ["  blue.\n</s>"]
 
 
-def test_a_long_chat_is_cut_and_parts_without_an_answer_are_left_out() -> None:
+def test_a_long_chat_is_cut_and_keeps_its_answers() -> None:
     tokenizer = letter_tokenizer()
     asked = {"role": "user", "content": "x" * 100}
-    found = examples_of(tokenizer, {"messages": [asked, SAID, asked, SAID]}, length=40)
-    assert all(len(example.tokens) <= 40 and example.answers for example in found)
+    found = examples_of(tokenizer, {"messages": [asked, SAID, asked, SAID]}, length=80)
+    assert all(len(example.tokens) <= 80 and example.answers for example in found)
     assert "".join(part for example in found for part in learnt(tokenizer, example)) == " Paris.<|end|>" * 2
 
 

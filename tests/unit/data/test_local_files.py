@@ -139,8 +139,9 @@ def test_a_file_of_ones_own_may_have_another_name(home: Path) -> None:
     assert read("~/notes/c.txt", "~/letters.txt") == read("~/notes/c.txt", "~/**/*.txt") == ["notes/c.txt"]
     (home / "notes" / "letters.txt").write_text("c")
     assert read("~/notes", "~/letters.txt") == ["notes/letters.txt"]
+    assert read("~/notes/c.txt", "~/letters.md") == read("~/notes/c.txt", "~/notes/a.txt") == ["notes/c.txt"]
     with pytest.raises(ConfigError, match="no file matches"):
-        read("~/notes/c.txt", "~/letters.md")
+        read("~/notes/c.txt", "~/letters.md", "~/more.md")
 
 
 def test_a_run_that_reads_no_files_needs_no_folder() -> None:

@@ -1,0 +1,100 @@
+"""Token ids of written chats. Control tokens that were typed inside a message stay text, and a prompt has the tokens
+that it has at inference, whatever follows it."""
+
+from __future__ import annotations
+
+import json
+import re
+from bisect import bisect_left
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from tokenizers import Tokenizer
+from transformers import PreTrainedTokenizerBase
+
+BREAK = "\ufdd0"
+"""A Unicode noncharacter. Inside the name of a token it keeps the tokenizer from matching it, and is then removed."""
+_CONTENT_TAGS = re.compile(r"</?(think|tools|tool_call|tool_response)>")
+"""data sets write these into content on purpose"""
+_ANCHORS = ("\n", ".", "0")
+Spans = tuple[tuple[int, int], ...]
+
+
+class EncodedText(NamedTuple):
+    ids: list[int]
+    offsets: list[tuple[int, int]]
+
+
+class ChatTokens:
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, plain_chat: Callable[[], str]) -> None:
+        """`plain_chat()`: an ordinary chat as the tokenizer's template writes it."""
+        self._tokenizer, self._plain_chat = tokenizer, plain_chat
+
+    def escape(self, value: Any) -> Any:
+        """`value` with a `BREAK` in each control token of its texts."""
+        if isinstance(value, str):
+            return self._control.sub(lambda found: found[0][0] + BREAK + found[0][1:], value)
+        if isinstance(value, dict):
+            return {self.escape(key): self.escape(item) for key, item in value.items()}
+        return [self.escape(item) for item in value] if isinstance(value, list) else value
+
+    def encode(self, text: str) -> EncodedText:
+        if BREAK in text:
+            encoding = self._spelling.encode(text, add_special_tokens=False)
+            return EncodedText(encoding.ids, encoding.offsets)
+        found = self._tokenizer(
+            text, add_special_tokens=False, split_special_tokens=False, return_offsets_mapping=True, verbose=False
+        )
+        return EncodedText(found["input_ids"], found["offset_mapping"])
+
+    def encode_answers(self, text: str, answers: Spans) -> tuple[list[int], Spans]:
+        """(token ids, `answers` in tokens instead of characters). No token reaches from a prompt into its answer."""
+        ids, offsets = self.encode(text)
+        starts = [start for start, _ in offsets]
+        cuts = [first for first, _ in answers if _may_join(text, first, offsets[bisect_left(starts, first) - 1][1])]
+        if cuts:
+            ids, starts = [], []
+            for begin, end in zip([0, *cuts], [*cuts, len(text)], strict=True):
+                part = encode_continuation(text[begin:end], self.encode) if begin else self.encode(text[:end])
+                ids += part.ids
+                starts += [min(begin + start, end - 1) for start, _ in part.offsets]
+        return ids, tuple((bisect_left(starts, first), bisect_left(starts, last)) for first, last in answers)
+
+    @cached_property
+    def _control(self) -> re.Pattern[str]:
+        """Tokens that mark texts and turns. Other added tokens are left alone: users add them to be learnt."""
+        tokenizer, plain = self._tokenizer, self._plain_chat()
+        source = str(tokenizer.chat_template)
+        names = {tokenizer.bos_token, tokenizer.eos_token, tokenizer.pad_token, tokenizer.unk_token} | {
+            token.content for token in tokenizer.added_tokens_decoder.values()
+            if (token.special and token.content in source) or (token.content[:1] in "<[" and token.content in plain)
+        }
+        control = [str(name) for name in names if name and len(name) > 2 and not _CONTENT_TAGS.fullmatch(name)]
+        return re.compile("|".join(map(re.escape, sorted(control))) or "(?!)")
+
+    @cached_property
+    def _spelling(self) -> Tokenizer:
+        """A copy of the tokenizer that removes each `BREAK` after it has matched its added tokens."""
+        core = json.loads(self._tokenizer.backend_tokenizer.to_str())
+        remove = {"type": "Replace", "pattern": {"String": BREAK}, "content": ""}
+        core["normalizer"] = {"type": "Sequence", "normalizers": [remove, *filter(None, [core["normalizer"]])]}
+        core["truncation"] = core["padding"] = None
+        for token in core["added_tokens"]:
+            token["normalized"] = False
+        return Tokenizer.from_str(json.dumps(core))
+
+
+def encode_continuation(text: str, encode: Callable[[str], EncodedText]) -> EncodedText:
+    """The tokens of a text that continues another one: without the space that SentencePiece puts before a text."""
+    for anchor in _ANCHORS:
+        before, (ids, offsets) = encode(anchor).ids, encode(anchor + text)
+        if before and ids[: len(before)] == before:
+            return EncodedText(ids[len(before) :], [(max(0, a - 1), b - 1) for a, b in offsets[len(before) :]])
+    return encode(text)
+
+
+def _may_join(text: str, at: int, previous_end: int) -> bool:
+    """Whether a token may span this position. Offsets alone do not tell, since some tokenizers trim spaces off them."""
+    pair = text[at - 1 : at + 1]
+    return len(pair) == 2 and (previous_end > at or pair[0] == " " or (pair[0].isspace() and pair[1].isspace()))

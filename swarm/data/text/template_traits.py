@@ -1,0 +1,169 @@
+"""What a chat template does with each part of a chat, found by small probes that are rendered on first use."""
+
+from __future__ import annotations
+
+import datetime
+import json
+import re
+from functools import cached_property, lru_cache
+from typing import Any
+
+from jinja2 import TemplateError
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.text.messages import REASONING, Message
+from swarm.errors import ConfigError, one_line
+
+TEMPLATE_DATE = datetime.datetime(2025, 1, 1, 12)
+"""what templates get as the current time, so that all peers have the same tokens on every day"""
+THINKING_OPTIONS = {"enable_thinking": True, "thinking": True}
+PROBE_QUESTION, PROBE_ANSWER = "probe-question", "probe-answer"
+_EXTRA = "probe-extra"
+_ASKED, _SAID = {"role": "user", "content": PROBE_QUESTION}, {"role": "assistant", "content": PROBE_ANSWER}
+_PARAMETERS = {"type": "object", "properties": {"key": {"type": "string", "description": "a"}}, "required": ["key"]}
+_TOOL = {"type": "function", "function": {"name": "probe_tool", "description": "a", "parameters": _PARAMETERS}}
+
+
+class TemplateTraits:
+    def __init__(self, tokenizer: PreTrainedTokenizerBase) -> None:
+        self._tokenizer = tokenizer
+
+    def render(self, messages: list[Message], tools: Any = None, *, is_question: bool = False, **options: Any) -> str:
+        """Raises TemplateError for a chat that the template refuses, and ConfigError if it refuses a plain one."""
+        return self._render(messages, tools, self.needs_parts, add_generation_prompt=is_question, **options)
+
+    @cached_property
+    def needs_parts(self) -> bool:
+        """Whether content must be a list of parts, as for many models that also take pictures.
+
+        Raises ConfigError if the template loses a plain question or answer in either form."""
+        why = "the question or the answer is missing in what it writes"
+        for as_parts in (False, True):
+            try:
+                asked = self._render([_ASKED], None, as_parts, add_generation_prompt=True)
+                if PROBE_QUESTION in asked and PROBE_ANSWER in self._render([_ASKED, _SAID], None, as_parts):
+                    return as_parts
+            except TemplateError as error:
+                why = why if as_parts else one_line(error)
+        raise ConfigError(
+            "the tokenizer's chat template cannot write a question and its answer", why=why,
+            do="correct its chat_template.jinja, or use another tokenizer",
+        )
+
+    @cached_property
+    def two_turns(self) -> str:
+        """A chat of two questions and answers, or of one if the template takes no more."""
+        return self._try([_ASKED, _SAID] * 2) or self.render([_ASKED, _SAID])
+
+    @cached_property
+    def after_answer(self) -> str:
+        return self.render([_ASKED, _SAID]).rpartition(PROBE_ANSWER)[2]
+
+    @cached_property
+    def has_system(self) -> bool:
+        return _EXTRA in self._try([{"role": "system", "content": _EXTRA}, _ASKED], is_question=True)
+
+    @cached_property
+    def has_later_system(self) -> bool:
+        first, later = ({"role": "system", "content": f"{_EXTRA}-{number}"} for number in "12")
+        return self._try([first, _ASKED, _SAID, later, _ASKED], is_question=True).count(_EXTRA) == 2
+
+    @cached_property
+    def has_developer(self) -> bool:
+        return _EXTRA in self._try([{"role": "developer", "content": _EXTRA}, _ASKED], is_question=True)
+
+    @cached_property
+    def has_tools(self) -> bool:
+        return "probe_tool" in self._try([_ASKED], [_TOOL], is_question=True)
+
+    @cached_property
+    def argument_type(self) -> type | None:
+        """The type in which the template takes the arguments of a call; None if it does not write calls."""
+        for kind in (dict, str):
+            text = self._try([_ASKED, _calling(kind)])
+            if "probe_tool" in text and _EXTRA in text and "{'key'" not in text:  # Python's repr is not JSON
+                return kind
+        return None
+
+    @cached_property
+    def has_parallel_calls(self) -> bool:
+        return self._try([_ASKED, _calling(self.argument_type, count=2)]).count(_EXTRA) == 2
+
+    @cached_property
+    def has_text_beside_calls(self) -> bool:
+        return PROBE_ANSWER in self._try([_ASKED, {**_calling(self.argument_type), "content": PROBE_ANSWER}])
+
+    @cached_property
+    def takes_any_call_id(self) -> bool:
+        return bool(self._try([_ASKED, _calling(self.argument_type, call_id="a")]))
+
+    @cached_property
+    def has_results_after_calls(self) -> bool:
+        return self._has_results(_calling(self.argument_type))
+
+    @cached_property
+    def has_results_after_text(self) -> bool:
+        return self._has_results(_SAID)
+
+    @cached_property
+    def reasoning_options(self) -> dict[str, bool] | None:
+        """The options with which the template writes an answer's reasoning after its prompt; None if it does not."""
+        for options in ({}, THINKING_OPTIONS):
+            asked = self._try([_ASKED], is_question=True, **options)
+            text = self._try([_ASKED, with_reasoning(_SAID, _EXTRA)], **options)
+            if asked and text.startswith(asked) and _EXTRA in text:
+                return options
+        return None
+
+    @cached_property
+    def keeps_think_tags(self) -> bool:
+        """Whether the template knows nothing of reasoning, and writes it like any other content."""
+        content = f"<think>\n{_EXTRA}\n</think>\n\n{PROBE_ANSWER}"
+        asked = self.render([_ASKED], is_question=True)
+        text = self._try([_ASKED, {**_SAID, "content": content}])
+        return content in text and text.startswith(asked) and "think>" not in asked and self.reasoning_options is None
+
+    def _has_results(self, before: Message) -> bool:
+        result = {"role": "tool", "content": "probe-result", "tool_call_id": "call00000", "name": "probe_tool"}
+        return "probe-result" in self._try([_ASKED, before, result], is_question=True)
+
+    def _try(self, messages: list[Message], tools: Any = None, **options: Any) -> str:
+        try:
+            return self.render(messages, tools, **options)
+        except TemplateError:
+            return ""
+
+    def _render(self, messages: list[Message], tools: Any, as_parts: bool, **options: Any) -> str:
+        if as_parts:
+            messages = [{**message, "content": [{"type": "text", "text": message["content"]}]} for message in messages]
+        try:
+            source = with_fixed_date(self._tokenizer.get_chat_template(tools=tools))
+            text = self._tokenizer.apply_chat_template(
+                messages, tools=tools, chat_template=source, tokenize=False, **options
+            )
+        except (TypeError, ValueError, LookupError, AttributeError, ArithmeticError, RecursionError) as error:
+            raise TemplateError(one_line(error)) from None  # Jinja passes on what an expression raises
+        assert isinstance(text, str)
+        return text
+
+
+@lru_cache
+def with_fixed_date(source: str) -> str:
+    """The template with a macro that hides the library's `strftime_now`. Functions cannot be passed to a template."""
+    if "strftime_now" not in source:
+        return source
+    directives = sorted({*re.findall(r"%-?[aAbBdeFHIjmMpSTuwyYzZ]", source)})
+    filters = "".join(f" | replace('{directive}', '{TEMPLATE_DATE.strftime(directive)}')" for directive in directives)
+    return "{% macro strftime_now(format) %}{{ format" + filters + " }}{% endmacro %}" + source
+
+
+def with_reasoning(message: Message, reasoning: str) -> Message:
+    """The message with its reasoning under each name that templates read."""
+    return {**message, **dict.fromkeys((REASONING, "thinking", "reasoning"), reasoning)}
+
+
+def _calling(kind: type | None, *, count: int = 1, call_id: str = "") -> Message:
+    arguments = {"key": _EXTRA}
+    function = {"name": "probe_tool", "arguments": json.dumps(arguments) if kind is str else arguments}
+    calls = [{"id": call_id or f"call{number:05}", "type": "function", "function": function} for number in range(count)]
+    return {"role": "assistant", "content": "", "tool_calls": calls}
