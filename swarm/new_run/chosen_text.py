@@ -3,9 +3,6 @@ path is answered at once."""
 
 from __future__ import annotations
 
-import contextlib
-import hashlib
-import os
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,10 +10,6 @@ from pathlib import Path
 from swarm.data.file_patterns import split_pattern
 from swarm.data.local_files import LocalFiles
 from swarm.errors import ConfigError
-from swarm.units import format_bytes
-
-HASHED_BYTES = 2**20
-"""Bytes at each end of a file that go into the fingerprint, so that a start does not wait for large files."""
 
 
 @dataclass(frozen=True)
@@ -31,18 +24,6 @@ class ChosenText:
     paths: tuple[Path, ...] = ()
     all_files: bool = False
     """as the key of a run config"""
-
-
-@dataclass(frozen=True)
-class TextFingerprint:
-    """Tells whether a text has changed between two starts."""
-
-    num_files: int
-    num_bytes: int
-    digest: str
-
-    def __str__(self) -> str:
-        return f"{self.num_files:,} file{'' if self.num_files == 1 else 's'}, {format_bytes(self.num_bytes)}"
 
 
 def choose_text(data: str, *, all_files: bool = False) -> ChosenText:
@@ -63,18 +44,6 @@ def choose_text(data: str, *, all_files: bool = False) -> ChosenText:
     fixed, _ = split_pattern(str(path))
     name, paths = run_name(fixed.name.partition(".")[0]), tuple(file for _, file in found)
     return ChosenText(name, with_tilde(str(path)), files.summary(), num_bytes, paths, all_files)
-
-
-def fingerprint_of(text: ChosenText) -> TextFingerprint:
-    digest = hashlib.sha256()
-    for path in text.paths:
-        digest.update(os.fsencode(path.name) + b"\0")
-        with contextlib.suppress(OSError), path.open("rb") as file:  # the readers report files that cannot be read
-            size = os.fstat(file.fileno()).st_size
-            digest.update(b"%d\0" % size + file.read(HASHED_BYTES))
-            file.seek(max(HASHED_BYTES, size - HASHED_BYTES))
-            digest.update(file.read(HASHED_BYTES))
-    return TextFingerprint(len(text.paths), text.num_bytes, digest.hexdigest())
 
 
 def run_name(text: str) -> str:

@@ -42,6 +42,8 @@ COMMENTS = {
     "train.total_tokens": "length of the run, for all peers together",
     "train.betas": "decay of AdamW's first and second moment",
     "train.weight_decay": "of matrices and embeddings",
+    "train.ramp_steps": "first steps of each peer, over which its learning rate rises",
+    "averaging.warm_steps": "steps until a new peer's work has its full weight",
     "averaging": "rounds, in which the peers combine what they have learnt",
     "averaging.adaptive": "rounds and steps follow the peers that are there",
     "averaging.tokens_per_round": "tokens of all peers between two rounds",
@@ -72,9 +74,9 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
 # file starts a new run from the weights in model.source. docs/run-config.md explains all settings.
 """
-    sections = ["\n".join(lines) for key, value in _entries(run, "") if (lines := [*_lines(key, value, "", comments)])]
-    sections.sort(key=lambda section: re.search("^ ", section, re.MULTILINE) is not None)  # single keys come first
-    return head + "".join(f"\n{section}\n" for section in sections)
+    entries = ["".join(f"{line}\n" for line in _lines(key, value, "", comments)) for key, value in _entries(run, "")]
+    sections = [entry for entry in entries if "\n " in entry]
+    return "\n".join([head, "".join(entry for entry in entries if entry not in sections), *sections])
 
 
 def _entries(section: Any, at: str) -> Iterator[tuple[str, Any]]:

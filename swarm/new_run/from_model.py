@@ -12,7 +12,7 @@ from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run
 from swarm.errors import ConfigError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
-from swarm.new_run.chosen_text import ChosenText, TextFingerprint, choose_text, fingerprint_of, with_tilde
+from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
 from swarm.new_run.run_files import (
     RunFile,
@@ -23,10 +23,13 @@ from swarm.new_run.run_files import (
     matching_files,
     options_of,
 )
-from swarm.units import format_count, format_ratio
+from swarm.units import format_bytes, format_count, format_ratio
 
 if TYPE_CHECKING:
     from swarm.data.text_size import TextSize
+
+TEXT_SIZE_TOLERANCE = 0.1
+"""Relative change in the size of the text up to which the length of its run still suits it."""
 
 
 def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warning], object]) -> PeerConfig:
@@ -35,13 +38,13 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
     assert config.data is not None, "parse_peer_config asks for it"
     text = choose_text(config.data, all_files=config.all_files)
     emit(Check("files", text.summary, 0.0))  # at once: what follows takes seconds
-    began, fingerprint = time.monotonic(), fingerprint_of(text)
-    file, warnings = find_run_file(config, home.path, text, fingerprint)
+    began = time.monotonic()
+    file, warnings = find_run_file(config, home.path, text)
     if file is None:
         run, size = run_from_model(config)
         file = add_run_file(
             home.path, run.name, lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=size.tokens),
-            options_of(config, text), fingerprint,
+            options_of(config, text), text.num_bytes,
         )
         remark = f"{format_ratio(run.train.total_tokens / max(1, size.tokens))} times your text"
     else:
@@ -53,13 +56,11 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
     return dataclasses.replace(config.without_model(), run=str(file.path), data=None)
 
 
-def find_run_file(
-    config: PeerConfig, home: Path, text: ChosenText, fingerprint: TextFingerprint
-) -> tuple[RunFile | None, list[str]]:
+def find_run_file(config: PeerConfig, home: Path, text: ChosenText) -> tuple[RunFile | None, list[str]]:
     """The file that this command has written before, if there is one, and warnings about it. Raises ConfigError where
     the file contradicts the command, or where a new file would replace one that the user has edited."""
     options, files = options_of(config, text), list_run_files(home, text.name)
-    found = matching_files(files, options, fingerprint, home=home, expected_peers=config.expected_peers)
+    found = matching_files(files, options, home=home, expected_peers=config.expected_peers)
     if not found:
         _refuse_to_pass_over_edits(files, options)
         return None, [_unused(file) for file in files if file.inputs is None or file.is_edited]
@@ -67,8 +68,11 @@ def find_run_file(
     check_sharing_options(config, run, str(file))
     edited = [other for other in files if other != file and other.is_edited and _is_for(other, options)]
     warnings = [_unused(other) for other in dict.fromkeys([*found[1:], *edited])]
-    if change := _text_change(file, text, fingerprint):
-        warnings.append(_changed_text_warning(change, file, run))
+    if change := _text_change(file, text):
+        warnings.append(
+            f"the length of this run was chosen for other text ({change}). To change it, set train.total_tokens in "
+            f"{file}, which starts a new run"
+        )
     return file, warnings
 
 
@@ -129,23 +133,11 @@ def _unused(file: RunFile) -> str:
     return f"{file} is not used by this command. To use that file: --new-swarm --run {file}"
 
 
-def _text_change(file: RunFile, text: ChosenText, now: TextFingerprint) -> str:
-    """How the text has changed since the file was written; empty if it has not."""
+def _text_change(file: RunFile, text: ChosenText) -> str:
+    """How the text differs from the one that the file was written for; empty if the file still suits it."""
     if file.inputs is None:
         newer = sum(path.stat().st_mtime > file.path.stat().st_mtime for path in text.paths)
-        return f"{newer:,} of {now.num_files:,} files were modified" if newer else ""
-    before = file.inputs.text
-    if before == now:
-        return ""
-    return f"still {now}, with other content" if str(before) == str(now) else f"was {before}; is {now}"
-
-
-def _changed_text_warning(change: str, file: RunFile, run: RunConfig) -> str:
-    changed = f"the text has changed since {file.path.name} was written ({change})"
-    if run.share_text:
-        return f"{changed}. Check that train.total_tokens in that file still suits it"
-    return (
-        f"{changed}. The run keeps its length: what is left of it reads the new text, and a complete run trains no "
-        "more. To train on all of it, run `swarm export FOLDER` and repeat this command with --model FOLDER. "
-        "To start again from the original weights, use another --home"
-    )
+        return f"{newer:,} of {len(text.paths):,} files were modified since" if newer else ""
+    before = file.inputs.text_bytes
+    is_alike = abs(text.num_bytes - before) <= TEXT_SIZE_TOLERANCE * before
+    return "" if is_alike else f"{format_bytes(before)}, now {format_bytes(text.num_bytes)}"

@@ -23,7 +23,7 @@ from swarm.forecast.outlook import forecast_stage
 from swarm.host.device import choose_device
 from swarm.host.memory import MemoryPlan
 from swarm.host.presets import run_file
-from swarm.new_run.chosen_text import choose_text, fingerprint_of
+from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.start_notes import describe_access
 from swarm.train.holding.planner import HoldingPlan, plan_holding
@@ -40,7 +40,7 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
         run = load_run(run_file(config.run))
     else:
         text = choose_text(str(config.data), all_files=config.all_files)
-        file, warnings = find_run_file(config, Path(config.home).expanduser().absolute(), text, fingerprint_of(text))
+        file, warnings = find_run_file(config, Path(config.home).expanduser().absolute(), text)
         run = run_from_model(config)[0] if file is None else load_run(file.path)
         if file is not None:
             yield from _item("run file", f"{file}, {'with your edits' if file.is_edited else 'from an earlier start'}")

@@ -1,7 +1,7 @@
 """The run files that `--model` has written into a home folder, and which of them a command means.
 
     run-files/letters.yaml         the run config, which the user may edit
-    run-files/letters.inputs.json  the options and the text that it was written for
+    run-files/letters.inputs.json  the options and the amount of text that it was written for
 
 A command finds its file by these inputs, so it resumes the same run whatever settings a later version would choose.
 A file without stored inputs is recognised by its content.
@@ -24,7 +24,7 @@ from swarm.config_reader import dataclass_from_dict
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
-from swarm.new_run.chosen_text import ChosenText, TextFingerprint, with_tilde
+from swarm.new_run.chosen_text import ChosenText, with_tilde
 
 RUN_FILES = "run-files"
 """Folder in the home folder."""
@@ -57,7 +57,7 @@ class RunOptions:
 @dataclass(frozen=True)
 class StoredInputs:
     options: RunOptions
-    text: TextFingerprint
+    text_bytes: int
     file_digest: str
     """SHA-256 of the run file as it was written"""
 
@@ -94,7 +94,7 @@ def list_run_files(home: Path, name: str) -> list[RunFile]:
 
 
 def add_run_file(
-    home: Path, name: str, content: Callable[[Path], str], options: RunOptions, text: TextFingerprint
+    home: Path, name: str, content: Callable[[Path], str], options: RunOptions, text_bytes: int
 ) -> RunFile:
     """Write `content(path)` and its inputs under the first name that is free. Raises HomeError."""
     folder = home / RUN_FILES
@@ -102,7 +102,7 @@ def add_run_file(
     paths = (folder / (f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml") for number in itertools.count(1))
     path = next(path for path in paths if not path.exists())
     written = content(path).encode()
-    inputs = StoredInputs(options, text, _digest(written))
+    inputs = StoredInputs(options, text_bytes, _digest(written))
     # the inputs first: without their run file they are ignored, so a crash between the two writes does no harm
     atomic_write(_inputs_path(path), json.dumps(dataclasses.asdict(inputs), indent=1).encode())
     atomic_write(path, written)
@@ -110,15 +110,12 @@ def add_run_file(
 
 
 def matching_files(
-    files: list[RunFile], options: RunOptions, text: TextFingerprint, *, home: Path, expected_peers: int | None
+    files: list[RunFile], options: RunOptions, *, home: Path, expected_peers: int | None
 ) -> list[RunFile]:
     """The files that a command with these options may mean, the most likely one first. Raises ConfigError where only a
     file that cannot be read may be meant."""
-    stored = [(file, file.inputs.text) for file in files if file.inputs is not None and file.inputs.options == options]
-    if options.share_text:  # other text is another run in any case, so it gets settings of its own
-        return [file for file, of in stored if of == text] or [file for file, _ in stored if file.is_edited][-1:]
-    if stored:
-        return [file for file, _ in stored]
+    if stored := [file for file in files if file.inputs is not None and file.inputs.options == options]:
+        return stored
     return _matching_by_content([file for file in files if file.inputs is None], options, home, expected_peers or 0)
 
 

@@ -17,7 +17,7 @@ from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import saved_runs
 from swarm.model.hf_folder import RUN_FILE
-from swarm.new_run.chosen_text import choose_text, fingerprint_of, with_tilde
+from swarm.new_run.chosen_text import choose_text, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
 from swarm.program import default_home, start_words
@@ -48,8 +48,7 @@ def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Chec
 def describe_access(run: RunConfig) -> str:
     if is_private(run):
         return "private: only people that you invite can join"
-    text = ", and gets your text" if run.share_text else ""
-    return f"open: anyone who has the address can join{text} (see --private)"
+    return "open: anyone who has the address can join (see --private)"
 
 
 def trained_tokens(home: Home, run: RunConfig) -> int:
@@ -67,7 +66,7 @@ def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
         return config
     with contextlib.suppress(OSError, SwarmError):  # the files may have changed since the start
         text = choose_text(str(config.data), all_files=config.all_files)
-        file, _ = find_run_file(config, home.path, text, fingerprint_of(text))
+        file, _ = find_run_file(config, home.path, text)
         if file is not None and (file.inputs is None or file.is_edited):
             return dataclasses.replace(config.without_model(), run=str(file.path))
     return config

@@ -142,29 +142,15 @@ def test_a_run_is_never_open_if_the_command_says_private(asked):
         assert advice in caught.value.do
 
 
-def test_changed_text_is_reported_and_the_run_is_kept(asked):
+@pytest.mark.parametrize("share_text", [False, True])
+def test_changed_text_keeps_its_run_and_is_reported_if_the_length_no_longer_suits_it(asked, share_text):
+    asked = replace(asked, share_text=share_text)
     file = start(asked)[0]
-    os.utime("letters/0.txt")
-    assert start(asked)[2] == []
-    edit(Path("letters/0.txt"), "Dear", "Deer")
-    assert "still 10 files, 39.6 kB, with other content" in start(asked)[2][0]
+    edit(Path("letters/0.txt"), "Dear", "Dearest")
+    assert start(asked)[::2] == (file, [])
     Path("letters/new.txt").write_text("News. " * 10_000)
     found, _, [warning] = start(asked)
-    assert found == file and "was 10 files, 39.6 kB; is 11 files, 99.6 kB" in warning and "swarm export" in warning
-
-
-def test_changed_shared_text_gets_settings_of_its_own_unless_the_file_is_edited(asked):
-    asked = replace(asked, share_text=True)
-    first = start(asked)[0]
-    Path("letters/new.txt").write_text("News. " * 10_000)
-    second = start(asked)[0]
-    assert load_run(second).train.total_tokens > load_run(first).train.total_tokens
-    Path("letters/new.txt").unlink()
-    assert start(asked)[::2] == (first, [])
-    edit(first, "join: open", "join: invite")
-    Path("letters/9.txt").unlink()
-    file, _, [warning] = start(asked)
-    assert file == first and "train.total_tokens" in warning
+    assert found == file and "(39.6 kB, now 99.6 kB)" in warning and "train.total_tokens" in warning
 
 
 def test_a_file_without_stored_inputs_is_recognised_by_its_content(asked):

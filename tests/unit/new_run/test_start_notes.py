@@ -40,7 +40,7 @@ def warnings(home, run, config=ONE_LINE):
 
 @pytest.mark.parametrize(("changes", "said"), [
     ({}, "open: anyone who has the address can join (see --private)"),
-    ({"access": AccessConfig(), "share_text": True}, "open: anyone who has the address can join, and gets your text"),
+    ({"access": AccessConfig()}, "open: anyone"),
     ({"access": AccessConfig(join="invite")}, "private: only people that you invite"),
 ])
 def test_the_start_says_who_can_join(home, changes, said):
