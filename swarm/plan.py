@@ -76,6 +76,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         costs_of,
         ddp_bytes,
         fewest_machines,
+        scaled_to,
     )
     from swarm.train.holding.planner import planner_of
 
@@ -84,6 +85,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             "speed and rounds can be forecast for `local` runs only", why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
+    run = scaled_to(run, replicas)
     costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     planner = dataclasses.replace(planner, least_in_flight=options.microbatches)
     needs = [fewest_machines(planner, machine) for machine, _ in machines]

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from swarm.averaging.state import scaling
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
 from swarm.config import PeerConfig, RunConfig
@@ -128,6 +129,20 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
         plan = roomiest.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
         table = plan.memory_plan.table()
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
+
+
+def scaled_to(run: RunConfig, replicas: int) -> RunConfig:
+    """The run with the tokens that this many equal peers really train, in all and between two rounds. Only those of an
+    adaptive run depend on the peers."""
+    if not run.averaging.adaptive:
+        return run
+    total, efficiency = run.train.total_tokens, scaling.efficiency(replicas)
+    phases = [replace(phase, tokens=phase.tokens and int(phase.tokens / efficiency)) for phase in run.phases[:-1]]
+    return replace(
+        run, train=replace(run.train, total_tokens=math.ceil(total / efficiency)),
+        averaging=replace(run.averaging, tokens_per_round=run.averaging.tokens_per_round * replicas),
+        phases=[*phases, *(replace(phase, tokens=None) for phase in run.phases[-1:])],
+    )
 
 
 def costs_of(run: RunConfig) -> Costs:

@@ -287,3 +287,12 @@ def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys):
         "machines"
     ]
     assert len(machine["peers"]) > 4 and min(peer["in_flight"] for peer in machine["peers"]) >= 4
+
+
+def test_an_adaptive_run_is_planned_with_the_tokens_that_its_peers_train(tmp_path, capsys):
+    file = run_file(
+        tmp_path, model={"config": SMALL}, fragments=2, format=3, train={"sequence_length": 64, "total_tokens": 10**6},
+        averaging={"adaptive": True, "tokens_per_round": 1000},
+    )
+    found = planned("--run", file, "--replicas", "8", "--memory", "8GB", capsys=capsys)
+    assert found["tokens"] == pytest.approx(1_700_000, abs=1) and found["rounds"] == 213
