@@ -212,7 +212,7 @@ def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
     """(what it is, the command, what else to know)"""
     title, command, notes = "Send this to a friend:", ready.join, [ready.to_add, ready.note]
     if ready.invite:
-        title, command = "Only invited people can join. This makes a line for a friend:", ready.invite
+        title, command = "Only invited people can join. The run's starter invites a friend with:", ready.invite
     elif ready.install.startswith("git clone"):
         title, command = "Send this to a friend. It installs swarm and joins:", ready.install
     elif ready.install:

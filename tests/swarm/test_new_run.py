@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from swarm.config import load_run
+from swarm.config import AccessConfig, PeerConfig, load_run
 from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.new_run.from_model import write_run_file
 from tests.swarm.support import RunPeer, peers_in_process, write_run
 from tests.unit.asking.support import TEXT, adapted
 
@@ -40,4 +42,21 @@ def test_a_friend_without_the_text_hears_it_before_the_state_is_downloaded(tmp_p
             friend.participant.join()
         assert "--data FOLDER" in caught.value.do
         assert "state" not in [event.as_json().get("name") for event in friend.events]
+        friend.close()
+
+
+@pytest.mark.slow
+def test_a_run_from_one_line_has_an_owner_and_is_joined_without_a_ticket(tmp_path: Path) -> None:
+    adapted(tmp_path / "model")
+    (tmp_path / "letters.txt").write_text("".join(f"Dear {number}, {TEXT * 5}\n\n" for number in range(100)))
+    asked = PeerConfig(new_swarm=True, model=f"{tmp_path}/model", data=f"{tmp_path}/letters.txt", share_text=True)
+    with Home.open(tmp_path / "starter") as home:
+        file = write_run_file(asked, home, lambda event: None).run
+    with peers_in_process() as make:
+        starter = make(tmp_path / "starter", new_swarm=True, run=file)
+        starter.participant.join()
+        starter.participant.start()
+        friend = make(tmp_path / "friend", initial_peers=starter.maddrs)
+        friend.participant.join()
+        assert friend.participant.run.access == AccessConfig(owner=starter.participant.network.peer_id, join="open")
         friend.close()
