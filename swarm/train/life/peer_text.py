@@ -19,7 +19,7 @@ from swarm.events import Check, Event, Warning
 from swarm.network.network import Network
 from swarm.train.life.arrive import SwarmEntry
 from swarm.train.life.shared_text import SharedText
-from swarm.train.life.text import vocabulary_of, open_text
+from swarm.train.life.text import open_text, vocabulary_of
 from swarm.train.life.text_origin import is_text_origin
 from swarm.train.life.text_watch import PassCounter, TextWatch
 

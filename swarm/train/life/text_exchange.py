@@ -34,9 +34,10 @@ from swarm.network.link import Link
 from swarm.network.network import Network
 from swarm.network.records import Strict, parse
 
-TEXT_CALLS, HELD_CALLS = CallRate(200.0, burst=200), CallRate(2.0, burst=10)
-TEXT_CHUNKS_AT_ONCE = 3
-"""enough for a line of 50 Mbit/s and 80 ms, and few enough that a round's messages do not wait long behind them"""
+TEXT_CALLS, HELD_CALLS = CallRate(400.0, burst=400), CallRate(2.0, burst=10)
+FEWEST_AT_ONCE, MOST_AT_ONCE, QUICK_FETCH_S = 2, 8, 0.5
+"""Requests under way. The larger number fills a line of 100 Mbit/s and 80 ms. It is used only while answers are quick,
+so that on a slow line a round's messages do not wait long behind chunks"""
 MANIFEST_PART_BYTES, MAX_UNREAD_BYTES = 2**18, 2**24
 TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
 """the deadline of a request is the first, and the time that its answer takes at the second"""
@@ -107,6 +108,7 @@ class TextFetcher:
         self._ask_again_at: dict[str, float] = {}
         """by peer id; infinite for a peer that has sent something wrong"""
         self._under_way: set[int] = set()
+        self._is_quick = False
 
     async def fetch_manifest(self, folder: Path, digest: str) -> ChunkStore | None:
         """An empty store with the run's manifest; None if no peer gives it now. Raises DiskFull and ConfigError."""
@@ -125,18 +127,21 @@ class TextFetcher:
         """Keep the store as full as `limit_bytes` allows, and within `max_bytes()`. Raises DiskFull."""
         indices = {chunk.digest: index for index, chunk in enumerate(store.manifest.chunks)}
 
-        async def work() -> None:
+        async def work(number: int) -> None:
             while True:
+                if store.is_complete or (number >= FEWEST_AT_ONCE and not self._is_quick):
+                    await asyncio.sleep(FETCH_POLL_S if number == 0 else QUICK_FETCH_S)
+                    continue
                 needed = [indices[chunk.digest] for chunk in store.wanted() if not store.has(chunk)]
-                found = None if store.is_complete else await self._choose(store, needed)
+                found = await self._choose(store, needed)
                 if found is not None:
                     await self._fetch(store, *found)
                     if found[1] in needed:
                         await asyncio.to_thread(store.shrink, max_bytes())
                 # the short pause keeps within the sender's rate on a fast line
-                await asyncio.sleep(FETCH_POLL_S if found is None else TEXT_CHUNKS_AT_ONCE / TEXT_CALLS.per_s)
+                await asyncio.sleep(FETCH_POLL_S if found is None else MOST_AT_ONCE / TEXT_CALLS.per_s)
 
-        workers = [asyncio.ensure_future(work()) for _ in range(TEXT_CHUNKS_AT_ONCE)]
+        workers = [asyncio.ensure_future(work(number)) for number in range(MOST_AT_ONCE)]
         try:
             await asyncio.gather(*workers)
         finally:
@@ -185,12 +190,13 @@ class TextFetcher:
             self._ask_again_at[peer_id] = time.monotonic() + OFFER_S
 
     async def _fetch(self, store: ChunkStore, peer_id: str, index: int) -> None:
-        chunk = store.manifest.chunks[index]
+        chunk, began = store.manifest.chunks[index], time.monotonic()
         self._under_way.add(index)
         try:
             body = await self._ask(peer_id, "text_chunk", {"index": index}, max_answer=max_compressed_bytes(chunk))
             await asyncio.to_thread(store.add, chunk, body)
             self.fetched_at = time.monotonic()
+            self._is_quick = self.fetched_at - began < QUICK_FETCH_S
         except NetworkError as error:
             self._failed(peer_id, error)
         finally:
