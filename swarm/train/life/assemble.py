@@ -31,6 +31,7 @@ class TrainingSetup:
     mover: Mover | None
     """None: the whole model is held"""
     tensors: HeldTensors
+    optimizers: OptimizerSet
 
 
 def set_up_training(
@@ -61,7 +62,7 @@ def set_up_training(
         )
         serving = network.run(serve(inner))
         whole = WholeModelTrainer(run, inner, text.open(), serving, averager, network, on_step=on_step)
-        return TrainingSetup(whole, None, tensors_of(held))
+        return TrainingSetup(whole, None, tensors_of(held), inner)
     optimizers, fragments = OptimizerSet(run, warn=warn, bits=mode.optimizer_bits), split_fragments(held)
     for fragment in fragments:
         optimizers.add(fragment.spec, fragment.parameters)
@@ -76,4 +77,4 @@ def set_up_training(
         network.peer_id, context, fragments, serving=span, target=plan.fragment_span, may_move=may_move,
         may_read_text=may_read_text,
     )
-    return TrainingSetup(trainer, mover, mover.tensors)
+    return TrainingSetup(trainer, mover, mover.tensors, optimizers)

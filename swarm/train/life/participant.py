@@ -59,7 +59,9 @@ from swarm.train.life.text_found import check_text_found
 from swarm.train.life.text_origin import sharing_checks
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.trainer import Trainer
+from swarm.train.optim.optimizers import OptimizerSet
 from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.paused import PausedState
 from swarm.units import format_bytes, format_layers
 
 PROGRESS_S = 1.0
@@ -101,6 +103,8 @@ class Participant:
         self._moving: concurrent.futures.Future[None] | None = None
         self._boundary = Boundary()
         self._saving = Autosave(bus.emit)
+        self._paused: PausedState | None = None
+        self._optimizers: OptimizerSet | None = None
         self._closing = threading.Lock()
 
     @property
@@ -216,7 +220,7 @@ class Participant:
         )
         disk = self.config.spare_disk if text.shared is None else text.shared.spare_disk()
         restored = restore_state(held, context, network, entry.folder, spare_disk=disk, spares_fit=plan.spares_fit)
-        self._status.averager = restored.averager
+        self._status.averager, self._paused = restored.averager, restored.paused
         self._check("state", restored.summary, began)
         is_whole = plan.fragment_span == (0, entry.run.fragments)
         self._text = LazyText(lambda: text.open(restored.stream_position, is_whole_model=is_whole))
@@ -233,6 +237,8 @@ class Participant:
     def start_averaging(self) -> None:
         """From now on this peer answers others and opens rounds; says how others can join."""
         network = self.network
+        if self._paused is not None:
+            self._paused.mark_used()
         if self.averager is not None:
             network.run(self._start_averager(self.averager))
         line = JoinLine(self.entry, network, self.home, self.bus.emit)
@@ -253,6 +259,9 @@ class Participant:
                 may_read_text=self.entry.files.problem() is None, on_step=self._stepped, fetch_base=self._fetch_base,
             )
             status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
+            self._optimizers = setup.optimizers
+            if self._paused is not None:
+                self._paused.resume_optimizers(setup.optimizers.by_fragment())
             setup.trainer.start()
             if status.shared_text is not None:
                 status.shared_text.start()
@@ -392,8 +401,8 @@ class Participant:
             self.averager.leaving = True
             lost = self.network.run(leave.hand_over(self.averager, self.network.directory))
             if lost:
-                limit_s = leave.FINAL_ROUND_S
-                self.bus.emit(Warning(f"{lost} tokens of this peer did not get into a round within {limit_s:.0f} s"))
+                late = f"{lost} tokens of this peer did not get into a round within {leave.FINAL_ROUND_S:.0f} s"
+                self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
             self.write_checkpoint()
         if self._status.shared_text is not None and not self.is_complete():
             self._status.shared_text.warn_before_leaving()
@@ -410,6 +419,7 @@ class Participant:
             if self.averager is not None:
                 with contextlib.suppress(Exception):
                     self.network.run(self.averager.stop(), timeout_s=10)
+                self._save_for_next_start(self.averager)
                 self._status.averager = None
             if self._text is not None:
                 self._text.close()
@@ -418,6 +428,17 @@ class Participant:
             self.network.stop()
             if hasattr(self, "entry"):
                 save_news(self.entry.folder, self.network.membership)
+
+    def _will_resume(self) -> bool:
+        """Whether this peer has stopped training in good order, in a run that continues."""
+        is_clean = self._status.phase is PeerPhase.STOPPED and self.trainer is not None and self.trainer.error is None
+        return is_clean and self._paused is not None and not self.is_complete()
+
+    def _save_for_next_start(self, averager: Averager) -> None:
+        """Save drift and inner optimizers. Rounds must have stopped, so that no more contributions are sent."""
+        if self._will_resume() and self._paused and self._optimizers and self._text:
+            self.write_checkpoint()  # a commit may have arrived since the last one
+            self._paused.save(averager.ledgers(), self._optimizers.by_fragment(), self._text.position())
 
     def _stop_training(self, trainer: Trainer) -> None:
         if self._text is not None:
