@@ -3,6 +3,7 @@
 import json
 import shlex
 import shutil
+import time
 import zlib
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from swarm import evaluate, invite
 from swarm.data.shared import chunk_writer
 from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.split_reader import SplitReader
 from swarm.errors import JoinError
 from swarm.events import Activity, Check, Ready, Warning
 from swarm.inference.validation_set import ValidationSet
@@ -83,6 +85,29 @@ def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make
 def reading_seen_by(peer):
     statuses = peer.participant.network.directory.alive().values()
     return any(reading.read for status in statuses if status.text for reading in status.text.readings.values())
+
+
+@pytest.mark.slow
+def test_real_peers_divide_a_pass_and_a_newcomer_goes_on_where_they_are(make, tmp_path, monkeypatch):
+    drawn, draw = [], SplitReader.next_row
+
+    def noting(reader):
+        row = draw(reader)
+        drawn.append((reader, row.tokens.tobytes()))
+        time.sleep(0.02)  # so that a pass takes many heartbeats
+        return row
+
+    monkeypatch.setattr(SplitReader, "next_row", noting)
+    rows = write_jsonl(tmp_path / "rows.jsonl", [{"text": f"{number:06}".ljust(31, ".")} for number in range(1500)])
+    first = start(make, tmp_path, data=None, sources={"rows": {"files": [str(rows)]}})
+    count = chunks_of(first).manifest.sources["rows"].samples
+    first.participant.start_training()
+    for name, share in ("second", 0.1), ("third", 0.4):
+        wait_until(lambda share=share: len(drawn) > share * count, timeout_s=WAIT_S, what="a part of the pass")
+        train(join(make, tmp_path / name, first))
+    wait_until(lambda: len(drawn) > count, timeout_s=3 * WAIT_S, what="one pass")
+    assert len({reader for reader, _ in drawn[:count]}) == 3
+    assert len({row for _, row in drawn[:count]}) > 0.95 * count
 
 
 @pytest.mark.slow

@@ -94,6 +94,7 @@ class TextWatch:
             advice = f"The run is complete, and has not trained on the change. {anew}"
         elif self._is_shared:
             advice = f"This run still shares and trains on the text as it was at its start. {anew}"
+            advice += ". To stop sharing a file, start afresh with another --home"
         else:
             advice = "To train on it, stop this peer and start it again with the same command"
         self._emit(Warning(f"the text has changed ({changes}). {advice}", "text changed"))
