@@ -63,8 +63,8 @@ class PeerConfig:
     """Folder whose text files the run may read. Default: all that it names, if it was started here, or else none. With
     `model`: the file, folder or pattern that the new run trains on"""
     spare_disk: int | None = None
-    """Bytes on disk for spare copies of fragments that others hold. 0: none. Default: a tenth of the free space, at
-    most 20 GB"""
+    """Bytes on disk for spare copies of fragments that others hold, and for shared text, of which 20 MB are always
+    allowed. 0: no copies. Default: a tenth of the free space, at most 20 GB"""
     listen: list[str] = field(default_factory=list)
     """Multiaddresses to listen on. Default: a free TCP port on every interface, the same after a restart"""
     announce: list[str] = field(default_factory=list)

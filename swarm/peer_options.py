@@ -84,8 +84,8 @@ _HELP: dict[str, dict[str, tuple[str, str]]] = {
             "model can read them, too. With --model: the file, folder or pattern to train on",
         ),
         "spare_disk": (
-            "SIZE", "disk for spare copies of what others hold, so that it outlives them; 0: none (default: a tenth of "
-            "what is free, 20GB at most)",
+            "SIZE", "disk for spare copies of what others hold, and for shared text, of which 20MB are always allowed; "
+            "0: no copies (default: a tenth of what is free, 20GB at most)",
         ),
         "listen": (_MADDR, "addresses to listen on (default: a free TCP port, kept for the next start)"),
         "announce": (_MADDR, "addresses to tell others, where they differ, as with port forwarding"),
