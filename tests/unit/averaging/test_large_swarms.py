@@ -66,7 +66,7 @@ async def one_round(peers: list[Peer]) -> Commit | None:
 
 
 @pytest.mark.parametrize(("count", "values", "format"), [
-    (18, 4096, 2), slow(31, DEMO_VALUES, 1), slow(31, DEMO_VALUES, 2), slow(40, DEMO_VALUES, 3),
+    (18, 4160, 2), slow(31, DEMO_VALUES, 1), slow(31, DEMO_VALUES, 2), slow(40, DEMO_VALUES, 3),
 ])
 def test_a_small_fragment_with_few_reducers_gets_a_commit(
     make_run: MakeRun, count: int, values: int, format: int
