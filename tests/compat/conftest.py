@@ -1,4 +1,4 @@
-"""The released program, taken out of this repository's history, beside the one that is tested."""
+"""The released programs, taken out of this repository's history, beside the one that is tested."""
 
 import io
 import subprocess
@@ -8,19 +8,28 @@ import pytest
 
 from tests.compat.released import ROOT
 
-RELEASED = "025c8e6"
+FIRST_RELEASE, SECOND_RELEASE = "025c8e6", "866728e"
 
 
 @pytest.fixture(scope="session")
 def released(tmp_path_factory):
-    """A folder with the released program. `python -m swarm.peer` started in it is the released one."""
+    """A folder with the first release. `python -m swarm.peer` started in it is the released one."""
+    return checkout(FIRST_RELEASE, tmp_path_factory.mktemp("released"))
+
+
+@pytest.fixture(scope="session")
+def second_release(tmp_path_factory):
+    """The same for the second release, which has format 2."""
+    return checkout(SECOND_RELEASE, tmp_path_factory.mktemp("second-release"))
+
+
+def checkout(commit, folder):
     archive = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", RELEASED, "swarm", "scripts", "peers", "setup.cfg"], capture_output=True
+        ["git", "-C", str(ROOT), "archive", commit, "swarm", "scripts", "peers", "setup.cfg"], capture_output=True
     )
     if archive.returncode != 0:
         said = archive.stderr.decode(errors="replace").strip()
-        pytest.skip(f"the released code, commit {RELEASED}, is not in this checkout's history: {said}")
-    folder = tmp_path_factory.mktemp("released")
+        pytest.skip(f"the released code, commit {commit}, is not in this checkout's history: {said}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
         tar.extractall(folder, filter="data")
     return folder
