@@ -40,6 +40,8 @@ SCALE_LIMIT = 8.0
 """a contribution is out of proportion if its norm per square root of tokens is this many times larger or smaller than
 the median. Drift grows with the root of the tokens if it is all noise, and with the tokens if it is all signal. So 8
 allows for a peer whose drift is all signal, with 64 times the tokens of the others"""
+TRUSTED_SCALE_LIMIT = 100.0
+"""the same for a trusted peer. Beside slow peers whose optimizers are still warming up, a fast one exceeds 8"""
 CHANCE = 3.0
 """a negative cosine is chance up to this multiple of 1 / sqrt(numel), the typical cosine of two unrelated vectors"""
 NORM_LIMIT = 1.5
@@ -114,7 +116,8 @@ def robust_weighting(
     known = [size for peer_id, size in sizes.items() if 2 * warm.get(peer_id, 1.0) >= warmest]
     # if two halves differ, the smaller norm is the safer one
     typical = max(statistics.median_low(known), statistics.median_low(sizes.values()))
-    too_large = frozenset(peer_id for peer_id, size in sizes.items() if size > SCALE_LIMIT * typical > 0)
+    limits = {peer_id: TRUSTED_SCALE_LIMIT if peer_id in trusted else SCALE_LIMIT for peer_id in sizes}
+    too_large = frozenset(peer_id for peer_id, size in sizes.items() if size > limits[peer_id] * typical > 0)
     if exact or all(peer_id in trusted for peer_id in norms):
         return _weighting(shares, kept={p: 1.0 for p in norms if p not in too_large}, too_large=too_large)
     if not 0 < typical < math.inf:  # most contributions are empty or nonsense: the average is zero
