@@ -116,6 +116,8 @@ def changed(run: RunConfig, changes: dict[str, Any], *, seed: int | None = None)
     document = json.loads(canonical_json(run))
     for key, value in changes.items():
         document[key] = {**document[key], **value} if key in SECTIONS else value
+    if document["averaging"].get("adaptive"):
+        document["format"] = max(run.format, 3)
     if seed is not None:
         document["seed"] = seed
     return run_from_dict(document, origin="the benchmark's run")
