@@ -17,6 +17,7 @@
     scripts/bench.py pipeline   a model in stages: speed, churn, loss
     scripts/bench.py objectives   tokens a second of causal, prefix-LM, UL2 and UL2R examples, with packing
     scripts/bench.py text       memory and seconds that text files take (minutes for each GB)
+    scripts/bench.py shared-text   seconds and memory that friends need for 1 GB of shared text (minutes)
     scripts/bench.py codec      GB a CPU-second, error and bytes of values by bits on the wire (a minute)
     scripts/bench.py crowd      one round of hundreds of holders of whom some die (simulated, minutes)
     scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
@@ -54,6 +55,7 @@ from benches import (
     placement,
     poison,
     recipe,
+    shared_text,
     speed_up,
     step,
     text,
@@ -69,7 +71,7 @@ BENCHES = {
     bench.NAME: bench
     for bench in (
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
-        overlap, crowd, many, large, text, finetune, first_minutes, yardstick, step, speed_up,
+        overlap, crowd, many, large, text, finetune, first_minutes, yardstick, step, shared_text, speed_up,
     )
 }
 
