@@ -67,13 +67,10 @@ class ChatTemplate:
         ]
         return self._joined(blocks, messages, tools) or blocks
 
-    def write_question(self, messages: list[Message]) -> str:
-        """The chat up to where the assistant begins to speak. Raises the errors of `write`."""
-        return self._traits.render(*fit_chat(messages, None, self._traits, self._note), is_question=True)
-
     def question_ids(self, messages: list[Message]) -> list[int]:
-        """The same as token ids, in which control tokens inside messages stay text, as in training."""
-        return self.tokens.encode(self.write_question(self.tokens.escape(messages))).ids
+        """Token ids of the chat up to where the assistant begins to speak. Raises the errors of `write`."""
+        fitted, _ = fit_chat(self.tokens.escape(messages), None, self._traits, self._note)
+        return self.tokens.encode(self._traits.render(fitted, is_question=True)).ids
 
     def end_of_turn(self) -> int | None:
         """The special token that ends what the assistant says; None if the template has none there, or takes no plain

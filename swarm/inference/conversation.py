@@ -73,7 +73,6 @@ class Conversation:
         if self._template is None:
             return text_to_ids(tokenizer, "".join(f"{line}{answer}\n" for line, answer in self._turns) + asked)
         said = [part for line, answer in self._turns for part in (("user", line), ("assistant", answer))]
-        text = self._template.write_question(
+        return self._template.question_ids(
             [{"role": role, "content": content} for role, content in [*said, ("user", asked)]]
         )
-        return list(tokenizer(text, add_special_tokens=False, split_special_tokens=False)["input_ids"])

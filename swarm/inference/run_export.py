@@ -27,10 +27,17 @@ def export_run(found: GlobalWeights, out: Path, *, max_shard_bytes: int | None =
     """Write the run to the folder `out`. Raises ConfigError if `out` holds anything but an earlier export, HomeError if
     it cannot be written."""
     run, model = found.run, found.model()
-    facts = model_card_facts(found, model, load_tokenizer(run, base=found.base), limits=limits_elsewhere(run, model))
+    tokenizer = load_tokenizer(run, base=found.base)
+    facts = model_card_facts(found, model, tokenizer, limits=limits_elsewhere(run, model))
+    generation = dict(exported_tokenizer.generation_settings(run, found.base))
+    prompt_format = prompt_format_of_run(run, tokenizer, embedding_rows(model))
+    if prompt_format.is_chat and prompt_format.end_of_turn is not None:  # a base model's settings do not list it
+        generation["eos_token_id"] = export_settings.stop_tokens(
+            generation.get("eos_token_id"), prompt_format.end_of_turn
+        )
     export(
         model, _tokenizer(found, model), out, max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
-        generation=exported_tokenizer.generation_settings(run, found.base),
+        generation=generation,
         more_files={
             **exported_tokenizer.vocabulary_files(run, found.base), RUN_FILE: canonical_json(run),
             model_card.FILE: model_card.render_model_card(facts).encode(),

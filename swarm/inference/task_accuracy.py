@@ -14,6 +14,7 @@ from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.data.chat_template import ChatTemplate
+from swarm.data.tokenizer import tokenise_answers
 from swarm.inference import raft_benchmark
 from swarm.inference.answer_metrics import final_answer, macro_f1, mean, quasi_exact_match
 from swarm.inference.generation import generate_answer, generate_tokens, ids_to_text, make_token_sampler, text_to_ids
@@ -131,17 +132,16 @@ def _last_turns(
     tokenizer: PreTrainedTokenizerBase, chats: Sequence[dict[str, Any]]
 ) -> Iterator[tuple[list[int], list[int]]]:
     """Token ids of (all before the last answer, that answer). Chats that the template refuses are left out."""
-    def ids(text: str) -> list[int]:
-        return list(tokenizer(text, add_special_tokens=False, split_special_tokens=False)["input_ids"])
-
     template = ChatTemplate(tokenizer)
     for chat in chats:
         if "completion" in chat:
-            yield text_to_ids(tokenizer, chat["prompt"]), ids(chat["completion"])
+            (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], tokenizer)
+            yield text_to_ids(tokenizer, chat["prompt"]), answer.tolist()
             continue
         with contextlib.suppress(TemplateError):
-            for text, answers in template.write(chat)[-1:]:
-                yield ids(text[:answers[-1][0]]), ids(text[answers[-1][0]:])
+            for text in template.write(chat)[-1:]:
+                ids, answers = template.tokens.encode_answers(*text)
+                yield ids[: answers[-1][0]], ids[answers[-1][0] :]
 
 
 def average(scores: Sequence[Score]) -> dict[str, float]:

@@ -37,7 +37,7 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
                 values[key] = token
         if path.name == GENERATION_FILE:
             values |= {key: value for key, value in generation.items() if key not in values and key[0] != "_"}
-            values["eos_token_id"] = _every(values["eos_token_id"], generation.get("eos_token_id"))
+            values["eos_token_id"] = stop_tokens(values["eos_token_id"], generation.get("eos_token_id"))
             if values.get("pad_token_id") is None:
                 values["pad_token_id"] = eos  # otherwise generate() warns at each call that it uses it
         _write(path, values)
@@ -63,7 +63,7 @@ def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBa
     return values
 
 
-def _every(*tokens: int | list[int] | None) -> int | list[int]:
+def stop_tokens(*tokens: int | list[int] | None) -> int | list[int]:
     """All these stop tokens, each once."""
     found = list(dict.fromkeys(
         token for group in tokens if group is not None for token in (group if isinstance(group, list) else [group])

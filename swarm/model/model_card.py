@@ -121,7 +121,8 @@ def tokens_by_phase(phases: Phases, tokens: int) -> list[tuple[str, int, dict[st
 def _what(facts: ModelCardFacts) -> str:
     if not facts.is_adapter:
         return "A language model"
-    return f"LoRA adapters for {'`' + facts.run.model.source + '`' if facts.run.model.source else 'a model'}"
+    source = facts.run.model.source
+    return f"LoRA adapters for {_harmless(source, max_chars=200) if source else 'a model'}"
 
 
 def _front_matter(facts: ModelCardFacts) -> str:
@@ -195,8 +196,8 @@ def _people(contributors: Sequence[tuple[str | None, int]], names: Sequence[str]
     return f"{text}\n\nOthers who gave a name: {more}." if more else text
 
 
-def _harmless(name: str) -> str:
-    return "`" + re.sub(r"[`|<>\[\]]", "?", printable(name, max_chars=40)) + "`"
+def _harmless(name: str, *, max_chars: int = 40) -> str:
+    return "`" + re.sub(r"[`|<>\[\]]", "?", printable(name, max_chars=max_chars)) + "`"
 
 
 def _adapters(facts: ModelCardFacts) -> list[str]:

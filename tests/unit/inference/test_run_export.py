@@ -18,6 +18,7 @@ from swarm.inference.global_weights import GlobalWeights
 from swarm.model.hf_folder import RUN_FILE, with_names
 from swarm.model.model_card import FILE
 from tests.unit.asking.support import GPTJ, make_run, make_weights
+from tests.unit.data.chat_support import letter_tokenizer
 
 auto: Any = AutoModelForCausalLM
 
@@ -100,3 +101,11 @@ def test_tokens_that_have_a_name_keep_it() -> None:
     assert len(with_names(plain, {65: "x", 256: "y"})) == 257
     assert len(with_names(plain, {258: "far"})) == 257, "ids with holes between them cannot be"
     assert with_names(plain, {257: "[S2S]"}).convert_tokens_to_ids("[S2S]") == 257
+
+
+def test_an_export_stops_at_the_token_that_ends_a_turn(tmp_path: Path) -> None:
+    letter_tokenizer().save_pretrained(tmp_path / "tokenizer")
+    (tmp_path / "a.jsonl").write_text('{"question": "Who?", "answer": "Me."}\n' * 50)
+    found = make_weights(tmp_path, tokenizer=str(tmp_path / "tokenizer"), data={"files": [str(tmp_path / "a.jsonl")]})
+    run_export.export_run(found, tmp_path / "out")
+    assert json.loads((tmp_path / "out" / "generation_config.json").read_text())["eos_token_id"] == [0, 3]

@@ -145,3 +145,8 @@ def test_a_card_that_is_not_there_or_not_ours(tmp_path: Path) -> None:
     (tmp_path / FILE).write_bytes(b"\xff\xfe")
     with pytest.raises(HomeError, match="cannot write"):
         add_evaluation(tmp_path, "x")
+
+
+def test_the_name_of_a_base_folder_stays_text() -> None:
+    run = RunConfig(name="a", model=ModelConfig(source="/m`\n# x"), data=DataConfig(stdlib=True), fragments=2)
+    assert "LoRA adapters for `/m? # x` of" in render_model_card(facts(run=run, is_adapter=True))
