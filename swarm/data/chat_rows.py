@@ -66,7 +66,8 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
     if len(messages) > MAX_MESSAGES:
         why = f"it has {len(messages):,}"
         raise ConfigError(f"a chat can have at most {MAX_MESSAGES:,} messages", why=why, do="split it into several")
-    if not any(map(is_learnt, messages[1:])):
+    has_question = any(message["content"] for message in messages if message["role"] != "assistant")
+    if not has_question or not any(map(is_learnt, messages[1:])):
         note(NO_ANSWER)
         return None
     request = parse_cell(row.get(columns.prompt)) if asked else None  # OpenAI's preference pairs have tools there

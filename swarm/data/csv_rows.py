@@ -18,6 +18,8 @@ from swarm.errors import ConfigError
 TSV = ".tsv"
 DELIMITERS = (",", ";", "\t", "|")
 """programs write a semicolon where the comma is the decimal point"""
+CODE_FENCE = "```"
+"""ends a table that was copied from Markdown"""
 MAX_HEADER_CHARS = 2**16
 csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
 
@@ -31,7 +33,10 @@ def read_csv(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
         if not any(map(str.strip, first)):
             return
         skipped, delimiter = _find_header_line(first, path, pick)
-        rows = csv.reader(chain(["\n"] * skipped, first[skipped:], lines), delimiter=delimiter, strict=True)
+        rows = csv.reader(
+            chain(["\n"] * skipped, first[skipped:], lines), delimiter=delimiter, strict=True,
+            skipinitialspace=f"{delimiter} " in first[skipped],  # typed by hand, as in "question, answer"
+        )
         header = _names(next(islice(rows, skipped, None)))
         wanted = column_indices(header, pick, str(path))
         number = -1
@@ -45,7 +50,7 @@ def read_csv(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
                 continue
             if values is None:
                 return
-            if not any(map(str.strip, values)):
+            if not any(map(str.strip, values)) or values == [CODE_FENCE]:
                 continue
             where = f"{path}, line {rows.line_num}"
             if len(values) < len(header) or any(values[len(header) :]):

@@ -21,8 +21,10 @@ from swarm.errors import ConfigError
 
 DO = "a file has one JSON object a line, or one list of objects"
 CHARS_AT_ONCE = 2**20
-_GAP = re.compile(r"[\s,]*")
-_SPREAD = re.compile(rb'\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n')
+_GAP = re.compile(r"[\s,]*(```\w*[\s,]*)?")
+_NO_ROW = re.compile(rb"\s*(\Z|#|//|```)")
+"""an empty line, a comment, or the code fence around rows that were copied from Markdown"""
+_SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
 """the beginning of a file whose values take several lines"""
 _Values = Iterator[tuple[str, int, Any]]
 
@@ -102,13 +104,13 @@ def _read_lines(path: Path, lines: io.BufferedReader, place: FilePlace) -> _Valu
         where = f"{path}, line {number + 1}"
         if size > MAX_ROW_BYTES:
             yield where, number, too_large(where, MAX_ROW_BYTES, do=DO)
-        elif line.strip():
+        elif not _NO_ROW.match(line):
             yield where, number, _parse_line(line, where)
 
 
 def _parse_line(line: bytes, where: str) -> Any:
     try:
-        return json.loads(line.decode().removeprefix("\ufeff"))  # files that were joined keep their marks
+        return json.loads(line.decode().removeprefix("\ufeff").rstrip(",\r\n"))  # joined files keep their marks
     except UnicodeDecodeError as error:
         return not_utf8(where, error)
     except (ValueError, RecursionError) as error:
@@ -135,7 +137,7 @@ class _JsonText:
         self._text, self._at, self._decoder = "", 0, json.JSONDecoder()
 
     def next_character(self) -> str:
-        """The next one after white space and commas; empty at the end."""
+        """The next one after white space, commas and a code fence; empty at the end."""
         while True:
             gap = _GAP.match(self._text, self._at)
             assert gap is not None

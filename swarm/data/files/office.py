@@ -27,7 +27,7 @@ from swarm.errors import ConfigError
 from swarm.installation import require
 
 MAX_DOCX_XML_BYTES = 2**25
-"""some thousand pages; the parser needs about 50 times as much memory"""
+"""thousands of pages; the parser holds all of it in memory as a tree"""
 CACHED_DOCUMENTS = 256
 
 

@@ -85,9 +85,7 @@ def find_chat_columns(fields: Sequence[str], *, text_field: str, prompt_field: s
         prompt, answer = take(prompt_field), take(text_field)
         if not (prompt and answer):
             return None
-    elif text_field != "text":
-        if not (answer := take(text_field)):
-            return None
+    elif text_field != "text" and (answer := take(text_field)):
         if normalise_key(answer) in CHATS:
             messages, answer = answer, ""
         else:
@@ -109,8 +107,9 @@ def find_chat_columns(fields: Sequence[str], *, text_field: str, prompt_field: s
         messages = take("chat")
     if not (messages or answer):
         return None
+    extends = bool(prompt) and prompt_field is None  # a question and an answer that are named stay as they are
     return ChatColumns(
-        answer, prompt, messages, contexts=tuple(filter(None, map(take, CONTEXTS))) if prompt else (),
-        choices=take("choices", "options") if prompt else "", reasoning=take(*REASONINGS) if answer else "",
+        answer, prompt, messages, contexts=tuple(filter(None, map(take, CONTEXTS))) if extends else (),
+        choices=take("choices", "options") if extends else "", reasoning=take(*REASONINGS) if extends else "",
         system=take(*SYSTEMS), history=take("history"), tools=take("tools", "functions"), verdict=take(*VERDICTS),
     )

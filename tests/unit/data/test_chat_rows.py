@@ -77,6 +77,7 @@ def test_tools_and_their_calls_are_kept() -> None:
 @pytest.mark.parametrize("row", [
     {"instruction": "Who?", "output": ""}, {"prompt": "x", "completion": ""}, {"messages": []},
     {"messages": [{"role": "user", "content": "Who?"}]},
+    {"messages": [{"role": "user", "content": None}, {"role": "assistant", "content": "Me."}]},
     {"messages": [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Me.", "weight": 0}]},
 ])
 def test_without_an_answer_there_is_nothing_to_learn(row: dict[str, Any]) -> None:

@@ -240,3 +240,16 @@ def test_most_of_the_data_decides_the_format_of_a_folder(tmp_path):
     Path(tmp_path / "book.txt").write_text("A story. " * 100)
     texts, (warning,) = read(tmp_path)
     assert len(texts) == 2 and "a.jsonl" in warning
+
+
+ROW = '{"question": "Who?", "answer": "Me, too."}'
+
+
+@pytest.mark.parametrize(("name", "content"), [
+    ("a.csv", 'Question, Answer\nWho?, "Me, too."\n'), ("a.csv", '```csv\nquestion;answer\nWho?;Me, too.\n```\n'),
+    ("a.jsonl", f"```json\n// mine\n{ROW},\n```\n"), ("a.json", f"```json\n[\n{ROW}\n]\n```\n"),
+])  # fmt: skip
+def test_files_that_were_typed_or_pasted_are_read(name, content, tmp_path):
+    (tmp_path / name).write_text(content)
+    (chat,), told = read(tmp_path / name)
+    assert [message["content"] for message in chat["messages"]] == ["Who?", "Me, too."] and not told
