@@ -78,7 +78,8 @@ def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
         finally:
             stream.close()
     for warning in dict.fromkeys(warnings):
-        yield from _item("warning", printable(warning, max_chars=2000))
+        if not any(other.endswith(f": {warning}") for other in warnings):  # the stream repeats it with its source
+            yield from _item("warning", printable(warning, max_chars=2000))
     if len(unreadable) > MAX_SHOWN:  # the warning names only the first ones
         names = ", ".join(map(printable, unreadable[:MAX_FILES_NAMED]))
         yield from _item("left out", names + (", ..." if len(unreadable) > MAX_FILES_NAMED else ""))

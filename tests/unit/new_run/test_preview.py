@@ -38,6 +38,11 @@ def test_the_preview_is_of_the_edited_file_and_names_the_files_that_are_left_out
     assert text.count("left out 4 of 14 files") == 1 and "4 kB 9.txt" in text and ", ".join(pictures) in text
 
 
+def test_a_warning_about_chats_is_shown_once(asked):
+    Path("a.csv").write_text("question,answer,topic\n" + "Who?,Me.,people\n" * 50)
+    assert " ".join(preview_run(replace(asked, data="a.csv"))).count("'topic' is ignored") == 1
+
+
 def test_a_question_is_given_and_its_answer_is_learnt() -> None:
     assert parts_of_first([(0, 9)]) == [(True, 9)]
     assert parts_of_first([(4, 9), (2, 5)]) == [(False, 4), (True, 5)]
