@@ -8,7 +8,7 @@ Each NAME.jinja gets a byte-level tokenizer with the template's own markers as s
 
     =   tokens and prompts are those of apply_chat_template
     r   repaired: the template itself loses a part, has no stop token, refuses the chat, or continues another prompt;
-        or <think> tags were put into the template's own form
+        or it always adds a header, or <think> tags were put into the template's own form
     !   wrong: something is not learnt or not given, or the tokens differ without such a reason
 
 Where NAME_training.jinja marks the assistant's turns, as TRL's do, the targets of a question and its answer are
@@ -96,6 +96,7 @@ def compare(tokenizer, chat):
         any(word not in texts[-1][1] for word in words)
         or any(not whole.startswith(prompt) or "{'" in whole for prompt, whole in texts)
         or any(answer.endswith("</s>") for answer in learnt)
+        or apply(tokenizer, [ASKED], add_generation_prompt=True) == apply(tokenizer, [ASKED])
         or (chat is CHATS["tags"] and template.write(chat) == template.write(CHATS["reasoning"]))
         or any(whole.count("</think>") != whole.count("<think>") or whole.count("</think>") > 1 for _, whole in texts)
     )
