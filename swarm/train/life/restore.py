@@ -89,7 +89,8 @@ def restore_state(
         averager.synchroniser.departures.keep = partial(keep_left_history, folder, run.fragments)
         averager.remember(saved.commits if saved is not None else {})
         if paused is not None:  # before the download, which finds out what became of open contributions
-            position = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers()) or position
+            resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
+            position = resumed or position
         averager.synchroniser.rebuild_with(Rebuilder(
             context, averager.synchroniser, held.all_fragments, layouts,
             own=lambda: {state.fragment: state for state in averager.states()},

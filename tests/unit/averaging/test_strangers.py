@@ -90,12 +90,14 @@ class Idle:
 Begin = Callable[..., tuple[World, list[Peer]]]
 
 
-@pytest.fixture
-def begin(make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]) -> Begin:
+@pytest.fixture(params=some([2, 3], always=1), ids="format {}".format)
+def begin(
+    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], request: pytest.FixtureRequest
+) -> Begin:
     """Some peers that train a protected run."""
     def make(count: int) -> tuple[World, list[Peer]]:
         run = make_run({"total_tokens": 10**9}, bits=4, tokens_per_round=1000 * count, max_round_s=20.0)
-        world = World(dataclasses.replace(run, format=2), layout, seed=1)
+        world = World(dataclasses.replace(run, format=request.param), layout, seed=1)
         peers = [Peer(world, key) for key in keys[:count]]
         for peer in peers:
             peer.start()
