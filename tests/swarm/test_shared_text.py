@@ -12,7 +12,7 @@ from swarm import evaluate, invite
 from swarm.data.shared import chunk_writer
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.split_reader import SplitReader
-from swarm.errors import JoinError
+from swarm.errors import ConfigError, JoinError
 from swarm.events import Activity, Check, Ready, Warning
 from swarm.inference.validation_set import ValidationSet
 from swarm.train.life import shared_text, text_watch
@@ -250,3 +250,24 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
     wait_until(lambda: Activity("training") in later.events, timeout_s=WAIT_S, what="work")
     assert [event.is_over for event in later.events if getattr(event, "topic", "") == "no work"] == [False, True]
     earlier.close()  # first, because it would wait for the others
+
+
+@pytest.mark.slow
+def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tiny_one_is_warned_of(make, tmp_path):
+    first = make(tmp_path / "first", new_swarm=True, run=str(write_run(tmp_path, format=3)))
+    first.participant.join()
+    first.participant.start_averaging()
+    (mine := tmp_path / "mine").mkdir()
+    (mine / "a.txt").write_bytes(b"\xff\xd8\xff\0" * 99)
+    for data, words in (None, "--share-text"), (str(mine), "needs text files"):
+        friend = make(tmp_path / "friend", initial_peers=first.maddrs, data=data)
+        with pytest.raises(ConfigError, match=words):
+            friend.participant.join()
+        assert not said(friend, Check, "memory") and not said(friend, Check, "state")
+        friend.close()
+    assert not {"text_manifest", "text_chunk"} & first.participant.network.endpoint._methods.keys()
+
+    (mine / "a.txt").write_text("A few words of my own. " * 50)
+    friend = join(make, tmp_path / "friend", first, data=str(mine))
+    train(friend, tokens=7_000)
+    assert "this peer has gone over its text (1.2k tokens) 5 times" in said(friend, Warning)[0]
