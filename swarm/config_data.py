@@ -54,7 +54,7 @@ class DataConfig:
     stdlib: bool = False
     """Train on the Python standard library and its documentation: about 10 MB that every machine has"""
     files: list[str] = field(default_factory=list)
-    """Files, folders or glob patterns: [texts and tables](#text-files)"""
+    """Files, folders or glob patterns: [texts and tables](data.md#files)"""
     hub: str | None = None
     """Data set on the Hugging Face hub, such as `roneneldan/TinyStories`"""
     revision: str | None = None
@@ -85,7 +85,7 @@ class SourceConfig:
     stdlib: bool = False
     """Train on the Python standard library and its documentation; only with `format: text`"""
     files: list[str] = field(default_factory=list)
-    """Files, folders or glob patterns: [texts and tables](#text-files), or the folder of `natural-instructions`. With
+    """Files, folders or glob patterns: [texts and tables](data.md#files), or the folder of `natural-instructions`. With
     `hub`: files or patterns inside the data set"""
     hub: str | None = None
     """Data set on the Hugging Face hub, such as `roneneldan/TinyStories`"""
