@@ -22,6 +22,7 @@ from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig
@@ -223,7 +224,7 @@ def average(
         data, feedbacks[key] = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
         results.append(compress.decompress_values(data, end - start, fine, bits))
-        if policy.holds_back(run):
+        if rules_of(run).holds_back:
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
     decay = layout.decay_mask() if run.averaging.mode == "sync" else torch.zeros(0)
     return RoundResult(opening, outer_step.advance(run, state, counts, torch.cat(results), decay), sent, kept)

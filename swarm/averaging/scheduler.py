@@ -174,7 +174,7 @@ class RoundScheduler:
         """The order in which these peers may open the next round. Those who have trained come before strangers, since a
         crowd that opens none would have to be waited for."""
         order = policy.rendezvous_order(leaders, fragment=fragment.index, version=fragment.ledger.state.version + 1)
-        return sorted(order, key=fragment.applier.is_stranger)  # stable: by rank among each
+        return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
         busy = self.is_in_round(fragment) or self._follower.is_switching_history(fragment)
@@ -197,7 +197,8 @@ class RoundScheduler:
         if now - schedule.due_since >= order.index(self._me) * patience_s and now >= schedule.retry_at:
             schedule.is_opening = True
             directory, unlinked = self._context.directory, self._context.unlinked
-            reducers = [p for p in leaders if p == self._me or (directory.maddrs(p) and unlinked.may_reduce(p, now))]
+            able = fragment.applier.proven([p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)])
+            reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
 
     def _is_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:

@@ -85,11 +85,12 @@ class Reputation:
             self._accusations.update(dict.fromkeys(accusers))
             del self._records[peer_id]
 
-    def failed(self, peer_id: str, what: str) -> None:
-        """Work of that peer was done again, and was wrong. `what`: for the user, such as "results of rounds"."""
+    def failed(self, peer_id: str, what: str, *, is_certain: bool = False) -> None:
+        """Work of that peer was done again, and was wrong. `what`: for the user, such as "results of rounds".
+        `is_certain`: the peer has signed something that no rounding or accident of this one explains."""
         record = self._record(peer_id)
         record.failures, record.passed = record.failures + 1, 0
-        if record.failures >= FAILURES or self._accusers(peer_id):
+        if is_certain or record.failures >= FAILURES or self._accusers(peer_id):
             self._catch(peer_id, record, f"has sent wrong {what}")
 
     def evaded(self, peer_id: str, what: str) -> None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -21,7 +22,7 @@ from swarm.averaging.commits.messages import Commit, Opening, Part
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
 from swarm.averaging.commits.voters import Candidate, Voters
-from swarm.averaging.state import outer_step
+from swarm.averaging.state import outer_step, result_size, standing
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
@@ -45,6 +46,14 @@ FEWEST_ADAPTIVE_ROUNDS = 8
 """in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer"""
 
 log = logging.getLogger(__name__)
+
+
+class OversizedResult(BadMessage):
+    """A commit has results that no honest reducer makes."""
+
+    def __init__(self, reducers: set[str]) -> None:
+        super().__init__("a commit with a result that is far too large")
+        self.reducers = reducers
 
 
 def max_claimed_tokens(run: RunConfig) -> int:
@@ -77,6 +86,8 @@ class Applier:
         again"""
         self._refused: tuple[str, float] = "", 0.0
         """hash of a commit whose results no peer had, and when that was"""
+        self._oversized: tuple[str, set[str]] = "", set()
+        """hash of a commit that was refused for the size of its results, and their reducers"""
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
         self._lock = asyncio.Lock()
 
@@ -88,6 +99,14 @@ class Applier:
     def is_stranger(self, peer_id: str) -> bool:
         """In a protected run: has that peer had no part in the training, as far as this one knows?"""
         return not self.voters.goes_by_tokens() and not self.knows(peer_id)
+
+    def proven(self, peers: list[str]) -> list[str]:
+        """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
+        return standing.proven(self._context.run, self.ledger.state, peers)
+
+    def may_lead(self, peer_id: str) -> bool:
+        """Whether that peer may open a round even if others who have trained could."""
+        return not self.is_stranger(peer_id) and (peer_id in self._context.trusted or bool(self.proven([peer_id])))
 
     def has_majority(self, commit: Commit) -> bool:
         """Whether enough recent contributors have signed a commit that leads on from this peer's version."""
@@ -129,6 +148,8 @@ class Applier:
         async with self._lock:
             if self._refused[0] == commit.hash and self._refused[1] >= asked_at:
                 raise PeerRefused("nobody had its results a moment ago")  # else each task that waits asks again
+            if self._oversized[0] == commit.hash:
+                raise OversizedResult(self._oversized[1])
             state, previous = self.ledger.state, self.ledger.previous
             version, base = commit.opening.version, commit.opening.base
             mine = self.history.commit(version)
@@ -138,7 +159,8 @@ class Applier:
             if replaces:
                 assert mine is not None and previous is not None
                 ours = Candidate(mine.signers, state.tokens, state.digest)
-                progress = sum(outer_step.progress_of_commit(self._context.run, _tokens_of(commit)).values())
+                counted = commit.counted_tokens(self._context.run, previous)
+                progress = sum(outer_step.progress_of_commit(self._context.run, counted).values())
                 other = Candidate(commit.signers, previous.tokens + progress, "")
                 if commit.hash == self._worse or not self.voters.prefers(previous, ours, other):
                     return False
@@ -159,6 +181,7 @@ class Applier:
                 except PeerRefused:
                     self._refused = commit.hash, clock()
                     raise
+                await self._check_sizes(state, commit, average)
                 new_state = await asyncio.to_thread(self._step, state, commit, average)
                 del average
                 if makes is not None and new_state.digest != makes:
@@ -266,8 +289,25 @@ class Applier:
         fine = self.layout.fine_in(part.start, part.end)
         return compress.most_bytes(fine, part.end - part.start - fine, opening.bits)
 
+    async def _check_sizes(self, state: GlobalState, commit: Commit, average: torch.Tensor) -> None:
+        """Raises OversizedResult, and counts it against the reducers, who have signed their results."""
+        opening, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
+        limit = result_size.TOLERATED * result_size.size_limit(self._context.run, state, tokens)
+        if limit == math.inf:
+            return
+        reducers = await self._context.compute(lambda: {
+            opening.reducer_of(part) for part in opening.parts
+            if result_size.size_of(average[part.start * BLOCK_VALUES:part.end * BLOCK_VALUES]) > limit
+        }, num_values=self.layout.numel)
+        if reducers:
+            self._oversized = commit.hash, reducers
+            for peer_id in sorted(reducers - {self._context.keypair.peer_id}):
+                self._context.reputation.failed(peer_id, "results of rounds", is_certain=True)
+            raise OversizedResult(reducers)
+
     def _step(self, state: GlobalState, commit: Commit, average: torch.Tensor) -> GlobalState:
-        new = outer_step.advance(self._context.run, state, _tokens_of(commit), average, self._decay)
+        run = self._context.run
+        new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
         new.digest  # noqa: B018 - hash here, in a worker thread
         return new
 
@@ -350,7 +390,3 @@ class Applier:
             contributors=len(commit.contributions), tokens=commit.tokens,
             bytes_sent=sent, bytes_received=received, seconds=round(seconds, 3), counted=counted,
         ))
-
-
-def _tokens_of(commit: Commit) -> dict[str, int]:
-    return {peer_id: share.tokens for peer_id, share in commit.contributions.items()}

@@ -132,7 +132,7 @@ class CommitHistory:
         for number in range(version - PRESENT_VERSIONS + 1, version + 1):
             commit = self._commits.get(number)
             if commit is not None:
-                tokens |= {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
+                tokens |= {peer_id: commit.contributions[peer_id].tokens for peer_id in sorted(commit.used)}
         return tokens
 
     def since(self, version: int, *, limit: int) -> list[Commit]:

@@ -17,8 +17,11 @@ from typing import Annotated, ClassVar, Literal, NamedTuple
 
 from pydantic import Field
 
-from swarm.averaging.state.contribution import KeptShare, KeptShares
+from swarm.averaging.state import standing
+from swarm.averaging.state.contribution import KeptShare, KeptShares, mean_share
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS, round_bits
+from swarm.averaging.state.rules import FormatRules, rules_of_format
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage
 from swarm.network.keys import Keypair, verify
@@ -66,6 +69,10 @@ class Opening(Hashed):
     the round of the opener that is named here"""
     format: Annotated[int, Field(ge=1, le=10_000)] = 1
     """codec, outer step and rules of the round (swarm/config.py, `SPOKEN_FORMATS`)"""
+
+    @property
+    def rules(self) -> FormatRules:
+        return rules_of_format(self.format)
 
     @property
     def has_subgroups(self) -> bool:
@@ -153,7 +160,7 @@ class PartResult(Hashed):
 
     def fits(self, opening: Opening, num_contributors: int) -> bool:
         """Whether `kept` is valid in this round."""
-        return not self.kept or (opening.format >= 3 and len(self.kept) == num_contributors)
+        return not self.kept or (opening.rules.holds_back and len(self.kept) == num_contributors)
 
 
 class Commit(Hashed):
@@ -175,7 +182,7 @@ class Commit(Hashed):
     def signers(self) -> frozenset[str]:
         """The members that have signed that they took part. In format 1 these are the opener and the reducers."""
         opening = self.opening
-        if opening.format < 2:
+        if not opening.rules.signs_work:
             return frozenset({opening.opener, *(opening.reducer_of(part) for part in opening.parts)})
         return frozenset(
             peer_id for peer_id, signature in zip(opening.members, self.signatures, strict=False) if signature
@@ -214,6 +221,18 @@ class Commit(Hashed):
             for part, result in zip(self.opening.parts, self.results, strict=True)
         )
 
+    @cached_property
+    def used(self) -> frozenset[str]:
+        """The contributors that at least one reducer has not left out."""
+        if not all(result.kept for result in self.results):
+            return frozenset(self.contributions)
+        return frozenset(peer_id for peer_id in self.contributions if mean_share(self.kept_of(peer_id)) > 0)
+
+    def counted_tokens(self, run: RunConfig, base: GlobalState) -> dict[str, int]:
+        """Peer id -> its tokens that count when this commit is applied to `base`."""
+        claimed = {peer_id: share.tokens for peer_id, share in self.contributions.items()}
+        return standing.counted_tokens(run, base, claimed, self.used)
+
     def check(self, num_blocks: int, *, max_claim: int) -> None:
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
         opening = self.opening
@@ -234,7 +253,7 @@ class Commit(Hashed):
             message = result.message(opening.id, index, self.contributors)
             if not verify(opening.members[part.owner], message, bytes.fromhex(result.signature)):
                 raise BadMessage("a commit with a result that its reducer did not sign")
-        if opening.format >= 2:
+        if opening.rules.signs_work:
             self._check_signatures()
         message = commit_message(opening.id, self.contributors, self.results)
         if not verify(opening.opener, message, bytes.fromhex(self.signature)):

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from swarm.averaging.state.contribution import KeptShares, mean_share
-from swarm.averaging.state.policy import holds_back
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.events import Event, Warning
 
@@ -18,7 +18,7 @@ SHARE_TOPIC = "counted"
 
 class OwnShare:
     def __init__(self, run: RunConfig, *, fragment: int, emit: Callable[[Event], None]) -> None:
-        self._is_reported = holds_back(run)
+        self._is_reported = rules_of(run).holds_back
         self._fragment, self._emit = fragment, emit
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
         self._has_warned = False

@@ -16,28 +16,21 @@ long_forks.py.
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from swarm.averaging.commits import long_forks
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
-from swarm.averaging.state import policy
+from swarm.averaging.state import policy, standing
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.global_state import GlobalState, outranks
+from swarm.averaging.state.rules import rules_of
 from swarm.network.records import Head, Status
 
 ABSTAIN_S = 30.0
 ASLEEP_S = 3.0
 """a peer that did nothing for this long was asleep, or stopped"""
-
-
-def voting_weights(tokens: Mapping[str, int]) -> dict[str, float]:
-    """Peer id -> weight of its vote. `tokens`: of the newest contribution of each. Nobody weighs more than the median,
-    since peers count their tokens themselves."""
-    usual = statistics.median_low(tokens.values()) if tokens else 0
-    return {peer_id: float(min(count, usual)) for peer_id, count in tokens.items()}
 
 
 def weigh(weights: Mapping[str, float], peers: Iterable[str]) -> float:
@@ -78,12 +71,12 @@ class Voters:
     def goes_by_tokens(self) -> bool:
         """Whether tokens alone decide, as in the first release. All must decide alike, so votes count only in runs that
         admit no such peer."""
-        return self._context.run.lowest_format < 2
+        return not rules_of(self._context.run).is_protected
 
     def _weights(self, contributions: Mapping[str, int]) -> dict[str, float]:
-        """As in `voting_weights`. Before anybody has contributed, those count through whom this peer has joined, or the
-        peer that begins the run. Empty: it knows none of them, and all count alike."""
-        return voting_weights(contributions) or dict.fromkeys(self._context.trusted, 1.0)
+        """As in `standing.vote_weights`. Before anybody has contributed, those count through whom this peer has joined,
+        or the peer that begins the run. Empty: it knows none of them, and all count alike."""
+        return standing.vote_weights(self._context.run, contributions) or dict.fromkeys(self._context.trusted, 1.0)
 
     # -- one commit -------------------------------------------------------------------------------------------------
 

@@ -8,14 +8,19 @@ differ too much from the others. Others make some results again (averaging/round
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from dataclasses import replace
 
 import torch
 
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.robust import RobustWeighting
-from swarm.averaging.state import policy
+from swarm.averaging.state import policy, result_size
 from swarm.codec import compress
+
+MIN_LIMITED_SHARE = 0.01
+"""an average that would have to be scaled down further is left out: its contributors have diverged"""
 
 
 def combine(
@@ -33,6 +38,15 @@ def combine(
     return total
 
 
+def limit_size(average: torch.Tensor, weighting: RobustWeighting, limit: float) -> RobustWeighting:
+    """Scale `average` down in place if its size is over `limit`. Returns `weighting` with the shares that are kept."""
+    if limit == math.inf or (size := result_size.size_of(average)) <= limit:
+        return weighting
+    share = limit / size if limit / size >= MIN_LIMITED_SHARE else 0.0
+    average.mul_(share)
+    return replace(weighting, kept={peer_id: share * kept for peer_id, kept in weighting.kept.items()})
+
+
 def reduce_part(
     contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int], feedback: torch.Tensor, *,
     num_fine: int, bits: int, weighting: RobustWeighting | None = None,
@@ -41,6 +55,10 @@ def reduce_part(
     this reducer's earlier results. The new feedback replaces the old one only if the result gets into a commit.
     `weighting`: see `combine`.
     """
-    wanted = combine(contributions, tokens, weighting).add_(feedback)
+    return encode_result(combine(contributions, tokens, weighting).add_(feedback), num_fine=num_fine, bits=bits)
+
+
+def encode_result(wanted: torch.Tensor, *, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
+    """(result bytes, what quantising has lost). The second is computed in the memory of `wanted`."""
     data, decoded = compress.compress_and_dequantise(wanted, num_fine, bits)
     return data, wanted.sub_(decoded)

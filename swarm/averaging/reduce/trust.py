@@ -4,7 +4,9 @@
 from __future__ import annotations
 
 import logging
+import statistics
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import torch
 
@@ -12,12 +14,14 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.pace import PaceTracker
 from swarm.averaging.reduce.robust import MIN_FOR_DIRECTION, RobustWeighting
-from swarm.averaging.state import policy, scaling
+from swarm.averaging.state import policy, scaling, standing
 from swarm.config import AveragingConfig
 from swarm.events import Event, Warning
 
 LOG_IF_KEPT_BELOW = 0.5
 """the log names a peer if less than this fraction of its contribution counts"""
+MINOR_NORM_LIMIT = 3.0
+"""a negligible contribution may have this many times the usual norm per token"""
 
 log = logging.getLogger(__name__)
 
@@ -27,19 +31,26 @@ class Trust:
 
     def __init__(
         self, averaging: AveragingConfig, *, fragment: int, emit: Callable[[Event], None],
-        trusts: Callable[[str], bool] = lambda peer_id: False,
+        trusts: Callable[[str], bool] = lambda peer_id: False, requires_standing: bool = False,
     ) -> None:
-        """`trusts`: see `RunConfig.trusts`."""
+        """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`."""
         self._fragment, self._emit, self._trusts = fragment, emit, trusts
         self._averaging = averaging
         self._is_robust = averaging.robust and averaging.mode == "local"
+        self._requires_standing = requires_standing and self._is_robust
         self._paces = PaceTracker()
         self._reported: set[str] = set()
 
     def believed(self, tokens: Mapping[str, int], *, version: int) -> dict[str, int]:
         """Peer id -> tokens that are believed, of those that each contributor to the round to `version` claims."""
-        paced = self._paces.believed(tokens, version=version) if self._is_robust else tokens
-        return {peer_id: tokens[peer_id] if self._trusts(peer_id) else count for peer_id, count in paced.items()}
+        paced = self._paces.believed(self._compared(tokens), version=version) if self._is_robust else tokens
+        return {p: count if self._trusts(p) else paced.get(p, count) for p, count in tokens.items()}
+
+    def _compared(self, tokens: Mapping[str, int]) -> dict[str, int]:
+        """The contributors that are compared with each other: all, unless negligible ones would decide the medians."""
+        minor = standing.negligible(tokens, self._averaging.tokens_per_round) if self._requires_standing else set()
+        minor = {peer_id for peer_id in minor if not self._trusts(peer_id)}
+        return {p: count for p, count in tokens.items() if p not in minor or 2 * len(minor) < len(tokens)}
 
     def judge(
         self, contributions: Mapping[str, torch.Tensor], believed: Mapping[str, int], warmth: Mapping[str, float],
@@ -51,13 +62,39 @@ class Trust:
 
         An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
+        claimed = claimed or believed
+        with_work = {
+            p: claimed[p] for p, values in contributions.items()
+            if not self._requires_standing or self._trusts(p) or values.any()
+        }
+        major = self._compared(with_work)
+        if len(major) == len(contributions):
+            return self._compare(contributions, believed, warmth, peers, claimed)
+        nothing = dict.fromkeys(contributions, 0.0)
+        if not major:
+            return RobustWeighting(nothing, nothing)
+        warm = {p: warmth[p] for p in major if p in warmth}
+        found = self._compare({p: contributions[p] for p in major}, {p: believed[p] for p in major}, warm, peers, major)
+        factors, kept = nothing | found.factors, nothing | found.kept
+        norm_per_token = statistics.median(float(contributions[p].norm()) / count for p, count in major.items())
+        for p in with_work.keys() - major.keys():
+            norm = float(contributions[p].norm())
+            kept[p] = min(1.0, MINOR_NORM_LIMIT * norm_per_token * claimed[p] / norm) if norm else 0.0
+            share = max(major.values()) if self._averaging.adaptive else claimed[p]
+            factors[p] = kept[p] * share / sum(major.values())
+        return replace(found, factors=factors, kept=kept)
+
+    def _compare(
+        self, contributions: Mapping[str, torch.Tensor], believed: Mapping[str, int], warmth: Mapping[str, float],
+        peers: Mapping[str, int] | None, claimed: Mapping[str, int],
+    ) -> RobustWeighting:
         adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
         shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._averaging.mode == "sync")
         weighting = robust.weighting_for_run(self._averaging, contributions, tokens, shares, warmth, trusted)
         if not adaptive:
             return weighting
-        included = [(claimed or believed)[peer_id] for peer_id, kept in weighting.kept.items() if kept]
+        included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]
         return weighting.scaled(len(included) / scaling.parallelism(included))
 
     def say(self, weighting: RobustWeighting, *, version: int) -> None:
@@ -86,7 +123,7 @@ class Trust:
 
     def record(self, tokens: Mapping[str, int], *, version: int) -> None:
         """Remember the tokens that each peer claimed in the commit of `version`."""
-        self._paces.saw(tokens, version=version)
+        self._paces.saw(self._compared(tokens), version=version)
 
     def _report_too_few(self, contributors: int) -> None:
         if contributors == MIN_FOR_DIRECTION - 1 and self._is_news("three"):

@@ -141,7 +141,7 @@ class Invitations:
 
     def _is_signed(self, said: Any, opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
         """Note a member's signature. False: the commit needs one, and there is none that is valid."""
-        if opening.format < 2 or opening.party_of:
+        if not opening.rules.signs_work or opening.party_of:
             return True
         with contextlib.suppress(ValueError, TypeError):
             message = member_message(opening.id, tokens)

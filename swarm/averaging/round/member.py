@@ -124,17 +124,20 @@ class Member:
             return "only holders of the fragment open its rounds"
         if self._context.reputation.is_caught(opening.opener):
             return "its work was wrong"
-        if self._applier.is_stranger(opening.opener) and not opening.party_of and self._has_known_leaders(statuses):
+        if not self._applier.may_lead(opening.opener) and not opening.party_of and self._has_known_leaders(statuses):
             return "somebody who has trained will open it"
         if self._patience.refuses(
             opening.opener, version=opening.version, limit_s=self._patience_s(opening), now=now
         ):
             return "its last round had no end"
-        reaches = {p: statuses[p].reach if p in statuses else "" for p in opening.members}
-        able = [p for p in policy.reachable_by_all(reaches) if p in statuses or p == self._me]
-        blocks: Counter[int] = Counter()
+        allowed = opening.members if opening.party_of else [opening.opener, *self._applier.proven(opening.members)]
+        blocks: Counter[str] = Counter()
         for part in opening.parts:
-            blocks[part.owner] += part.end - part.start
+            blocks[opening.reducer_of(part)] += part.end - part.start
+        if blocks.keys() - allowed:
+            return "a peer that has not contributed would reduce"
+        reaches = {p: statuses[p].reach if p in statuses else "" for p in opening.members}
+        able = [p for p in policy.reachable_by_all(reaches) if p in allowed and (p in statuses or p == self._me)]
         reducers = min(len(able), policy.most_reducers(self._layout.num_blocks))
         if reducers > MAX_SHARE and max(blocks.values()) * reducers > MAX_SHARE * self._layout.num_blocks + reducers:
             return "one member would reduce too much of it"
@@ -148,7 +151,7 @@ class Member:
             if status.head(self._fragment) is not None and not status.leaving
         }
         leaders = policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
-        return not all(map(self._applier.is_stranger, leaders))
+        return any(self._applier.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
 
     def _patience_s(self, opening: Opening) -> float:
         """How long an opener has this peer, however often it begins again. It counts what this peer would give others
@@ -249,7 +252,7 @@ class Member:
 
     def _signed(self, opening: Opening, answer: dict[str, Any]) -> dict[str, Any]:
         """The answer to an opener, with this peer's signature for the commit."""
-        if opening.format < 2:
+        if not opening.rules.signs_work:
             return answer
         message = member_message(opening.id, answer["tokens"])
         return {**answer, "signature": self._context.keypair.sign(message).hex()}
@@ -340,7 +343,7 @@ class Member:
             header = {"fragment": self._fragment, "id": opening.id, "part": index, "tokens": tokens}
             if peers > 1:
                 header["peers"] = peers
-            if opening.format >= 2:
+            if opening.rules.signs_work:
                 message = push_message(opening.id, index, tokens, peers, hashlib.sha256(data).hexdigest())
                 header["signature"] = self._context.keypair.sign(message).hex()
             current.pushing.append(self._context.spawn(self._push(current, opening, header, data)))

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 
-from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.apply import Applier, OversizedResult
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Opening, Part, make_commit
 from swarm.averaging.round.deadlines import RoundDeadlines
@@ -145,14 +145,17 @@ class Opener:
         signatures = [
             replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
             for member in range(len(opening.members))
-        ] if opening.format >= 2 else []
+        ] if opening.rules.signs_work else []
         commit = make_commit(self._context.keypair, opening, named, results, signatures)
         if not self._applier.has_majority(commit):
             return None, set()  # nobody would follow it: those who are missing may be in a round of their own
         self._announced = opening.id
         for peer_id in opening.members[1:]:
             self._spawn_tell(peer_id, "commit", {"commit": commit.document})
-        await self._applier.try_apply(commit, began_at=began)
+        try:
+            await self._applier.try_apply(commit, began_at=began)
+        except OversizedResult as error:  # every holder refuses it
+            return None, failed | error.reducers
         return commit, failed
 
     def _spawn_tell(self, peer_id: str, method: str, header: dict[str, object]) -> None:

@@ -24,12 +24,13 @@ import torch
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Opening, Part, is_signed_push
-from swarm.averaging.reduce.reduce import combine
+from swarm.averaging.reduce.reduce import combine, limit_size
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.reducer import contributors_of
 from swarm.averaging.round.worksheet import MAX_FEEDBACK_VERSIONS, Worksheet, committed_result
-from swarm.averaging.state import contributor_history, policy
+from swarm.averaging.state import contributor_history, policy, result_size
 from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerGone
@@ -63,6 +64,7 @@ class _Before:
     contributor_history: ContributorHistory
     believed: Mapping[str, int]
     """peer id -> tokens that this peer would have believed"""
+    size_limit: float
 
 
 class PartChecker:
@@ -77,12 +79,15 @@ class PartChecker:
         """A commit was applied. Call this before `trust` hears of it."""
         before, opening = self._applier.ledger.previous, commit.opening
         is_busy = self._checking is not None and not self._checking.done()
-        if is_busy or before is None or self._context.run.averaging.mode == "sync" or opening.format < 2:
+        if is_busy or before is None or self._context.run.averaging.mode == "sync" or not opening.rules.signs_work:
             return
         part = self._choose(opening)
         if part is not None and before.digest == opening.base:
             claimed = {opening.members[one.member]: one.tokens for one in commit.contributors}
-            seen = _Before(before.contributor_history, self._trust.believed(claimed, version=opening.version))
+            seen = _Before(
+                before.contributor_history, self._trust.believed(claimed, version=opening.version),
+                result_size.size_limit(self._context.run, before, claimed.values()),
+            )
             self._checking = self._context.spawn(self._check(commit, part, seen))
 
     def _choose(self, opening: Opening) -> int | None:
@@ -133,9 +138,10 @@ class PartChecker:
                 for peer_id, sent in work.contributions.items()
             }
             weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed)
-            if policy.holds_back(self._context.run) and not _is_same_kept(result.kept, weighting.kept_percent(claimed)):
-                return False
             wanted = combine(values, work.believed, weighting)
+            kept = limit_size(wanted, weighting, before.size_limit).kept_percent(claimed)
+            if rules_of(self._context.run).holds_back and not _is_same_kept(result.kept, kept):
+                return False
             if work.feedback is not None:
                 wanted.add_(work.feedback.read())
             size = float(wanted.norm())

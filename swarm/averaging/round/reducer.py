@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -28,12 +29,13 @@ from swarm.averaging.commits.messages import (
     is_signed_push,
     result_message,
 )
-from swarm.averaging.reduce.reduce import reduce_part
+from swarm.averaging.reduce.reduce import combine, encode_result, limit_size
 from swarm.averaging.reduce.robust import RobustWeighting
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.worksheet import Feedback, ShownWork, SignedContribution, WorkArchive, Worksheet
-from swarm.averaging.state import contributor_history
-from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS, holds_back
+from swarm.averaging.state import contributor_history, result_size
+from swarm.averaging.state.policy import MAX_SUBGROUP_PEERS
+from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerRefused
@@ -107,7 +109,8 @@ class PartReducer:
         """by the first and the end block of a part"""
         self.archive = WorkArchive(context)
         self.trust = Trust(
-            context.run.averaging, fragment=applier.fragment, emit=context.emit, trusts=context.run.trusts
+            context.run.averaging, fragment=applier.fragment, emit=context.emit, trusts=context.run.trusts,
+            requires_standing=rules_of(context.run).requires_standing,
         )
 
     async def expect(self, opening: Opening) -> None:
@@ -161,7 +164,7 @@ class PartReducer:
         if sender not in opening.members or opening.members.index(sender) in received:
             raise PeerRefused("not a member of that opening, or a second push")
         signed = None
-        if opening.format >= 2:
+        if opening.rules.signs_work:
             signed = _check_signature(opening, part_index, sender, tokens, peers, data, signature)
         values = torch.zeros(0)
         if tokens:
@@ -217,14 +220,20 @@ class PartReducer:
             values, peers = ({p: getattr(one, key) for p, one in heard.items()} for key in ("values", "peers"))
             claimed = {opening.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=opening.version)
-            known = self._applier.ledger.state.contributor_history
+            state, run = self._applier.ledger.state, self._context.run
+            limit = math.inf if opening.party_of else result_size.size_limit(run, state, claimed.values())
             # the history does not know all peers of a crowded round
-            warm = {} if opening.crowded else contributor_history.warmth(known, tokens, self._context.run)
+            warm = {} if opening.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
 
             def compute() -> tuple[bytes, QuantisedVector | None, RobustWeighting]:
+                nonlocal before
                 feedback = torch.zeros(num_values) if before is None else before.values.read()
+                if limit < math.inf and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
+                    before, feedback = None, feedback.zero_()
                 fine, verdict = self._layout.fine_in(*span), self.trust.judge(values, tokens, warm, peers, claimed)
-                data, left = reduce_part(values, tokens, feedback, num_fine=fine, bits=opening.bits, weighting=verdict)
+                average = combine(values, tokens, verdict)
+                verdict = limit_size(average, verdict, limit)
+                data, left = encode_result(average.add_(feedback), num_fine=fine, bits=opening.bits)
                 return data, QuantisedVector.of(left) if opening.bits < 32 else None, verdict
 
             data, left, verdict = await self._context.compute(compute, num_values=num_values * len(values))
@@ -233,7 +242,7 @@ class PartReducer:
             result_hash = self._context.results.put(data)
             named = [Contributor(member=member, tokens=count) for member, count in contributors]
             listed = worksheet.hash if worksheet is not None else ""
-            kept = verdict.kept_percent(claimed) if holds_back(self._context.run) else []
+            kept = verdict.kept_percent(claimed) if rules_of(run).holds_back else []
             message = result_message(opening.id, index, named, result_hash, listed, kept)
             signature = self._context.keypair.sign(message).hex()
             result = PartResult(hash=result_hash, signature=signature, worksheet=listed, kept=kept)
@@ -254,8 +263,9 @@ class PartReducer:
         feedback, history = self._feedback.get((part.start, part.end)), self._applier.history
         if feedback is None or opening.party_of:
             return None
-        is_known = opening.format < 2 or feedback.fits(part, opening.reducer_of(part), opening.version, history)
-        return feedback if is_known else None
+        if opening.rules.signs_work and not feedback.fits(part, opening.reducer_of(part), opening.version, history):
+            return None
+        return feedback
 
     def _show(
         self, opening: Opening, index: int, heard: Mapping[str, Received], believed: Mapping[str, int],
@@ -263,7 +273,7 @@ class PartReducer:
     ) -> Worksheet | None:
         """Keep for others what a result was made from, and list it. `heard`, `believed`: by contributor."""
         contributions = [received.signed for received in heard.values() if received.signed is not None]
-        if opening.format < 2 or opening.party_of or len(contributions) < len(heard):
+        if not opening.rules.signs_work or opening.party_of or len(contributions) < len(heard):
             return None
         worksheet = Worksheet(
             opening=opening.id, part=index, contributions=[one.hash for one in contributions],

@@ -17,7 +17,7 @@ import json
 import math
 import statistics
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 from pydantic import Field
@@ -64,7 +64,9 @@ class _EntryMessage(Strict):
 
 def updated_history(history: ContributorHistory, version: int, contributions: Mapping[str, int]) -> ContributorHistory:
     """The history after the commit that makes `version`. `contributions`: peer id -> tokens, only peers that have
-    some."""
+    some. Without any, nobody ages: commits in which nothing counts must not end the votes of those who have trained."""
+    if not contributions:
+        return tuple(replace(entry, version=entry.version + 1) for entry in history)
     entries = {entry.peer_id: entry for entry in history if entry.version > version - KEPT_VERSIONS}
     for peer_id, tokens in contributions.items():
         known = entries.get(peer_id)

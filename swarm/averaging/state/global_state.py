@@ -1,10 +1,10 @@
 """A fragment's global state at one version: weights and outer optimizer buffers, their digest, and the hashed chunks in
 which other peers download them.
 
-    digest = SHA-256(fragment | version | tokens | SHA-256 of each chunk of (weights, buffers...) | history, if any)
+    digest = SHA-256(fragment | version | tokens | SHA-256 of each chunk of (weights, buffers...) | history | course)
 
-where the history is contributor_history.py's. A state never changes: an outer step makes a new one. So a peer that
-serves an old version to others only has to keep a reference to it.
+where the history (contributor_history.py) and the course (course.py) may be empty. A state never changes: an outer step
+makes a new one. So a peer that serves an old version to others only has to keep a reference to it.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Protocol
 import torch
 
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
+from swarm.averaging.state.course import NO_COURSE, Course
 from swarm.averaging.state.credit import Credit
 
 STATE_CHUNK_BYTES = 256 * 1024
@@ -38,6 +39,7 @@ class GlobalState:
     """recent contributors; empty in `sync` runs, which do not need them"""
     credit: Credit = field(default_factory=dict, repr=False)
     """who has trained how much of it; not part of the digest"""
+    course: Course = field(default=NO_COURSE, repr=False)
 
     @cached_property
     def chunk_hashes(self) -> bytes:
@@ -45,7 +47,9 @@ class GlobalState:
 
     @cached_property
     def digest(self) -> str:
-        return digest_of(self.fragment, self.version, self.tokens, self.chunk_hashes, self.contributor_history)
+        return digest_of(
+            self.fragment, self.version, self.tokens, self.chunk_hashes, self.contributor_history, self.course
+        )
 
     @property
     def num_chunks(self) -> int:
@@ -81,9 +85,13 @@ def initial_state(fragment: int, weights: torch.Tensor, num_buffers: int) -> Glo
     return GlobalState(fragment, 0, 0, weights, tuple(torch.zeros_like(weights) for _ in range(num_buffers)))
 
 
-def digest_of(fragment: int, version: int, tokens: int, chunk_hashes: bytes, history: ContributorHistory = ()) -> str:
+def digest_of(
+    fragment: int, version: int, tokens: int, chunk_hashes: bytes, history: ContributorHistory = (),
+    course: Course = NO_COURSE,
+) -> str:
     head = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)
-    return hashlib.sha256(head + chunk_hashes + (canonical_history(history) if history else b"")).hexdigest()
+    contributors = canonical_history(history) if history else b""
+    return hashlib.sha256(head + chunk_hashes + contributors + course.canonical()).hexdigest()
 
 
 def num_chunks(numel: int, num_buffers: int) -> int:

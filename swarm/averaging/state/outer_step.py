@@ -26,10 +26,11 @@ from dataclasses import dataclass
 
 import torch
 
-from swarm.averaging.state import contributor_history, credit, scaling
+from swarm.averaging.state import contributor_history, credit, result_size, scaling
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import is_last_round, round_tokens
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 
 RUN_PER_MEMORY = 7
@@ -131,7 +132,7 @@ def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
 def advance(
     run: RunConfig, state: GlobalState, contributions: Mapping[str, int], average: torch.Tensor, decay: torch.Tensor
 ) -> GlobalState:
-    """The next version. `contributions`: peer id -> tokens in the commit; `average`, `decay`: see `apply`."""
+    """The next version. `contributions`: peer id -> tokens that count; `average`, `decay`: see `apply`."""
     rate = scaling.outer_rate(
         scaling.parallelism(contributions.values()), before=scaling.last_parallelism(state.contributor_history)
     )
@@ -145,9 +146,12 @@ def advance(
     )
     step = OuterStep(run, version, state.tokens, tokens, restart=shock, adaptive_rate=rate)
     weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
+    course = state.course
+    if rules_of(run).bounds_results:
+        course = course.model_copy(update={"result_size": result_size.usual_size(course.result_size, average)})
     return GlobalState(
         state.fragment, version, tokens, weights, tuple(buffers), history,
-        credit.with_commit(state.credit, contributions, history, tokens),
+        credit.with_commit(state.credit, contributions, history, tokens), course,
     )
 
 

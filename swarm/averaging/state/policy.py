@@ -186,11 +186,6 @@ def waves(reducers: Sequence[int]) -> list[list[int]]:
     return list(order.values())
 
 
-def holds_back(run: RunConfig) -> bool:
-    """Whether the share of a contribution that reducers leave out stays in its peer's drift."""
-    return run.format >= 3 and run.averaging.mode == "local"
-
-
 def contribution_shares(
     tokens: Mapping[str, int], warmth: Mapping[str, float] | None = None, trusted: Collection[str] = ()
 ) -> dict[str, float]:

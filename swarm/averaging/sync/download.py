@@ -20,10 +20,12 @@ import torch
 
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.course import NO_COURSE, Course
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, chunk_length, digest_of, num_chunks
 from swarm.averaging.sync.ask_credit import ask_credit
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
+from swarm.network import records
 from swarm.network.endpoint import Endpoint
 from swarm.network.records import MAX_TOKENS, Head
 
@@ -74,10 +76,12 @@ class Donor:
         """(version, tokens and contributor history; hash of each chunk) of the state with this digest; None: of the
         newest state."""
         state = self.find(next(iter(self._states())).digest if digest is None else digest)
-        header = {
+        header: dict[str, Any] = {
             "version": state.version, "tokens": state.tokens,
             "roll": contributor_history.to_json(state.contributor_history),
         }
+        if state.course != NO_COURSE:
+            header["course"] = state.course.model_dump()
         return header, state.chunk_hashes
 
     def credit(self, digest: object) -> Credit:
@@ -127,6 +131,7 @@ class _Transfer:
     done: int = 0
     in_flight: int = 0
     contributor_history: ContributorHistory = ()
+    course: Course = NO_COURSE
 
 
 async def download(
@@ -154,7 +159,7 @@ async def download(
     history = transfer.contributor_history
     state = GlobalState(
         wanted.fragment, transfer.version, transfer.tokens, weights, tuple(buffers), history,
-        agreed_credit(credit, history, transfer.tokens),
+        agreed_credit(credit, history, transfer.tokens), transfer.course,
     )
     if await asyncio.to_thread(lambda: state.digest) != wanted.digest:
         raise StateError(f"fragment {wanted.fragment}: the downloaded state does not match its digest")
@@ -171,8 +176,9 @@ async def newest_head(
     header, hashes = await endpoint.call(
         donor, "state", {"fragment": fragment}, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES, maddrs=maddrs(donor)
     )
-    version, tokens, contributors = _check_manifest(header, hashes, total)
-    return Head(version=version, digest=digest_of(fragment, version, tokens, hashes, contributors), tokens=tokens)
+    version, tokens, contributors, course = _check_manifest(header, hashes, total)
+    digest = digest_of(fragment, version, tokens, hashes, contributors, course)
+    return Head(version=version, digest=digest, tokens=tokens)
 
 
 async def _manifest(
@@ -187,12 +193,13 @@ async def _manifest(
                 donor, "state", {"fragment": wanted.fragment, "digest": wanted.digest}, deadline_s=CHUNK_S,
                 max_answer=total * HASH_BYTES, maddrs=maddrs(donor),
             )
-            version, tokens, contributors = _check_manifest(header, hashes, total)
-            if digest_of(wanted.fragment, version, tokens, hashes, contributors) != wanted.digest:
+            version, tokens, contributors, course = _check_manifest(header, hashes, total)
+            if digest_of(wanted.fragment, version, tokens, hashes, contributors, course) != wanted.digest:
                 raise BadMessage("a manifest that does not match the digest")
             tensors = [torch.empty(wanted.numel) for _ in range(1 + wanted.num_buffers)]
             return _Transfer(
-                wanted, version, tokens, hashes, tensors, list(range(total))[::-1], contributor_history=contributors
+                wanted, version, tokens, hashes, tensors, list(range(total))[::-1], contributor_history=contributors,
+                course=course,
             )
         except NetworkError as error:
             log.info("no manifest from %s: %s", donor[-6:], error)
@@ -200,14 +207,15 @@ async def _manifest(
     raise StateError(f"fragment {wanted.fragment}: nobody gave the manifest of {wanted.digest[:12]}", why=str(problem))
 
 
-def _check_manifest(header: dict[str, Any], hashes: bytes, total: int) -> tuple[int, int, ContributorHistory]:
-    """(version, tokens, contributor history). Raises BadMessage."""
+def _check_manifest(header: dict[str, Any], hashes: bytes, total: int) -> tuple[int, int, ContributorHistory, Course]:
+    """(version, tokens, contributor history, course). Raises BadMessage."""
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
     if len(hashes) != total * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:
         raise BadMessage("a manifest that does not fit the run config")
-    return version, tokens, contributor_history.from_json(header.get("roll", []))
+    course = records.parse(Course, header.get("course", {}))
+    return version, tokens, contributor_history.from_json(header.get("roll", [])), course
 
 
 async def _fetch_from(

@@ -16,6 +16,7 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Ranked, outranks
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.departure import Departures
 from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_head
 from swarm.averaging.sync.heads import ATTEST_S, HEAD_RETRY_S, choose_head
@@ -203,7 +204,7 @@ class Synchroniser:
         """The heads to choose from: those of peers in this one's join line, and of peers that have contributed to what
         it holds. A newcomer that knows no holder takes a head that half of them have reached: the largest claim may be
         anybody's. With a history of its own, or if it began the run, this peer believes no strangers."""
-        if self._context.run.lowest_format < 2:
+        if not rules_of(self._context.run).is_protected:
             return heads
         if not self._depends_on_strangers(index, heads):
             return self._known_heads(heads)
@@ -233,7 +234,7 @@ class Synchroniser:
         if self._listens_until is None:
             self._listens_until = clock() + ATTEST_S
         while (
-            self._context.run.lowest_format >= 2 and clock() < self._listens_until
+            rules_of(self._context.run).is_protected and clock() < self._listens_until
             and self._depends_on_strangers(index, self.heads(index))
         ):
             await asyncio.sleep(HEAD_RETRY_S)

@@ -33,6 +33,7 @@ from swarm.averaging.state import policy
 from swarm.averaging.state.contribution import Contribution, OfferedContribution, SentContribution
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.rules import rules_of
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.testing.faults.loop import START_S
 from swarm.testing.faults.peer import STEP, Peer
@@ -77,6 +78,8 @@ class Step:
     """process -> its tokens in this commit and all before it"""
     openings: dict[str, tuple[str, ...]]
     """process -> the openings by which they came in"""
+    counted: dict[str, int]
+    """peer id -> its tokens that count: in format 3, not those of contributions that reducers have left out"""
 
 
 @dataclass
@@ -145,7 +148,7 @@ class Books:
             if known != new.digest:
                 raise Broken(f"I1: {peer.process.name} makes {new.digest[:6]} of a commit that made {known[:6]}")
             if new.digest not in self.steps:
-                self.steps[new.digest] = self._step(peer, commit, new)
+                self.steps[new.digest] = self._step(peer, commit, state, new)
             return new
 
         applier._step = noted  # type: ignore[method-assign]
@@ -180,8 +183,8 @@ class Books:
             f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits"
         ))
         if (
-            peer.around.run.lowest_format > 1 and len(ours) > SHORT_FORK_VERSIONS and new.tokens < left.tokens
-            and len(_contributors(theirs)) < len(_contributors(ours))
+            rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS
+            and new.tokens < left.tokens and len(_contributors(theirs)) < len(_contributors(ours))
         ):
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which fewer have worked on")
         if abandoned and not any(abandoned & digests for digests in peer.disk.left):
@@ -214,7 +217,7 @@ class Books:
         ))
         self.check(peer, applier.fragment)
 
-    def _step(self, peer: Peer, commit: Commit, state: GlobalState) -> Step:
+    def _step(self, peer: Peer, commit: Commit, base: GlobalState, state: GlobalState) -> Step:
         opening = commit.opening
         before = self.steps.get(opening.base)
         own = dict(before.own) if before is not None else {}
@@ -227,11 +230,17 @@ class Books:
             own[offer.process] = own.get(offer.process, 0) + offer.tokens
             openings[offer.process] = (*openings.get(offer.process, ()), share.opening)
             offers[peer_id] = offer
-        if state.tokens != sum(own.values()):
-            raise Broken(f"I2: version {state.version} counts {state.tokens} tokens, and has {sum(own.values())}")
+        counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
+        if rules_of(peer.around.run).requires_standing:
+            counting = commit.counted_tokens(peer.around.run, base)
+            if any(tokens > offers[peer_id].tokens for peer_id, tokens in counting.items()):
+                raise Broken(f"I2: version {state.version} counts more tokens than were offered")
+        counted = Counter(before.counted if before is not None else {}) + Counter(counting)
+        if state.tokens != counted.total():
+            raise Broken(f"I2: version {state.version} counts {state.tokens} tokens, and has {counted.total()}")
         if peer.around.run.averaging.bits == 32 and not opening.crowded:  # no feedback, and no mean of means
             self._check_results(commit, offers)
-        return Step(commit, opening.base, state.digest, own, openings)
+        return Step(commit, opening.base, state.digest, own, openings, counted)
 
     def _check_results(self, commit: Commit, offers: dict[str, Offer]) -> None:
         tokens = {peer_id: offer.tokens for peer_id, offer in offers.items()}
@@ -307,10 +316,7 @@ class Books:
         """Every peer has credit for the tokens of all its processes."""
         state = peer.averager._fragments[fragment].ledger.state
         step = self.steps.get(state.digest)
-        ids = {other.process.name: other.id for other in self.peers}
-        wanted: Counter[str] = Counter()
-        for process, tokens in (step.own if step is not None else {}).items():
-            wanted[ids[process]] += tokens
+        wanted = Counter(step.counted if step is not None else {})
         if wanted != Counter(state.credit):
             raise Broken(f"{peer.process.name} gives credit for {dict(state.credit)}; committed: {dict(wanted)}")
 

@@ -96,7 +96,7 @@ class Story:
         run = RunConfig(
             name="faults", fragments=fragments, format=schedule.format,
             model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
-            train=TrainConfig(total_tokens=10**12),
+            train=TrainConfig(total_tokens=10**12, learning_rate=10.0),  # the size limit must not change averages
             averaging=AveragingConfig(
                 bits=schedule.bits, max_round_s=MAX_ROUND_S, robust=not is_exact,
                 warm_steps=0 if is_exact else AveragingConfig.warm_steps,

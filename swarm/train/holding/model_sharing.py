@@ -20,6 +20,7 @@ import torch
 from pydantic import Field
 from safetensors.torch import save
 
+from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.data.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, NetworkError, PeerRefused
@@ -60,7 +61,7 @@ def tensors_of(held: HeldModel) -> HeldTensors:
 
 
 def shares_base(run: RunConfig) -> bool:
-    return run.lowest_format >= 2 and bool(run.base_digests)
+    return rules_of(run).is_protected and bool(run.base_digests)
 
 
 def shares_tokenizer(run: RunConfig) -> bool:

@@ -1,7 +1,7 @@
 """The global state of one fragment in one safetensors file, for checkpoints and spare copies. All tensors are fp32.
 
     {"__metadata__": {"fragment": "3", "version": "42", "tokens": "1200000", "digest": "9f86d0...", "roll": "[...]",
-                   "credit": "{...}"},
+                   "credit": "{...}", "course": "{...}"},
      "weights": ..., "buffer-0": ...}
 
 Writing goes tensor by tensor, so that it needs no memory. Reading maps the file, so that a state takes memory only when
@@ -21,6 +21,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state import contributor_history, credit
+from swarm.averaging.state.course import Course
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write
@@ -47,6 +48,8 @@ def write_state(path: Path, state: GlobalState) -> str:
         said["roll"] = contributor_history.canonical_history(state.contributor_history).decode()
     if state.credit:
         said["credit"] = json.dumps(state.credit, separators=(",", ":"))
+    if course := state.course.canonical():
+        said["course"] = course.decode()
     return write_tensors(path, tensors, said)
 
 
@@ -79,6 +82,7 @@ def read_state(path: Path, *, fragment: int, head: Head, numel: int, num_buffers
                     state = GlobalState(
                         fragment, head.version, head.tokens, weights, tuple(buffers), listed,
                         credit.agreed_credit(_credit_tables(said.get("credit")), listed, head.tokens),
+                        records.parse(Course, json.loads(said.get("course", "{}"))),
                     )
                     if state.digest == head.digest:
                         return state

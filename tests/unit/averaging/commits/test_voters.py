@@ -12,9 +12,11 @@ import torch
 
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
-from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, Candidate, Voters, voting_weights
+from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, Candidate, Voters
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.standing import vote_weights
+from swarm.config import AveragingConfig
 from swarm.network.records import Head, Status
 
 ME, ANN, BOB, STRANGER = "me", "ann", "bob", "stranger"
@@ -37,12 +39,16 @@ def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 2), abs
     )
 
 
+def run_of(lowest_format: int) -> Any:
+    return SimpleNamespace(lowest_format=lowest_format, access=None, averaging=AveragingConfig())
+
+
 def voters(
     alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 2
 ) -> Voters:
     context: Any = SimpleNamespace(
         keypair=SimpleNamespace(peer_id=ME), directory=SimpleNamespace(alive=lambda: alive), trusted=trusted,
-        run=SimpleNamespace(lowest_format=lowest_format, access=None),
+        run=run_of(lowest_format),
     )
     made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
@@ -51,9 +57,9 @@ def voters(
 
 
 def test_nobody_weighs_more_than_the_median() -> None:
-    assert voting_weights({ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
-    assert voting_weights({ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
-    assert voting_weights({}) == {}
+    assert vote_weights(run_of(2), {ANN: 100, BOB: 300, STRANGER: 10**9}) == {ANN: 100.0, BOB: 300.0, STRANGER: 300.0}
+    assert vote_weights(run_of(2), {ANN: 100, STRANGER: 10**9}) == {ANN: 100.0, STRANGER: 100.0}
+    assert vote_weights(run_of(2), {}) == {}
 
 
 @pytest.mark.parametrize(("signers", "accepted"), [

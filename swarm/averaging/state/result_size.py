@@ -1,0 +1,66 @@
+"""How large the result of a round may be, so that one faulty or malicious reducer cannot overwrite the weights.
+
+The limit is a multiple of the usual size of recent results, which the state keeps, or of what the inner steps of the
+longest contribution can move, whichever is larger. The second term covers the first round, warm-up, and a long round
+after a short one.
+
+An honest reducer scales a larger average down to the limit, and the rest stays in the contributors' drifts. So the
+limit never stops a round, and a result beyond `TOLERATED` times the limit proves that its reducer is wrong.
+
+Sizes are computed from maxima, order statistics and exactly rounded sums, so they have the same bits everywhere (I1).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import torch
+
+from swarm.averaging.state import scaling
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.rules import rules_of
+from swarm.codec.quantise import BLOCK_VALUES
+from swarm.config import RunConfig
+
+RESULT_GROWTH = 8.0
+"""the limit, as a multiple of the usual size"""
+STEP_REACH = 8.0
+"""the limit after n inner steps, as a multiple of the learning rate times sqrt(n). Pure noise reaches about 3"""
+SIZE_DECAY = 0.75
+"""the usual size falls by at most this factor in a round"""
+MAX_FEEDBACK_SHARE = 0.5
+"""a reducer discards error feedback that is larger than this share of the limit"""
+TOLERATED = 2.0
+"""leaves room for the error feedback and for quantisation"""
+
+
+def size_of(values: torch.Tensor) -> float:
+    """The root mean square of the largest magnitude in each block of `values`, fp32 [numel]."""
+    peaks = _block_peaks(values).double()
+    return math.sqrt(math.fsum((peaks * peaks).tolist()) / len(peaks))
+
+
+def usual_size(before: float, average: torch.Tensor) -> float:
+    """The usual size after a commit with this average. It is the median over the blocks that have changed, so reducers
+    of less than half of them cannot raise it."""
+    peaks = _block_peaks(average)
+    changed = peaks[peaks > 0]
+    return max(SIZE_DECAY * before, float(changed.median()) if len(changed) else 0.0)
+
+
+def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int]) -> float:
+    """The largest size of an average of contributions with these `tokens`, in the round that follows `state`."""
+    if not rules_of(run).bounds_results:
+        return math.inf
+    train = run.train
+    rate = train.learning_rate * max(1.0, train.embedding_rate)
+    if run.averaging.adaptive:
+        rate *= scaling.inner_rate_scale(scaling.last_parallelism(state.contributor_history))
+    steps = max(1.0, max(tokens) / (train.batch_sequences * train.sequence_length))
+    return max(RESULT_GROWTH * state.course.result_size, STEP_REACH * rate * math.sqrt(steps))
+
+
+def _block_peaks(values: torch.Tensor) -> torch.Tensor:
+    blocks = values.view(-1, math.gcd(values.numel(), BLOCK_VALUES))
+    return torch.maximum(blocks.amax(dim=1), blocks.amin(dim=1).neg_())

@@ -1,0 +1,48 @@
+"""What each format requires of peers. Code asks these rules instead of comparing format numbers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from swarm.config import RunConfig
+
+
+@dataclass(frozen=True)
+class FormatRules:
+    signs_work: bool = False
+    """members sign their contributions, and reducers list what they averaged so that others can check it"""
+    is_protected: bool = False
+    """commits need the votes of recent contributors; the run has a nonce and digests of its tokenizer and base"""
+    holds_back: bool = False
+    """the share of a contribution that reducers leave out stays in its peer's drift"""
+    bounds_results: bool = False
+    """every holder refuses a result that is too large (result_size.py)"""
+    requires_standing: bool = False
+    """reducing, votes and the token count depend on what a peer has contributed (standing.py)"""
+    is_amendable: bool = False
+    """the owner can change the run while it trains (course.py)"""
+
+
+FORMAT_RULES = {
+    1: FormatRules(),
+    2: FormatRules(signs_work=True, is_protected=True),
+    3: FormatRules(
+        signs_work=True, is_protected=True, holds_back=True, bounds_results=True, requires_standing=True,
+        is_amendable=True,
+    ),
+}
+_SYNC_RULES = {
+    number: replace(rules, holds_back=False, bounds_results=False, requires_standing=False)
+    for number, rules in FORMAT_RULES.items()
+}
+"""`sync` runs want the exact mean of all gradients, and have neither drift nor a contributor history"""
+
+
+def rules_of_format(number: int) -> FormatRules:
+    """The rules of a round's messages. A format that is newer than this version has at least the newest known rules."""
+    return FORMAT_RULES[min(number, max(FORMAT_RULES))]
+
+
+def rules_of(run: RunConfig) -> FormatRules:
+    """The rules that hold in every round of a run."""
+    return (_SYNC_RULES if run.averaging.mode == "sync" else FORMAT_RULES)[run.lowest_format]
