@@ -55,17 +55,19 @@ class Trust:
     def judge(
         self, contributions: Mapping[str, torch.Tensor], believed: Mapping[str, int], warmth: Mapping[str, float],
         peers: Mapping[str, int] | None = None, claimed: Mapping[str, int] | None = None,
+        empty_below: float = 0.0,
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
         `policy.counted`; `peers`: the number of peers of whose work each contribution is the mean; `claimed`: the
-        tokens that the commit will name, by default the believed ones.
+        tokens that the commit will name, by default the believed ones; `empty_below`: see `result_size.empty_below`.
 
         An adaptive run gives all drifts the same factor, since a drift already grows with its tokens. Their sum is
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
         claimed = claimed or believed
         with_work = {
             p: claimed[p] for p, values in contributions.items()
-            if not self._requires_standing or self._trusts(p) or values.any()
+            if not self._requires_standing or self._trusts(p)
+            or max(float(values.max()), -float(values.min())) > empty_below * claimed[p] ** 0.5
         }
         major = self._compared(with_work)
         if len(major) == len(contributions):

@@ -65,6 +65,7 @@ class _Before:
     believed: Mapping[str, int]
     """peer id -> tokens that this peer would have believed"""
     size_limit: float
+    empty_below: float
 
 
 class PartChecker:
@@ -86,7 +87,7 @@ class PartChecker:
             claimed = {opening.members[one.member]: one.tokens for one in commit.contributors}
             seen = _Before(
                 before.contributor_history, self._trust.believed(claimed, version=opening.version),
-                result_size.size_limit(self._context.run, before, claimed.values()),
+                result_size.size_limit(self._context.run, before, claimed.values()), result_size.empty_below(before),
             )
             self._checking = self._context.spawn(self._check(commit, part, seen))
 
@@ -137,7 +138,7 @@ class PartChecker:
                 peer_id: compress.decompress_values(sent, num_blocks, fine, opening.bits)
                 for peer_id, sent in work.contributions.items()
             }
-            weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed)
+            weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, before.empty_below)
             wanted = combine(values, work.believed, weighting)
             kept = limit_size(wanted, weighting, before.size_limit).kept_percent(claimed)
             if rules_of(self._context.run).holds_back and not _is_same_kept(result.kept, kept):

@@ -230,7 +230,8 @@ class PartReducer:
                 feedback = torch.zeros(num_values) if before is None else before.values.read()
                 if limit < math.inf and result_size.size_of(feedback) > result_size.MAX_FEEDBACK_SHARE * limit:
                     before, feedback = None, feedback.zero_()
-                fine, verdict = self._layout.fine_in(*span), self.trust.judge(values, tokens, warm, peers, claimed)
+                fine = self._layout.fine_in(*span)
+                verdict = self.trust.judge(values, tokens, warm, peers, claimed, result_size.empty_below(state))
                 average = combine(values, tokens, verdict)
                 verdict = limit_size(average, verdict, limit)
                 data, left = encode_result(average.add_(feedback), num_fine=fine, bits=opening.bits)

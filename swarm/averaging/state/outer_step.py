@@ -147,7 +147,7 @@ def advance(
     step = OuterStep(run, version, state.tokens, tokens, restart=shock, adaptive_rate=rate)
     weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
     course = state.course
-    if rules_of(run).bounds_results:
+    if rules_of(run).bounds_results and contributions:
         course = course.model_copy(update={"result_size": result_size.usual_size(course.result_size, average)})
     return GlobalState(
         state.fragment, version, tokens, weights, tuple(buffers), history,

@@ -31,6 +31,8 @@ SIZE_DECAY = 0.75
 """the usual size falls by at most this factor in a round"""
 MAX_FEEDBACK_SHARE = 0.5
 """a reducer discards error feedback that is larger than this share of the limit"""
+EMPTY_RATIO = 1000.0
+"""a contribution is empty if it is this many times smaller than usual for its tokens"""
 TOLERATED = 2.0
 """leaves room for the error feedback and for quantisation"""
 
@@ -59,6 +61,12 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int]) -> flo
         rate *= scaling.inner_rate_scale(scaling.last_parallelism(state.contributor_history))
     steps = max(1.0, max(tokens) / (train.batch_sequences * train.sequence_length))
     return max(RESULT_GROWTH * state.course.result_size, STEP_REACH * rate * math.sqrt(steps))
+
+
+def empty_below(state: GlobalState) -> float:
+    """A contribution whose largest magnitude is at most this value times the root of its tokens is empty."""
+    tokens = max((entry.tokens for entry in state.contributor_history), default=1)
+    return state.course.result_size / math.sqrt(tokens) / EMPTY_RATIO
 
 
 def _block_peaks(values: torch.Tensor) -> torch.Tensor:

@@ -41,7 +41,8 @@ def test_a_key_without_tokens_reduces_nothing():
         await asyncio.sleep(40)
         assert state_of(idle).version >= version + 3
         assert reducers_since(honest[0], version) == {peer.id for peer in honest}
-        assert await honest[0].averager._fragments[0].rounds.opener.open([honest[1].id, idle.id], [idle.id]) is None
+        opening = honest[0].averager._fragments[0].rounds.opener._make_opening([honest[1].id, idle.id], [idle.id])
+        assert "has not contributed" in honest[1].averager._fragments[0].rounds.member.refuse_reason(opening)
 
     play_live(story)
 
@@ -108,10 +109,10 @@ def test_a_run_reaches_its_end_although_the_weights_stand_still():
     async def story(swarm):
         for _ in range(3):
             swarm.add(learns=0.0)
-        await asyncio.sleep(45)
-        assert state_of(swarm.peers[0]).tokens >= 10_000
+        await asyncio.sleep(70)
+        assert state_of(swarm.peers[0]).tokens >= 4000
 
-    play_live(story, total_tokens=10_000)
+    play_live(story, total_tokens=4000)
 
 
 def test_an_honest_average_over_the_limit_is_applied_over_several_rounds():

@@ -21,7 +21,8 @@ STEP = 0.001
 @pytest.fixture
 def make_peers(make_run, layout, keys, small_pieces):
     def make(count, *, access=None, adaptive=False, bits=32):
-        run = make_run({"total_tokens": 10**5}, bits=bits, tokens_per_round=1000, warm_steps=0)
+        train = {"total_tokens": 10**5, "batch_sequences": 1, "sequence_length": 100, "learning_rate": STEP}
+        run = make_run(train, bits=bits, tokens_per_round=1000, warm_steps=0)
         averaging = dataclasses.replace(run.averaging, adaptive=adaptive, outer_momentum=None if adaptive else 0.0)
         world = World(dataclasses.replace(run, format=3, access=access, averaging=averaging), layout, seed=5)
         peers = [Peer(world, key) for key in keys[:count]]
