@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
+from types import ModuleType
 from typing import NoReturn
 
 from swarm.errors import did_you_mean
@@ -26,15 +27,21 @@ COMMANDS = {
     "export": "write a swarm's model as a Hugging Face folder",
     "plan": "what a run needs and how it would go, before it starts",
     "invite": "the line with which a friend joins a run for invited people",
+    "run": "change your run for all peers: learning rate, length, stop, rollback",
     "remove": "put somebody out of your run",
     "identity": "save who you are to a file, and bring it back",
     "completion": "let the shell complete these commands and their options",
 }
+IN_CLI_PACKAGE = {"run"}
 USAGE = "\n".join([
     "usage: swarm COMMAND ...", "Peers on home links train a language model together.", "",
     *(f"  {command:<10}  {text}" for command, text in COMMANDS.items()), "",
     "swarm COMMAND --help shows its options, swarm --version the version.",
 ])  # fmt: skip
+
+
+def command_module(command: str) -> ModuleType:
+    return importlib.import_module(f"swarm.cli.{command}" if command in IN_CLI_PACKAGE else f"swarm.{command}")
 
 
 def main() -> NoReturn:
@@ -46,7 +53,7 @@ def main() -> NoReturn:
         hint = did_you_mean(command, COMMANDS) or "swarm --help shows them all"
         print(f"swarm: there is no command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
-    module = importlib.import_module(f"swarm.{command}")
+    module = command_module(command)
     if command == "peer":  # it has its own way with signals, and with what libraries print
         sys.exit(module.main(arguments))
     start(module.main, arguments)

@@ -7,10 +7,9 @@
 from __future__ import annotations
 
 import argparse
-import importlib
 from collections.abc import Sequence
 
-from swarm.__main__ import COMMANDS
+from swarm.__main__ import COMMANDS, command_module
 from swarm.program import CommandParser
 
 SHELLS = ("bash", "zsh")
@@ -32,7 +31,7 @@ def make_whole_parser() -> argparse.ArgumentParser:
     whole = argparse.ArgumentParser(prog="swarm")
     commands = whole.add_subparsers()
     for name, text in COMMANDS.items():
-        options = importlib.import_module(f"swarm.{name}").make_parser()
+        options = command_module(name).make_parser()
         for action in options._actions:
             if action.metavar in files:
                 action.complete = files[action.metavar]

@@ -25,7 +25,7 @@ LAYERS = [
     {
         "peer", "restart", "chat", "evaluate", "export", "identity", "invite", "monitor", "plan",
         "remove", "peer_session", "peer_signals", "every_gpu", "status", "pause", "resume", "finish", "limits",
-        "service", "doctor",
+        "service", "doctor", "cli",
     },
     {"testing"},
     {"__main__", "completion", "demo"},

@@ -22,9 +22,11 @@ from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
+from swarm.averaging.state.course import NO_CHANGES, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.sync.amendment_exchange import AmendmentExchange
 from swarm.averaging.sync.heads import SwarmTokenCounter
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.network.records import Head, Status
@@ -44,6 +46,8 @@ class Averager:
         self.leaving = False
         self.is_serving = False
         """a peer takes part in rounds once its own state is the swarm's"""
+        self.rate_factor = 1.0
+        """on this peer's learning rate, while it recovers from a divergence"""
         self.commit_applied = asyncio.Condition()
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
@@ -59,6 +63,7 @@ class Averager:
         self._handlers = RequestHandlers(
             context, self._fragments, is_serving=lambda: self.is_serving, spares=lambda: self.spares
         )
+        self.amendment_exchange = AmendmentExchange(context, self.states)
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
         for index in sorted(layouts):
@@ -173,8 +178,25 @@ class Averager:
 
     def learning_rate(self) -> float:
         """The learning rate of this peer's next inner step."""
-        history = next((state.contributor_history for state in self.states()), ())
-        return outer_step.inner_rate(self.context.run, self.estimated_tokens(), history)
+        first = next((fragment.applier for fragment in self._ready()), None)
+        run, history = (first.run, first.ledger.state.contributor_history) if first else (self.context.run, ())
+        return self.rate_factor * outer_step.inner_rate(run, self.estimated_tokens(), history)
+
+    def changes(self) -> Changes:
+        """The owner's newest changes that this peer knows of, even if no commit has them yet."""
+        heard = self.context.amendments.newest
+        known = [heard.changes if heard else NO_CHANGES, *(state.course.changes for state in self.states())]
+        return max(known, key=lambda changes: changes.number)
+
+    def total_tokens(self) -> int:
+        """The length of the run, with `changes`."""
+        return self.changes().total_tokens or self.context.run.train.total_tokens
+
+    def is_complete(self) -> bool:
+        """Whether the run has all its tokens or was stopped, and no rollback waits for this peer's next round."""
+        if any(state.course.is_rolled_back_by(self.context.amendments.next_for(state)) for state in self.states()):
+            return False
+        return self.changes().is_stopped or self.swarm_tokens() >= self.total_tokens()
 
     async def wait_until_committed(self, *, deadline_s: float) -> bool:
         """Wait until everything that this peer trained is in commits. False: the deadline passed first."""
@@ -283,6 +305,7 @@ class Averager:
 
     def _look(self) -> None:
         self._looked_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
+        self.amendment_exchange.look()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
         if len(self._fragments) < self.context.run.fragments:
             self._token_counter.on_statuses(statuses.values())

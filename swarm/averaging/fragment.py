@@ -59,7 +59,7 @@ class FragmentAverager:
         sync = context.run.averaging.mode == "sync"
         kind = GradientAccumulator if sync else Drift
         self.work = kind(layout, parameters, lambda: context.before_write(index))
-        self.index = index
+        self.index, self._amendments = index, context.amendments
         self.ledger = Ledger(state, self.work, context.retention)
         self.applier = Applier(
             context, fragment=index, layout=layout, ledger=self.ledger, start_is_valid=start_is_valid,
@@ -90,7 +90,8 @@ class FragmentAverager:
 
     def served_states(self) -> list[GlobalState]:
         previous = self.ledger.previous
-        return [self.ledger.state, *([previous] if previous else [])]
+        earlier = self._amendments.earlier_states.get(self.index)
+        return [self.ledger.state, *(state for state in (previous, earlier) if state is not None)]
 
     def _on_applied(self, commit: Commit) -> None:
         self.rounds.on_commit(commit)

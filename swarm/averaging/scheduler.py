@@ -205,6 +205,9 @@ class RoundScheduler:
         """None: no round is due. Else the tokens that a round must have: one with fewer is given up, since a step of a
         `sync` run has its whole batch."""
         averaging, schedule = self._context.run.averaging, self._schedule(fragment)
+        amendment = None if self._sync_mode else self._context.amendments.next_for(fragment.ledger.state)
+        if fragment.ledger.state.course.is_rolled_back_by(amendment):
+            return 0  # even without tokens, since diverged weights yield none
         mine = fragment.ledger.pending_tokens
         others = schedule.progress.pending(holders, now=now)
         total = mine + sum(others.values())
@@ -214,16 +217,16 @@ class RoundScheduler:
             return 0
         state = fragment.ledger.state
         target = policy.target_tokens(
-            self._context.run, fragment=fragment.index, version=state.version, tokens=state.tokens,
+            fragment.applier.run, fragment=fragment.index, version=state.version, tokens=state.tokens,
             staggered=not self._sync_mode,
         )
         overdue = now - schedule.last_commit_at >= averaging.max_round_s
         i_leave = self._is_ending(fragment) and mine > 0
-        if overdue or i_leave or schedule.progress.any_leaving(holders):
+        if overdue or amendment or i_leave or schedule.progress.any_leaving(holders):
             return 0
         if averaging.adaptive:
             return 0 if scaling.is_round_due(
-                self._context.run, [mine, *others.values()], fragment=fragment.index, version=state.version,
+                fragment.applier.run, [mine, *others.values()], fragment=fragment.index, version=state.version,
                 tokens=state.tokens,
             ) else None
         if total < target:

@@ -228,7 +228,8 @@ def _saved(
         )
     is_best, record = which == "best", read_validations(run_folder)
     if which == "auto" and record is not None and record.prefers_best:
-        is_complete = min(state.tokens for state in saved.states) >= run.train.total_tokens
+        changes, tokens = saved.states[0].course.changes, min(state.tokens for state in saved.states)
+        is_complete = changes.is_stopped or tokens >= (changes.total_tokens or run.train.total_tokens)
         is_wanted = is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
         best = newest_in(run_folder / checkpoint.BEST_FOLDER) if is_wanted else None
         saved, is_best = best or saved, best is not None

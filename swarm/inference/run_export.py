@@ -77,7 +77,7 @@ def model_card_facts(
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
         has_bidirectional_prompt=prompt_format.has_bidirectional_prompt, leading_ids=prompt_format.leading_ids,
         datasets=[source.hub for source in run.named_sources().values() if source.hub is not None],
-        is_adapter=is_adapter, limits=limits,
+        is_adapter=is_adapter, limits=limits, amendments=found.states[0].course.described_amendments(),
     )
 
 

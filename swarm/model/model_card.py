@@ -59,6 +59,8 @@ class ModelCardFacts:
     """the folder has the adapters alone, in PEFT's layout"""
     limits: Sequence[str] = ()
     """what programs other than transformers cannot do with the model"""
+    amendments: Sequence[tuple[int, int, str]] = ()
+    """(version of the first fragment, tokens, what changed) of each change by the run's owner"""
 
 
 def render_model_card(facts: ModelCardFacts) -> str:
@@ -73,6 +75,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
         "## Evaluation", f"{BEGIN}\n{NOT_YET}\n{END}",
         "## Training", _sources(facts),
         "What all peers agreed on:", "```json\n" + _config(run) + "\n```",
+        *_amendments(facts.amendments),
         "## Who trained it", _people(facts.contributors, facts.names),
         "## What is in it",
         *_adapters(facts),
@@ -179,6 +182,12 @@ def _sources(facts: ModelCardFacts) -> str:
     for number, (objective, _, sources) in enumerate(tokens_by_phase(facts.phases, facts.tokens), start=1):
         rows += [f"| {number} | {objective} | {source} | {tokens:,} |" for source, tokens in sources.items()]
     return "\n".join(rows)
+
+
+def _amendments(amendments: Sequence[tuple[int, int, str]]) -> list[str]:
+    rows = [f"| {version} | {tokens:,} | {text} |" for version, tokens, text in amendments]
+    table = "\n".join(["| from version | after tokens | change |", "|-:|-:|-|", *rows])
+    return ["What the run's owner changed while it trained:", table] if rows else []
 
 
 def _people(contributors: Sequence[tuple[str | None, int]], names: Sequence[str]) -> str:

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 
+from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context, ignore_exception
 from swarm.averaging.commits.history import COMMITS_AT_ONCE, CommitHistory, Reconciliation
 from swarm.averaging.commits.messages import Commit, Opening, Part
@@ -23,6 +24,7 @@ from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
 from swarm.averaging.commits.voters import Candidate, Voters
 from swarm.averaging.state import outer_step, result_size, standing
+from swarm.averaging.state.course import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
@@ -88,8 +90,29 @@ class Applier:
         """hash of a commit whose results no peer had, and when that was"""
         self._oversized: tuple[str, set[str]] = "", set()
         """hash of a commit that was refused for the size of its results, and their reducers"""
+        self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
         self._lock = asyncio.Lock()
+
+    @property
+    def run(self) -> RunConfig:
+        """The run with the schedule that holds for the next round (`Changes.applied_to`)."""
+        return self.run_at(self.ledger.state)
+
+    def run_at(self, state: GlobalState) -> RunConfig:
+        changes, run = self._amended
+        if changes != state.course.changes:
+            run = state.course.changes.applied_to(self._context.run)
+            self._amended = state.course.changes, run
+        return run
+
+    def check_amendment(self, opening: Opening, base: GlobalState) -> None:
+        """Raises BadMessage if the opening has an amendment that is not the owner's, or not newer than `base`'s."""
+        if opening.amendment is not None:
+            if opening.amendment.changes.number <= base.course.changes.number:
+                raise BadMessage("an amendment that is not newer than the one in force")
+            opening.amendment.check(self._context.run)
+            self._context.amendments.take(opening.amendment)
 
     def knows(self, peer_id: str) -> bool:
         """Has that peer contributed to this one's state, as far as it remembers, or has this peer joined through it?"""
@@ -159,7 +182,7 @@ class Applier:
             if replaces:
                 assert mine is not None and previous is not None
                 ours = Candidate(mine.signers, state.tokens, state.digest)
-                counted = commit.counted_tokens(self._context.run, previous)
+                counted = commit.counted_tokens(self.run_at(previous), previous)
                 progress = sum(outer_step.progress_of_commit(self._context.run, counted).values())
                 other = Candidate(commit.signers, previous.tokens + progress, "")
                 if commit.hash == self._worse or not self.voters.prefers(previous, ours, other):
@@ -172,17 +195,19 @@ class Applier:
             ):
                 log.info("fragment %d: version %d has no majority of its contributors", self.fragment, version)
                 return False
-            if not commit.opening.has_right_bits(self._context.run, state.tokens):
+            if not commit.opening.has_right_bits(self.run_at(state), state.tokens):
                 raise BadMessage("a commit of a round with other bits a value")
+            self.check_amendment(commit.opening, state)
             share = commit.contributions.get(self._context.keypair.peer_id)
             async with self._context.applying:
                 try:
+                    earlier = await self._rollback_target(state, commit.opening, source)
                     average = await self._gather(commit, source)
                 except PeerRefused:
                     self._refused = commit.hash, clock()
                     raise
                 await self._check_sizes(state, commit, average)
-                new_state = await asyncio.to_thread(self._step, state, commit, average)
+                new_state = await asyncio.to_thread(self._step, state, commit, average, earlier)
                 del average
                 if makes is not None and new_state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
@@ -292,7 +317,7 @@ class Applier:
     async def _check_sizes(self, state: GlobalState, commit: Commit, average: torch.Tensor) -> None:
         """Raises OversizedResult, and counts it against the reducers, who have signed their results."""
         opening, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
-        limit = result_size.TOLERATED * result_size.size_limit(self._context.run, state, tokens)
+        limit = result_size.TOLERATED * result_size.size_limit(self.run_at(state), state, tokens)
         if limit == math.inf:
             return
         reducers = await self._context.compute(lambda: {
@@ -305,9 +330,20 @@ class Applier:
                 self._context.reputation.failed(peer_id, "results of rounds", is_certain=True)
             raise OversizedResult(reducers)
 
-    def _step(self, state: GlobalState, commit: Commit, average: torch.Tensor) -> GlobalState:
-        run = self._context.run
+    async def _rollback_target(self, state: GlobalState, opening: Opening, source: str) -> GlobalState | None:
+        """The state to which this opening rolls back, if it does. Raises NetworkError."""
+        if opening.amendment is None or not state.course.is_rolled_back_by(opening.amendment):
+            return None
+        digest, donors = opening.amendment.rollback_digests[self.fragment], [source, *opening.members]
+        return await self._context.amendments.earlier_state(state, digest, donors)
+
+    def _step(
+        self, state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
+    ) -> GlobalState:
+        run = self.run_at(state)
         new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
+        if commit.opening.amendment is not None:
+            new = amended_state(new, commit.opening.amendment, earlier)
         new.digest  # noqa: B018 - hash here, in a worker thread
         return new
 

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
+from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
@@ -55,6 +56,7 @@ class Context:
     chance: random.Random = field(default_factory=random.SystemRandom)
     """decides what this peer checks, so nobody else may foresee it"""
     results: ResultStore = field(init=False)
+    amendments: KnownAmendments = field(init=False)
     reputation: Reputation = field(init=False)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)
@@ -64,6 +66,7 @@ class Context:
 
     def __post_init__(self) -> None:
         self.results = ResultStore(self.retention.results_bytes)
+        self.amendments = KnownAmendments(self.run)
         self.reputation = Reputation(self.emit)
         self.applying = asyncio.Semaphore(self.retention.max_rounds)
         self._in_rounds: Callable[[], Collection[int]] = tuple

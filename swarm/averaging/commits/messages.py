@@ -19,6 +19,7 @@ from pydantic import Field
 
 from swarm.averaging.state import standing
 from swarm.averaging.state.contribution import KeptShare, KeptShares, mean_share
+from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS, round_bits
 from swarm.averaging.state.rules import FormatRules, rules_of_format
@@ -47,7 +48,7 @@ class Opening(Hashed):
     """One attempt at a round: its members, and who reduces which part. The opener makes it and sends it to all
     members."""
 
-    ADDED: ClassVar = {"format": 1}
+    ADDED: ClassVar = {"format": 1, "amendment": None}
 
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
     version: Annotated[int, Field(ge=1, le=2**40)]
@@ -69,6 +70,8 @@ class Opening(Hashed):
     the round of the opener that is named here"""
     format: Annotated[int, Field(ge=1, le=10_000)] = 1
     """codec, outer step and rules of the round (swarm/config.py, `SPOKEN_FORMATS`)"""
+    amendment: Amendment | None = None
+    """holds from the version that the round makes"""
 
     @property
     def rules(self) -> FormatRules:

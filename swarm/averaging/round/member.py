@@ -92,12 +92,13 @@ class Member:
         """(id, opener) of openings that are over: the end of one may arrive before its beginning"""
 
     def refuse_reason(self, opening: Opening) -> str | None:
-        """Why this peer cannot take part, or None where it can."""
+        """Why this peer cannot take part, or None where it can. Raises BadMessage for an invalid amendment."""
         state = self._applier.ledger.state
         if opening.version != state.version + 1 or opening.base != state.digest:
             return f"this peer is at version {state.version}"
-        if not opening.has_right_bits(self._context.run, state.tokens):
+        if not opening.has_right_bits(self._applier.run, state.tokens):
             return "that round would have other bits a value"
+        self._applier.check_amendment(opening, state)
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= opening.format <= newest:
             return f"a round of format {opening.format}: this peer takes part in formats {lowest} to {newest}"
@@ -269,6 +270,10 @@ class Member:
         """Send what this peer has learnt to the reducers; returns its tokens. `opening` is that of the current round or
         of a subgroup in it."""
         ledger = self._applier.ledger
+        if ledger.state.course.is_rolled_back_by(opening.amendment):
+            ledger.discard_drift()  # it may not be finite, and the round's average is not used
+            self._context.schedule_at_boundary(ledger.write_pending_updates)
+            ledger.trained(int(opening.opener == self._me))  # a commit needs a contributor
         if ledger.pending_tokens == 0:
             self._push_all(current, opening, 0, dict.fromkeys(range(len(opening.parts)), b""))
             return 0
@@ -289,7 +294,7 @@ class Member:
     async def _encode_and_push(self, opening: Opening, current: _Current, contribution: OfferedContribution) -> None:
         """Encode some parts while those before them are on their way. Raises PeerRefused where the opening ends
         before all of them are encoded."""
-        prepare = partial(contribution.to_encode, self._context.run, self._layout)
+        prepare = partial(contribution.to_encode, self._applier.run, self._layout)
         offered = await self._context.compute(prepare, num_values=self._layout.numel)
         encoded: dict[int, bytes] = {}
         waves = policy.waves([part.owner for part in opening.parts])

@@ -95,7 +95,7 @@ class Opener:
             self._attempting[1].cancel()
 
     def _make_opening(self, members: list[str], reducers: list[str]) -> Opening:
-        run, state = self._context.run, self._applier.ledger.state
+        run, state = self._applier.run, self._applier.ledger.state
         everyone = [self._me, *members]
         # one that leaves without a contribution takes no part in this round, nor in a later one
         formats = [
@@ -113,6 +113,7 @@ class Opener:
             nonce=self._context.nonce(), push_s=self.deadlines.push_s(),
             bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
             crowded=self._crowded, format=policy.round_format(run, formats),
+            amendment=self._context.amendments.next_for(state),
         )
 
     async def _attempt(self, opening: Opening) -> tuple[Commit | None, set[str]]:

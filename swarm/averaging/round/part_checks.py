@@ -87,7 +87,8 @@ class PartChecker:
             claimed = {opening.members[one.member]: one.tokens for one in commit.contributors}
             seen = _Before(
                 before.contributor_history, self._trust.believed(claimed, version=opening.version),
-                result_size.size_limit(self._context.run, before, claimed.values()), result_size.empty_below(before),
+                result_size.size_limit(self._applier.run_at(before), before, claimed.values()),
+                result_size.empty_below(before),
             )
             self._checking = self._context.spawn(self._check(commit, part, seen))
 

@@ -220,7 +220,7 @@ class PartReducer:
             values, peers = ({p: getattr(one, key) for p, one in heard.items()} for key in ("values", "peers"))
             claimed = {opening.members[member]: count for member, count in contributors}
             tokens = self.trust.believed(claimed, version=opening.version)
-            state, run = self._applier.ledger.state, self._context.run
+            state, run = self._applier.ledger.state, self._applier.run
             limit = math.inf if opening.party_of else result_size.size_limit(run, state, claimed.values())
             # the history does not know all peers of a crowded round
             warm = {} if opening.crowded else contributor_history.warmth(state.contributor_history, tokens, run)

@@ -1,19 +1,127 @@
 """What the commits of a fragment have established besides weights and contributors. From format 3 on it is part of the
-state and of its digest, so a peer that downloads a state decides like one that has applied every commit (I1)."""
+state and of its digest, so a peer that downloads a state decides like one that has applied every commit (I1).
+
+The owner of a run changes it with an `Amendment`. An opener adds the newest one to its round, and it holds from the
+version that this round makes. Each amendment repeats what earlier ones have changed, so only the newest one matters.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from typing import Annotated
 
 from pydantic import Field
 
-from swarm.network.records import Strict
+from swarm.averaging.state.rules import rules_of
+from swarm.config import MAX_FRAGMENTS, RunConfig
+from swarm.errors import BadMessage, ConfigError
+from swarm.network.keys import Keypair, verify
+from swarm.network.records import MAX_TOKENS, Digest, Strict
+
+MAX_LISTED_AMENDMENTS = 24
+"""a state lists the newest ones, so that it fits into the header of a message and of its file"""
+
+_Count = Annotated[int, Field(ge=0, le=2**40)]
+
+
+class Changes(Strict):
+    """All that differs from the run config."""
+
+    number: _Count = 0
+    """higher than that of every earlier amendment, so that none can be replayed"""
+    learning_rate: Annotated[float, Field(gt=0, le=10)] | None = None
+    total_tokens: Annotated[int, Field(ge=1, le=MAX_TOKENS)] | None = None
+    is_stopped: bool = False
+    rollback_number: _Count = 0
+    """number of the newest amendment that asked for a rollback; 0: none has"""
+    rollback_version: _Count = 0
+    """the version of the first fragment to which it returns"""
+
+    def applied_to(self, run: RunConfig) -> RunConfig:
+        """The run with this schedule. It has another `run_id`, which must not be used. Raises ConfigError."""
+        if self.learning_rate is None and self.total_tokens is None:
+            return run
+        return dataclasses.replace(run, train=dataclasses.replace(
+            run.train, learning_rate=self.learning_rate or run.train.learning_rate,
+            total_tokens=self.total_tokens or run.train.total_tokens,
+        ))
+
+    def describe(self, before: Changes) -> str:
+        """What differs from `before`, for a person."""
+        changed = {
+            f"back to the weights of version {self.rollback_version}": self.rollback_number != before.rollback_number,
+            f"learning rate {self.learning_rate or 0:g}": self.learning_rate != before.learning_rate,
+            f"length {self.total_tokens or 0:,} tokens": self.total_tokens != before.total_tokens,
+            "stopped" if self.is_stopped else "continued": self.is_stopped != before.is_stopped,
+        }
+        return ", ".join(text for text, differs in changed.items() if differs) or "no change"
+
+
+class Amendment(Strict):
+    changes: Changes
+    rollback_digests: Annotated[list[Digest], Field(max_length=MAX_FRAGMENTS)] = []
+    """of the state of each fragment to which the rollback returns"""
+    signature: Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
+
+    def check(self, run: RunConfig) -> None:
+        """Raises BadMessage unless the owner has signed it for this run, and the run can be changed in this way."""
+        owner = run.access.owner if run.access is not None and rules_of(run).is_amendable else None
+        message = _amendment_message(run, self.changes, self.rollback_digests)
+        if owner is None or not verify(owner, message, bytes.fromhex(self.signature)):
+            raise BadMessage("an amendment that the owner of this run did not sign")
+        is_rollback = self.changes.rollback_number > 0
+        if len(self.rollback_digests) != run.fragments * is_rollback or (is_rollback and run.averaging.mode == "sync"):
+            raise BadMessage("an amendment with a rollback that does not fit the run")
+        try:
+            self.changes.applied_to(run)
+        except ConfigError as error:
+            raise BadMessage("an amendment that makes the run invalid", why=error.summary) from None
+
+
+def sign_amendment(keypair: Keypair, run: RunConfig, changes: Changes, rollback_digests: list[str]) -> Amendment:
+    signature = keypair.sign(_amendment_message(run, changes, rollback_digests)).hex()
+    return Amendment(changes=changes, rollback_digests=rollback_digests, signature=signature)
+
+
+def _amendment_message(run: RunConfig, changes: Changes, rollback_digests: list[str]) -> bytes:
+    content = [run.run_id, changes.model_dump(exclude_defaults=True), rollback_digests]
+    return b"swarm amendment\0" + json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
+
+
+class AppliedChanges(Strict):
+    changes: Changes
+    version: _Count
+    """of this fragment, from which they hold"""
+    tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
+    """of that version"""
 
 
 class Course(Strict):
     result_size: Annotated[float, Field(ge=0)] = 0.0
     """the usual size of recent results (result_size.py)"""
+    amendments: Annotated[list[AppliedChanges], Field(max_length=MAX_LISTED_AMENDMENTS)] = []
+    """oldest first"""
+
+    @property
+    def changes(self) -> Changes:
+        """What holds now."""
+        return self.amendments[-1].changes if self.amendments else NO_CHANGES
+
+    def is_rolled_back_by(self, amendment: Amendment | None) -> bool:
+        return amendment is not None and amendment.changes.rollback_number > self.changes.rollback_number
+
+    def with_changes(self, changes: Changes, *, version: int, tokens: int) -> Course:
+        listed = [*self.amendments, AppliedChanges(changes=changes, version=version, tokens=tokens)]
+        return self.model_copy(update={"amendments": listed[-MAX_LISTED_AMENDMENTS:]})
+
+    def described_amendments(self) -> list[tuple[int, int, str]]:
+        """(version, tokens, what changed) of each listed amendment."""
+        earlier = [NO_CHANGES, *(one.changes for one in self.amendments)]
+        return [
+            (one.version, one.tokens, one.changes.describe(before))
+            for before, one in zip(earlier, self.amendments, strict=False)
+        ]
 
     def canonical(self) -> bytes:
         """The same bytes on every peer; empty if nothing is established, as in formats 1 and 2."""
@@ -21,4 +129,4 @@ class Course(Strict):
         return json.dumps(document, sort_keys=True, separators=(",", ":")).encode() if document else b""
 
 
-NO_COURSE = Course()
+NO_CHANGES, NO_COURSE = Changes(), Course()

@@ -30,6 +30,8 @@ class Drift:
         self._layout, self._parameters, self._before_write = layout, parameters, before_write
         self._owed: torch.Tensor | None = None
         """what is to be added to the working weights, fp32 [numel]"""
+        self._replacement: torch.Tensor | None = None
+        """what is to replace the working weights before that, fp32 [numel]"""
 
     def snapshot(self, out: torch.Tensor) -> None:
         """Copy what an inner step changes to `out`, zeros in fp32 [numel]."""
@@ -39,6 +41,8 @@ class Drift:
         """The pseudo-gradient G - w, fp32 [numel] on the CPU, in the place of `snapshot`; without one, of the present
         weights. What is owed to w counts as written."""
         working = self._layout.flatten(self._parameters) if snapshot is None else snapshot
+        if self._replacement is not None:
+            working.copy_(self._replacement)
         if self._owed is not None:
             working.add_(self._owed)
         return torch.sub(global_weights, working, out=working)
@@ -52,8 +56,18 @@ class Drift:
     def release(self, values: torch.Tensor, tokens: int) -> None:
         self._owe(-values)
 
+    def discard(self, global_weights: torch.Tensor) -> None:
+        """The weights are overwritten rather than moved, since they may not be finite."""
+        self._replacement, self._owed = global_weights, None
+
     def write_pending_updates(self) -> None:
         """Write what is owed, between two microbatches. Where that fails, as on a full GPU, the rest stays owed."""
+        if self._replacement is not None:
+            self._before_write()
+            with torch.no_grad():
+                for name, values in self._layout.views(self._replacement):
+                    split_bf16.write_all_fp32(self._parameters[name], values)
+            self._replacement = None
         if self._owed is None:
             return
         self._before_write()
@@ -107,6 +121,9 @@ class GradientAccumulator:
         self._tokens += tokens
         self._sum = self._sum + values * tokens
 
+    def discard(self, global_weights: torch.Tensor) -> None:
+        self._sum, self._tokens = torch.zeros_like(self._sum), 0
+
     def write_pending_updates(self) -> None:
         pass
 
@@ -127,6 +144,9 @@ class NoDrift:
         pass
 
     def release(self, values: torch.Tensor, tokens: int) -> None:
+        pass
+
+    def discard(self, global_weights: torch.Tensor) -> None:
         pass
 
     def write_pending_updates(self) -> None:

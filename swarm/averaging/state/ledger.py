@@ -74,6 +74,8 @@ class Ledger:
         self.state = state
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
+        self.num_discards = 0
+        """times that the drift was discarded; the inner optimizer starts again after each"""
         self.moves_weights_at_once = isinstance(work, GradientAccumulator)
         """working weights change with the books: the next step of a `sync` run begins with its newest version"""
         self.weights_lock = threading.RLock()
@@ -197,6 +199,24 @@ class Ledger:
                 del self._contributions[key]
                 if key not in absorbed:
                     self._passed_over.extend(all_set_aside([other]))
+        self._discard_after_rollback(applied.before)
+
+    def _discard_after_rollback(self, before: GlobalState) -> None:
+        if self.state.course.changes.rollback_number > before.course.changes.rollback_number:
+            self.discard_drift()
+
+    @_alone
+    def discard_drift(self) -> None:
+        """Give up all that is in no commit, and continue from the global weights: the one exception to I2."""
+        self._work.discard(self.state.weights)
+        self._count(-self.pending_tokens)
+        self._feedback = None
+        self._contributions.clear()
+        self._absorbed.clear()
+        self._passed_over.clear()
+        if self._applied is not None:
+            self._applied = replace(self._applied, contribution=None, feedback_before=None)
+        self.num_discards += 1
 
     def _contribution_to(self, opening_id: str) -> Contribution | None:
         """The contribution to an opening. It may have been passed over: a peer can come back to a history that it
@@ -269,7 +289,8 @@ class Ledger:
         self._passed_over.clear()
         self._absorbed.extend(settled)
         self._passed_over.extend(passed_over.values())
-        self.state, self._applied = state, None
+        before, self.state, self._applied = self.state, state, None
+        self._discard_after_rollback(before)
 
     def unfinished(self) -> UnfinishedWork:
         """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""

@@ -19,6 +19,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ import torch
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.heads import attested_tokens
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import NetworkError, SwarmError
@@ -44,6 +46,7 @@ from swarm.train.holding.model_sharing import HeldTensors, ModelReceiver, ModelS
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.life import leave
 from swarm.train.life.access_file import save_news
+from swarm.train.life.amendment_keeper import AmendmentKeeper
 from swarm.train.life.arrive import Meeting, SwarmEntry, enter_swarm
 from swarm.train.life.assemble import set_up_training
 from swarm.train.life.contributor_book import ContributorBook
@@ -52,6 +55,7 @@ from swarm.train.life.join_line import JoinLine
 from swarm.train.life.lazy_text import LazyText
 from swarm.train.life.own_status import OwnStatus, PeerPhase
 from swarm.train.life.peer_text import PeerText
+from swarm.train.life.recovery import Recovery
 from swarm.train.life.report import ProgressReporter, no_work_warning
 from swarm.train.life.restore import restore_state
 from swarm.train.life.run_choice import RunChoice, choose_run, noted_folder
@@ -102,6 +106,8 @@ class Participant:
         self._on_step, self._was_idle = on_step, False
         self._moving: concurrent.futures.Future[None] | None = None
         self._boundary = Boundary()
+        self._amendments: AmendmentKeeper | None = None
+        self._recovery: Recovery | None = None
         self._saving = Autosave(bus.emit)
         self._paused: PausedState | None = None
         self._optimizers: OptimizerSet | None = None
@@ -222,6 +228,9 @@ class Participant:
         restored = restore_state(held, context, network, entry.folder, spare_disk=disk, spares_fit=plan.spares_fit)
         self._status.averager, self._paused = restored.averager, restored.paused
         self._check("state", restored.summary, began)
+        self._amendments = AmendmentKeeper(entry.folder, restored.averager)
+        network.run(restored.averager.amendment_exchange.ask_some())
+        network.run(self._amendments.refresh())
         is_whole = plan.fragment_span == (0, entry.run.fragments)
         self._text = LazyText(lambda: text.open(restored.stream_position, is_whole_model=is_whole))
         if held.fragments[0].index == 0:
@@ -262,6 +271,9 @@ class Participant:
             self._optimizers = setup.optimizers
             if self._paused is not None:
                 self._paused.resume_optimizers(setup.optimizers.by_fragment())
+            if setup.mover is None and rules_of(self.run).is_amendable and self.run.averaging.mode == "local":
+                self._recovery = Recovery(status.averager, self.entry.folder)
+                setup.trainer.on_skipped_step = partial(self._recovery.on_loss, math.inf)
             setup.trainer.start()
             if status.shared_text is not None:
                 status.shared_text.start()
@@ -276,6 +288,8 @@ class Participant:
     def _stepped(self, loss: float, tokens: int) -> None:
         assert self._peer_text is not None
         self._peer_text.on_step(tokens)
+        if self._recovery is not None:
+            self._recovery.on_loss(loss)
         self._on_step(loss, tokens)
 
     def leave_reason(self) -> str | None:
@@ -286,6 +300,8 @@ class Participant:
                 "training has ended with an error", why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
+        if self._recovery is not None and self._recovery.error is not None:
+            raise self._recovery.error
         if not self.network.daemon_alive():
             raise NetworkError(
                 "libp2p's daemon has ended", why="something killed p2pd", do="start again: the same command resumes"
@@ -296,13 +312,14 @@ class Participant:
         tokens = self.swarm_tokens()
         if self.config.until_tokens is not None and tokens >= self.config.until_tokens:
             return f"the swarm has trained {tokens} tokens"
-        if self.is_complete():
-            return f"the run is complete: {tokens} tokens"
+        if self.averager is not None and self.averager.is_complete():
+            how = "was stopped by its owner" if self.averager.changes().is_stopped else "is complete"
+            return f"the run {how}: {tokens} tokens"
         return None
 
     def is_complete(self) -> bool:
-        """Whether the run has all its tokens. Never for a rendezvous peer, which stays."""
-        return self.averager is not None and self.swarm_tokens() >= self.run.train.total_tokens
+        """Whether the run has all its tokens, or was stopped. Never for a rendezvous peer, which stays."""
+        return self.averager is not None and self.averager.is_complete()
 
     def set_limits(self, config: PeerConfig) -> None:
         """Keep to the upload and the threads of this config from now on."""
@@ -346,11 +363,12 @@ class Participant:
         while True:
             await asyncio.sleep(PROGRESS_S)
             try:
+                await self._steer(loop.time())
                 self._emit_progress()
                 if self._peer_text is not None and self.trainer is not None:
                     self._peer_text.tell_news()
             except Exception:  # the checkpoints below matter more than a line on the screen
-                log.exception("cannot tell the progress")
+                log.exception("cannot follow the owner's changes, or tell the progress")
             if self._contributors is not None:
                 self.network.submit(self._contributors.refresh(self.averager))
             if loop.time() - checked > REACHABILITY_CHECK_S:
@@ -368,6 +386,12 @@ class Participant:
             await asyncio.to_thread(save_news, self.entry.folder, self.network.membership)
             if self._saving.is_due() and self._status.phase is PeerPhase.ACTIVE:
                 await asyncio.to_thread(self.write_checkpoint)
+
+    async def _steer(self, now: float) -> None:
+        if self._recovery is not None and self.averager is not None and self._status.phase is PeerPhase.ACTIVE:
+            self._recovery.look(now)
+        if self._amendments is not None:
+            await self._amendments.refresh()
 
     def _emit_progress(self) -> None:
         others = self.network.directory.alive()
@@ -400,6 +424,8 @@ class Participant:
         if self.averager is not None:
             self.averager.leaving = True
             lost = self.network.run(leave.hand_over(self.averager, self.network.directory))
+            if self._amendments is not None:
+                self.network.run(self._amendments.refresh())
             if lost:
                 late = f"{lost} tokens of this peer did not get into a round within {leave.FINAL_ROUND_S:.0f} s"
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))

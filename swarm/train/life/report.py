@@ -57,8 +57,9 @@ class ProgressReporter:
         )
         missing = missing_fragments(self._run.fragments, averager.held(), others) if averager is not None else []
         if progress is not None:
+            total = self._run.train.total_tokens if averager is None else averager.total_tokens()
             yield with_outlook(
-                progress, statuses.values(), total=self._run.train.total_tokens, is_stuck=bool(missing),
+                progress, statuses.values(), total=total, is_stuck=bool(missing),
                 is_adaptive=self._run.averaging.adaptive,
             )
         names = new_names(statuses.items(), self._names)

@@ -76,6 +76,7 @@ class StageTrainer(Trainer):
 
     def _on_accumulated(self) -> None:
         """Gradients were added up: take the steps that are due."""
+        self._restart_optimizers()
         self._serving.steps.step_due()
         self._record_total(self._serving.steps.weighted_tokens)
 

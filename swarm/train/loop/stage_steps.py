@@ -34,6 +34,9 @@ class StageSteps:
         """tokens trained here, times the share of the run's fragments that this peer computed: over all peers of a
         microbatch this adds up to its tokens"""
 
+    def restart_optimizer(self, fragment: int) -> None:
+        self._inner.restart(fragment)
+
     def step_due(self) -> None:
         """A step of each fragment that has enough tokens."""
         self._take(self._quota)

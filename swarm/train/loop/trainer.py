@@ -37,12 +37,15 @@ class Trainer(ABC):
         """`on_step(loss, tokens)` is called after each inner step or microbatch of this peer's own text."""
         self.error: BaseException | None = None
         """what ended the training thread, if an error did"""
+        self.on_skipped_step: Callable[[], None] = lambda: None
+        """called when a step of the whole model is left out, because its gradient is not finite"""
         self._run, self._serving, self._averager, self._network = run, serving, averager, network
         self._on_step = on_step
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])
         """(time, tokens trained by then) over the last `SPEED_WINDOW_S`"""
         self._worked_at = 0.0
+        self._discards: dict[int, int] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run_thread, name="training", daemon=True)
 
@@ -94,6 +97,13 @@ class Trainer(ABC):
         self._totals.append((now, tokens))
         while len(self._totals) > 2 and now - self._totals[0][0] > SPEED_WINDOW_S:
             self._totals.popleft()
+
+    def _restart_optimizers(self) -> None:
+        """Of the fragments whose drift was discarded: their moments belong to weights that are gone."""
+        for index, ledger in self._averager.ledgers().items():
+            if ledger.num_discards != self._discards.get(index, 0):
+                self._discards[index] = ledger.num_discards
+                self._serving.steps.restart_optimizer(index)
 
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""

@@ -43,6 +43,7 @@ class WholeModelTrainer(Trainer):
         with contextlib.suppress(TextClosed):
             while not self._stop.is_set():
                 self._serving.run_pending_work()
+                self._restart_optimizers()
                 self._inner_step()
                 self._serving.steps.step_due()
         self._drain(deadline=time.monotonic() + DRAIN_S)
@@ -64,6 +65,7 @@ class WholeModelTrainer(Trainer):
             self._serving.compute.before_write()
             rate = self._averager.learning_rate()
             if not self._inner.step(rate, within=partial(self._fragment_step, tokens)):
+                self.on_skipped_step()
                 return
         self._tokens += tokens
         self._record_total(self._tokens + self._serving.steps.weighted_tokens)  # with what it computes for others

@@ -27,6 +27,8 @@ class OptimizerSet:
         # sync runs take no inner steps, and all peers must clip gradients in the same way
         self._bits = 32 if run.averaging.mode == "sync" else bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
+        self._was_finite = True
+        self._specs: dict[int, FragmentSpec] = {}
         self._names: dict[int, list[str]] = {}
         """fragment -> its parameters' names, in its optimizer's order"""
         self.parameters: dict[str, torch.nn.Parameter] = {}
@@ -40,15 +42,20 @@ class OptimizerSet:
             hidden=[tensor.is_hidden_matrix for tensor in fragment.tensors],
             by_token=[tensor.is_by_token for tensor in fragment.tensors],
         )
-        self._names[fragment.index] = list(held)
+        self._names[fragment.index], self._specs[fragment.index] = list(held), fragment
         self.parameters.update(held)
+
+    def restart(self, index: int) -> None:
+        """Give a fragment a new optimizer, if it is held."""
+        if index in self._specs:
+            self.add(self._specs[index], self.parameters)
 
     def by_fragment(self) -> dict[int, FragmentOptimizer]:
         return dict(self._optimizers)
 
     def remove(self, fragment: FragmentSpec) -> None:
         """Remove a fragment, with its moments and gradients."""
-        del self._optimizers[fragment.index], self._names[fragment.index]
+        del self._optimizers[fragment.index], self._names[fragment.index], self._specs[fragment.index]
         for tensor in fragment.tensors:
             self.parameters.pop(tensor.name).grad = None
 
@@ -83,8 +90,9 @@ class OptimizerSet:
         for optimizer, norm in zip(chosen, norms, strict=True):
             optimizer.clip(norm)
         finite = all(math.isfinite(norm) for norm in norms)
-        if not finite:
+        if not finite and self._was_finite:
             self._warn("a gradient was not finite: left that step out")
+        self._was_finite = finite
         return finite
 
     def zero_grad(self) -> None:

@@ -41,9 +41,9 @@ def test_without_a_bug_all_holds() -> None:
 def test_a_step_that_is_not_the_same_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     step = Applier._step
 
-    def off(self: Applier, state: GlobalState, commit: Commit, average: torch.Tensor) -> GlobalState:
+    def off(self: Applier, state: GlobalState, commit: Commit, average: torch.Tensor, *more: Any) -> GlobalState:
         average[0] += 1e-6 if self._context.keypair.peer_id == commit.opening.opener else 0.0
-        return step(self, state, commit, average)
+        return step(self, state, commit, average, *more)
 
     monkeypatch.setattr(Applier, "_step", off)
     assert outcome_of(CALM).problem.startswith("I1: ")

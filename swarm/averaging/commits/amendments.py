@@ -1,0 +1,68 @@
+"""The newest amendment that a peer has heard of, and the earlier states that its rollback needs."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+
+from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.global_state import GlobalState
+from swarm.config import RunConfig
+from swarm.errors import PeerRefused
+
+FetchState = Callable[[GlobalState, str, Sequence[str]], Awaitable[GlobalState]]
+"""(any state of the fragment, digest of the wanted one, peers to ask) -> that state. Raises NetworkError"""
+
+
+async def _no_state(like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+    raise PeerRefused("this peer downloads no states")
+
+
+class KnownAmendments:
+    """Changed on the network's event loop; any thread may read it."""
+
+    def __init__(self, run: RunConfig) -> None:
+        self._run = run
+        self.newest: Amendment | None = None
+        self.earlier_states: dict[int, GlobalState] = {}
+        """fragment -> the state to which a rollback returns; this peer serves it to others"""
+        self.fetch: FetchState = _no_state
+        """set by the averager, since downloads depend on this package"""
+
+    def take(self, amendment: Amendment) -> bool:
+        """Keep an amendment if it is newer than all known ones. Raises BadMessage if it is newer and not valid."""
+        if self.newest is not None and amendment.changes.number <= self.newest.changes.number:
+            return False
+        amendment.check(self._run)
+        self.newest = amendment
+        return True
+
+    def missing_digest(self, state: GlobalState) -> str | None:
+        """The digest of the earlier state that this peer must get before `state` can be rolled back."""
+        if self.newest is None or not state.course.is_rolled_back_by(self.newest):
+            return None
+        digest, held = self.newest.rollback_digests[state.fragment], self.earlier_states.get(state.fragment)
+        return None if held is not None and held.digest == digest else digest
+
+    def next_for(self, state: GlobalState) -> Amendment | None:
+        """The amendment that this peer adds to a round that follows `state`."""
+        newest = self.newest
+        is_news = newest is not None and newest.changes.number > state.course.changes.number
+        return newest if is_news and self.missing_digest(state) is None else None
+
+    async def earlier_state(self, state: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+        """The state of the same fragment with this digest, downloaded if necessary. Raises NetworkError."""
+        held = self.earlier_states.get(state.fragment)
+        if held is None or held.digest != digest:
+            held = self.earlier_states[state.fragment] = await self.fetch(state, digest, donors)
+        return held
+
+
+def amended_state(state: GlobalState, amendment: Amendment, earlier: GlobalState | None) -> GlobalState:
+    """`state`, which a round with this amendment has made, with the amendment in force. `earlier`: the state to which
+    it rolls back. Version, tokens and contributors go on, so that the result outranks what it replaces."""
+    course = state.course.with_changes(amendment.changes, version=state.version, tokens=state.tokens)
+    if earlier is None:
+        return replace(state, course=course)
+    course = course.model_copy(update={"result_size": earlier.course.result_size})
+    return replace(state, weights=earlier.weights, buffers=earlier.buffers, course=course)

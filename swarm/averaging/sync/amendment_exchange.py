@@ -1,0 +1,123 @@
+"""Spreads the owner's newest amendment, and downloads the states to which it rolls back.
+
+A peer tells each trainer once, as soon as it has a status of it. So the amendment reaches peers that were away, even if
+the owner has left by then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from swarm.averaging.commits.context import Context
+from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.rules import rules_of
+from swarm.averaging.sync.download import DownloadTarget, download
+from swarm.errors import NetworkError, PeerRefused, StateError
+from swarm.network import records
+from swarm.network.call_rates import CallRate
+from swarm.network.incoming_requests import Answer
+from swarm.network.link import Link
+
+AMENDMENT_CALLS = CallRate(1.0, burst=20)
+EXCHANGE_S = 5.0
+FETCH_AGAIN_S = 3.0
+ASKED_AT_START = 3
+MAX_STATE_DONORS = 8
+SERVED_VERSIONS = 8
+"""after a rollback its state is served for this many versions, to peers that apply the commit late"""
+
+log = logging.getLogger(__name__)
+
+
+class AmendmentExchange:
+    """On the network's event loop. `states()` are those that this peer holds."""
+
+    def __init__(self, context: Context, states: Callable[[], Iterable[GlobalState]]) -> None:
+        self._context, self._known, self._states = context, context.amendments, states
+        self._is_amendable = rules_of(context.run).is_amendable and context.run.access is not None
+        self._told: dict[str, int] = {}
+        """living peer -> number of the amendment that it has, or that is on its way there"""
+        self._fetch_at: dict[int, float] = {}
+        """fragment -> when its earlier state is asked for again"""
+        self._known.fetch = self._download
+        if self._is_amendable:
+            context.endpoint.register_handler("amendment", self._on_amendment, rate=AMENDMENT_CALLS)
+
+    async def ask_some(self) -> None:
+        """Ask a few peers. One that starts must hear that a complete run was extended before it decides to leave."""
+        if self._is_amendable:
+            await asyncio.gather(*map(self._exchange, self._trainers()[:ASKED_AT_START]))
+
+    def take(self, amendment: Amendment) -> None:
+        """Raises BadMessage."""
+        if self._known.take(amendment):
+            self.look()
+
+    def look(self) -> None:
+        """Tell the peers that have not heard of the newest amendment, and get or free the states of its rollback."""
+        if self._known.newest is None:
+            return
+        number, now = self._known.newest.changes.number, asyncio.get_running_loop().time()
+        told, self._told = self._told, dict.fromkeys(self._trainers(), number)
+        for peer_id in self._told:
+            if told.get(peer_id) != number:
+                self._context.spawn(self._exchange(peer_id))
+        states = [state for state in self._states() if not _is_long_in_force(number, state)]
+        for fragment in self._known.earlier_states.keys() - {state.fragment for state in states}:
+            del self._known.earlier_states[fragment]
+        for state in states:
+            if (digest := self._known.missing_digest(state)) and now >= self._fetch_at.get(state.fragment, -math.inf):
+                self._fetch_at[state.fragment] = math.inf
+                self._context.spawn(self._prefetch(state, digest))
+
+    def _trainers(self) -> list[str]:
+        """The owner first."""
+        access, alive = self._context.run.access, self._context.directory.alive()
+        trainers = [peer_id for peer_id, status in alive.items() if status.role == "trainer"]
+        return sorted(trainers, key=lambda peer_id: access is None or peer_id != access.owner)
+
+    async def _exchange(self, peer_id: str) -> None:
+        try:
+            self._hear(await self._context.ask(peer_id, "amendment", self._header(), deadline_s=EXCHANGE_S))
+        except NetworkError as error:
+            log.debug("no exchange of amendments with %s: %s", peer_id[-6:], error)
+            self._told.pop(peer_id, None)
+
+    async def _on_amendment(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        self._hear(header)
+        return self._header(), b""
+
+    def _header(self) -> dict[str, Any]:
+        return {} if self._known.newest is None else {"amendment": self._known.newest.model_dump()}
+
+    def _hear(self, header: dict[str, Any]) -> None:
+        if "amendment" in header:
+            self.take(records.parse(Amendment, header["amendment"]))
+
+    async def _prefetch(self, state: GlobalState, digest: str) -> None:
+        try:
+            with contextlib.suppress(NetworkError):
+                await self._known.earlier_state(state, digest, self._trainers())
+        finally:
+            self._fetch_at[state.fragment] = asyncio.get_running_loop().time() + FETCH_AGAIN_S
+
+    async def _download(self, like: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
+        wanted = DownloadTarget(like.fragment, digest, like.weights.numel(), len(like.buffers))
+        others = [peer_id for peer_id in dict.fromkeys(donors) if peer_id not in ("", self._context.keypair.peer_id)]
+        try:
+            return await download(
+                self._context.endpoint, wanted, others[:MAX_STATE_DONORS], maddrs=self._context.directory.maddrs
+            )
+        except StateError as error:
+            raise PeerRefused("nobody gave the state to which the run returns", why=error.summary) from None
+
+
+def _is_long_in_force(number: int, state: GlobalState) -> bool:
+    listed = state.course.amendments
+    return bool(listed) and listed[-1].changes.number >= number and state.version > listed[-1].version + SERVED_VERSIONS

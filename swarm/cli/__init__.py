@@ -1,0 +1,1 @@
+"""Commands of `swarm`; `swarm/__main__.py` lists them."""

@@ -1,0 +1,191 @@
+"""swarm run: change the run that you have started, for all its peers.
+
+    swarm run set --learning-rate 1e-4
+    swarm run set --total-tokens 50M      also continues a complete or stopped run
+    swarm run stop
+    swarm run rollback                    lists the versions that you have kept
+    swarm run rollback --to 120
+
+A change is signed with your key, and takes effect with the next round. Peers that are away hear of it when they come
+back. The model card of an export lists all changes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from swarm.errors import ConfigError, HomeError, NetworkError, SwarmError
+from swarm.program import CommandParser, guarded
+from swarm.units import parse_count, parse_number
+
+if TYPE_CHECKING:
+    from swarm.averaging.state.course import Amendment
+    from swarm.config import RunConfig
+    from swarm.host.home import Home
+    from swarm.train.storage.amendment_file import KeptVersion
+
+MAX_AMENDED_TOKENS = 10**15
+TELL_PEERS_S = 10.0
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = make_parser()
+    options = parser.parse_args(argv)
+    changes_schedule = options.learning_rate is not None or options.total_tokens is not None
+    if options.action == "set" and not changes_schedule:
+        parser.error("set needs --learning-rate or --total-tokens")
+    if options.action == "stop" and changes_schedule:
+        parser.error("stop takes neither --learning-rate nor --total-tokens")
+    if options.action != "rollback" and options.to is not None:
+        parser.error("--to is for rollback")
+    if options.action == "rollback" and options.to is None and changes_schedule:
+        parser.error("rollback needs --to; without options it lists the versions")
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    from swarm.averaging.state.course import NO_CHANGES  # imported here, because --help must not wait for torch
+    from swarm.host.home import Home
+    from swarm.host.saved_run import saved_run
+    from swarm.network.keys import Keypair
+    from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
+
+    home = Home.open(options.home, exclusive=False)
+    config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
+    _check_may_amend(config, keypair.peer_id)
+    folder, rollback = home.run_folder(config.run_id), None
+    if options.action == "rollback":
+        kept = kept_versions(folder, config)
+        _check_may_roll_back(config, kept)
+        if options.to is None:
+            print(_table(kept), "swarm run rollback --to VERSION returns all peers to one of them", sep="\n")
+            return 0
+        rollback = _find_version(kept, options.to)
+    before = load_amendment(folder)
+    is_stopped = True if options.action == "stop" else False if options.total_tokens else None
+    amendment = next_amendment(
+        keypair, config, before, learning_rate=options.learning_rate, total_tokens=options.total_tokens,
+        is_stopped=is_stopped, rollback=rollback,
+    )
+    amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
+    save_amendment(folder, amendment)
+    print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
+    if _is_running(home):
+        print("Your peer tells the others; it takes effect with the next round")
+    elif rollback is None and (told := _tell_peers(home, config, amendment, options.join_timeout_s)):
+        print(f"Told {told} peer{'' if told == 1 else 's'}, who tell the others; it takes effect with the next round")
+    else:
+        print("It takes effect when you start your peer: swarm peer")
+    return 0
+
+
+def _check_may_amend(config: RunConfig, peer_id: str) -> None:
+    from swarm.averaging.state.rules import rules_of
+
+    what, owner = f"you cannot change {config.run_id}", config.access.owner if config.access is not None else None
+    if owner is None or not rules_of(config).is_amendable:
+        raise ConfigError(
+            what, why=f"it has format {config.format} and {'an' if owner else 'no'} owner; changes need format 3 and an"
+            " owner", do="export the model with swarm export, and start a new run from it",
+        )
+    if owner != peer_id:
+        raise ConfigError(what, why=f"its owner is {owner}", do="ask the person who started it")
+
+
+def _check_may_roll_back(config: RunConfig, kept: Sequence[KeptVersion]) -> None:
+    if config.averaging.mode == "sync":
+        raise ConfigError("a run with averaging.mode sync cannot be rolled back", do="start a new run from an export")
+    if not kept:
+        raise ConfigError(
+            "there is no version to return to", why="your peer has no checkpoint of the whole model",
+            do="let it hold all fragments; it then keeps checkpoints from minutes to days old",
+        )
+
+
+def _find_version(kept: Sequence[KeptVersion], version: int) -> KeptVersion:
+    for one in reversed(kept):
+        if one.version == version:
+            return one
+    versions = ", ".join(dict.fromkeys(str(one.version) for one in kept))
+    raise ConfigError(f"version {version} is not kept", why=f"your peer has {versions}", do="choose one of those")
+
+
+def _table(kept: Sequence[KeptVersion]) -> str:
+    rows = [
+        f"{one.version:>7}  {one.tokens:>15,}  {time.strftime('%Y-%m-%d %H:%M', time.localtime(one.written_at))}"
+        for one in {one.version: one for one in kept}.values()
+    ]
+    return "\n".join([f"version  {'tokens':>15}  written", *rows])
+
+
+def _is_running(home: Home) -> bool:
+    try:
+        with home.open(home.path):
+            return False
+    except HomeError as error:
+        if "in use" not in error.what:
+            raise
+        return True
+
+
+def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> int:
+    """Returns the number of peers that have the amendment now."""
+    from swarm.observer import Observer
+
+    async def tell(observer: Observer, peer_id: str) -> bool:
+        network, header = observer.network, {"amendment": amendment.model_dump()}
+        try:
+            answer, _ = await network.endpoint.call(
+                peer_id, "amendment", header, deadline_s=TELL_PEERS_S, maddrs=network.directory.maddrs(peer_id)
+            )
+        except NetworkError:
+            return False
+        return answer.get("amendment") == header["amendment"]
+
+    async def tell_all(observer: Observer) -> int:
+        return sum(await asyncio.gather(*(tell(observer, peer_id) for peer_id in observer.network.directory.alive())))
+
+    if not (addresses := [*home.join_maddrs, *home.address_book]):
+        return 0
+    try:
+        with Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer:
+            observer.ask_everybody()
+            return observer.network.run(tell_all(observer))
+    except SwarmError:  # nobody of the run answers; the amendment is on disk
+        return 0
+
+
+def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:
+    def checked(text: str) -> Any:
+        try:
+            value = parse(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+        if not 0 < value <= most:
+            raise argparse.ArgumentTypeError(f"must be over 0 and at most {most:g}")
+        return value
+
+    return checked
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("run", __doc__)
+    parser.add_argument("action", choices=("set", "stop", "rollback"), help="what to do")
+    parser.add_argument(
+        "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak of the schedule"
+    )
+    parser.add_argument(
+        "--total-tokens", type=_in_range(parse_count, MAX_AMENDED_TOKENS), metavar="N",
+        help="new length of the whole run, such as 50M",
+    )
+    parser.add_argument("--to", type=int, metavar="VERSION", help="the version to which rollback returns")
+    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_home()
+    parser.add_argument(
+        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up looking for peers after this long (20)"
+    )
+    return parser

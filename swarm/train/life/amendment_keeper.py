@@ -1,0 +1,61 @@
+"""Connects a peer's amendments with its disk, and tells its user about them."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.state.course import NO_CHANGES, Amendment
+from swarm.errors import StateError, SwarmError
+from swarm.events import Check, Warning
+from swarm.train.storage import checkpoint
+from swarm.train.storage.amendment_file import kept_versions, load_amendment, save_amendment
+
+
+class AmendmentKeeper:
+    """On the network's event loop. `folder`: of the run."""
+
+    def __init__(self, folder: Path, averager: Averager) -> None:
+        self._folder, self._averager, self._context = folder, averager, averager.context
+        self._announced = NO_CHANGES
+        self._problem = ""
+
+    async def refresh(self) -> None:
+        """Take what `swarm run` has written, and write what other peers have told. Call it about once a second."""
+        known = self._context.amendments
+        try:
+            stored = await asyncio.to_thread(load_amendment, self._folder)
+            if stored is not None:
+                self._averager.amendment_exchange.take(stored)
+            newest = known.newest
+            if newest is not None and newest.changes != self._announced:
+                self._context.emit(Check("owner", f"changed the run: {newest.changes.describe(self._announced)}", 0.0))
+                self._announced = newest.changes
+                await self._load_earlier_states(newest)
+            if newest is not None and (stored is None or stored.changes.number < newest.changes.number):
+                await asyncio.to_thread(save_amendment, self._folder, newest)
+        except SwarmError as error:
+            if str(error) != self._problem:
+                self._problem = str(error)
+                self._context.emit(Warning(f"a change of the run cannot be used or kept: {error}"))
+
+    async def _load_earlier_states(self, amendment: Amendment) -> None:
+        """From this peer's checkpoints, if it has them. Raises StateError if it is the owner's and does not."""
+        run, known = self._context.run, self._context.amendments
+        wanted = [state for state in self._averager.states() if known.missing_digest(state)]
+        if not wanted:
+            return
+        for kept in await asyncio.to_thread(kept_versions, self._folder, run):
+            if [head.digest for head in kept.heads] == amendment.rollback_digests:
+                saved = await asyncio.to_thread(
+                    checkpoint.load, kept.path, numels={state.fragment: state.weights.numel() for state in wanted},
+                    num_fragments=run.fragments, num_buffers=len(wanted[0].buffers),
+                )
+                known.earlier_states |= {state.fragment: state for state in saved.states}
+                return
+        if run.access is not None and run.access.owner == self._context.keypair.peer_id:
+            raise StateError(
+                f"the checkpoint of version {amendment.changes.rollback_version} is gone",
+                do="choose another one with swarm run rollback",
+            )

@@ -1,0 +1,88 @@
+"""The newest amendment of a run on disk, and the checkpoints to which its owner can roll back.
+
+`swarm run` writes the file and the owner's peer reads it. Every peer keeps there what it hears from others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarm.averaging.state.course import NO_CHANGES, Amendment, Changes, sign_amendment
+from swarm.config import RunConfig
+from swarm.errors import HomeError, StateError
+from swarm.host.home import atomic_write
+from swarm.network.keys import Keypair
+from swarm.network.records import Head
+from swarm.train.storage import checkpoint, state_file
+
+AMENDMENT_FILE = "amendment.json"
+
+
+@dataclass(frozen=True)
+class KeptVersion:
+    """A checkpoint of the whole model."""
+
+    path: Path
+    heads: list[Head]
+    written_at: float
+    """seconds since the epoch"""
+
+    @property
+    def version(self) -> int:
+        return self.heads[0].version
+
+    @property
+    def tokens(self) -> int:
+        return min(head.tokens for head in self.heads)
+
+
+def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
+    """The checkpoints in a run's `folder` that have all fragments, the best one included, by their tokens."""
+    found = []
+    for name in (checkpoint.BEST_FOLDER, "checkpoints"):
+        for path in checkpoint.all_checkpoints(folder / name):
+            with contextlib.suppress(StateError, OSError):
+                heads = [state_file.read_head(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
+                if len(heads) == run.fragments:
+                    found.append(KeptVersion(path, heads, path.stat().st_mtime))
+    return sorted(found, key=lambda kept: kept.tokens)
+
+
+def load_amendment(folder: Path) -> Amendment | None:
+    """Its signature is not checked. Raises HomeError if the file is damaged."""
+    file = folder / AMENDMENT_FILE
+    try:
+        return Amendment.model_validate_json(file.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise HomeError(
+            f"{file} is damaged", why=str(error).splitlines()[0][:200], do="delete it; other peers have a copy"
+        ) from None
+
+
+def save_amendment(folder: Path, amendment: Amendment) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / AMENDMENT_FILE, amendment.model_dump_json().encode())
+
+
+def next_amendment(
+    keypair: Keypair, run: RunConfig, before: Amendment | None, *, learning_rate: float | None = None,
+    total_tokens: int | None = None, is_stopped: bool | None = None, rollback: KeptVersion | None = None,
+) -> Amendment:
+    """The amendment that follows `before`; what is None stays as it is. Its number is the time, so that it is the
+    highest even if the owner has lost the earlier ones."""
+    old = NO_CHANGES if before is None else before.changes
+    number = max(old.number + 1, int(time.time()))
+    changes = Changes(
+        number=number, learning_rate=learning_rate or old.learning_rate, total_tokens=total_tokens or old.total_tokens,
+        is_stopped=old.is_stopped if is_stopped is None else is_stopped,
+        rollback_number=old.rollback_number if rollback is None else number,
+        rollback_version=old.rollback_version if rollback is None else rollback.version,
+    )
+    if rollback is not None:
+        return sign_amendment(keypair, run, changes, [head.digest for head in rollback.heads])
+    return sign_amendment(keypair, run, changes, [] if before is None else before.rollback_digests)

@@ -1,0 +1,73 @@
+"""`swarm run` in a home folder whose peer is stopped, and has met nobody."""
+
+import dataclasses
+
+import pytest
+import torch
+
+from swarm.averaging.state.course import NO_COURSE
+from swarm.averaging.state.global_state import GlobalState
+from swarm.cli.run import main
+from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig
+from swarm.host.home import Home
+from swarm.host.saved_run import save_run
+from swarm.model.model_card import ModelCardFacts, render_model_card
+from swarm.network.keys import Keypair
+from swarm.train.storage.amendment_file import load_amendment
+from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+
+RUN = RunConfig(
+    name="mine", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), fragments=1, format=3
+)
+
+
+def make_home(path, **changes):
+    with Home.open(path) as home:
+        run = dataclasses.replace(RUN, **{"access": AccessConfig(Keypair(home.key_bytes()).peer_id), **changes})
+        save_run(run, home)
+        return run, home.run_folder(run.run_id)
+
+
+def test_changes_add_up_and_are_listed_in_the_model_card(tmp_path, capsys):
+    run, folder = make_home(tmp_path)
+    course = NO_COURSE
+    for version, words in enumerate(("set --learning-rate 1e-4", "stop", "set --total-tokens 2M"), start=1):
+        assert main([*words.split(), "--home", str(tmp_path)]) == 0
+        load_amendment(folder).check(run)
+        course = course.with_changes(load_amendment(folder).changes, version=version, tokens=1000 * version)
+    train = course.changes.applied_to(run).train
+    assert (train.learning_rate, train.total_tokens, course.changes.is_stopped) == (1e-4, 2_000_000, False)
+    assert "when you start your peer" in capsys.readouterr().out
+    card = render_model_card(ModelCardFacts(run, 1, 1, [], [], amendments=course.described_amendments()))
+    assert "| 2 | 2,000 | stopped |\n| 3 | 3,000 | length 2,000,000 tokens, continued |" in card
+
+
+def test_rollback_lists_the_kept_versions_and_names_one_by_its_digest(tmp_path, capsys):
+    _, folder = make_home(tmp_path)
+    command = ["rollback", "--home", str(tmp_path)]
+    assert main(command) != 0 and "no version to return to" in capsys.readouterr().err
+    states = [GlobalState(0, version, 1000 * version, torch.ones(256), ()) for version in (3, 7)]
+    for state in states:
+        write_checkpoint(folder / "checkpoints", Checkpoint([state]), num_fragments=1)
+    assert main(command) == 0 and "7,000" in capsys.readouterr().out and load_amendment(folder) is None
+    assert main([*command, "--to", "5"]) != 0 and "has 3, 7" in capsys.readouterr().err
+    assert main([*command, "--to", "3"]) == 0 and load_amendment(folder).rollback_digests == [states[0].digest]
+
+
+@pytest.mark.parametrize(("changes", "why"), [
+    ({"format": 2}, "need format 3"), ({"access": None}, "no owner"),
+    ({"access": AccessConfig(Keypair(bytes(32)).peer_id)}, "its owner is"),
+])
+def test_only_the_owner_of_a_run_of_format_3_may(tmp_path, capsys, changes, why):
+    _, folder = make_home(tmp_path, **changes)
+    assert main(["stop", "--home", str(tmp_path)]) != 0
+    assert why in capsys.readouterr().err and load_amendment(folder) is None
+
+
+@pytest.mark.parametrize("words", [
+    "set", "set --learning-rate nan", "set --total-tokens 0", "stop --total-tokens 5", "set --to 3 --total-tokens 5",
+    "rollback --learning-rate 1e-3",
+])
+def test_bad_options_are_refused(tmp_path, words):
+    with pytest.raises(SystemExit, match="2"):
+        main([*words.split(), "--home", str(tmp_path)])
