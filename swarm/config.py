@@ -212,12 +212,12 @@ class RunConfig:
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
     format: int = 1
-    """Oldest format that peers may speak. From 2 on, strangers cannot replace the model. 3 is needed for shared text
-    and adaptive runs; with it, invited peers and the owner count in full, and what a guard holds back is kept"""
+    """Oldest format that peers may speak. A new run whose file names none gets the newest, 3. From 2 on, strangers
+    cannot replace the model. 3 adds shared text, adaptive runs, `swarm run` and [more guards](trust-and-limits.md)"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
-    """Who may take part. Default: everybody, and nobody can be removed"""
+    """Who may take part. Default: everybody; from format 3 on, the peer that starts the run is its owner"""
     tokenizer_digest: str = ""
     """Digest of the tokenizer's files, from format 2 on. Filled in by the peer that starts the run"""
     nonce: str = ""
@@ -327,8 +327,16 @@ def _non_defaults(part: SourceConfig | PhaseConfig) -> dict[str, Any]:
 
 
 def load_run(path: str | Path) -> RunConfig:
-    """Read a run config from YAML. Raises ConfigError naming the file and the key."""
-    return run_from_dict(load_yaml(Path(path)), origin=str(path))
+    """Read a run config from YAML. Raises ConfigError naming the file and the key.
+
+    A file without `format` is read as format 1, so that it has the id of the runs that were started from it, unless it
+    has settings of format 3. The peer that starts a new run from it chooses the newest format."""
+    document = load_yaml(Path(path))
+    if isinstance(document, dict) and "format" not in document:
+        averaging = document.get("averaging")
+        if document.get("share_text") or (isinstance(averaging, dict) and averaging.get("adaptive")):
+            document = {**document, "format": SPOKEN_FORMATS[1]}
+    return run_from_dict(document, origin=str(path))
 
 
 def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:

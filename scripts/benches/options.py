@@ -130,5 +130,5 @@ def endless(run: RunConfig) -> RunConfig:
 def write(run: RunConfig, file: Path) -> Path:
     """As YAML, by way of JSON, which knows no tuples."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    file.write_text(yaml.safe_dump(json.loads(canonical_json(run))), encoding="utf-8")
+    file.write_text(yaml.safe_dump({"format": run.format, **json.loads(canonical_json(run))}), encoding="utf-8")
     return file

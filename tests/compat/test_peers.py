@@ -36,7 +36,7 @@ class Meeting:
 
 @pytest.fixture(scope="module")
 def run_file(tmp_path_factory) -> Path:
-    return write_run(tmp_path_factory.mktemp("run"), averaging={"tokens_per_round": 500})
+    return write_run(tmp_path_factory.mktemp("run"), format=None, averaging={"tokens_per_round": 500})
 
 
 @pytest.fixture(scope="module")
@@ -64,14 +64,15 @@ def joined(released, run_file, tmp_path_factory) -> Meeting:
 
 @pytest.fixture(scope="module")
 def started(released, run_file, tmp_path_factory) -> Meeting:
-    """The peer of today starts the run; the released one joins it, holds fragment 0 and keeps a copy of fragment 1."""
+    """The peer of today starts a run of format 1; the released one joins, holds fragment 0 and copies fragment 1."""
     events: list[dict[str, Any]] = []
     folder = tmp_path_factory.mktemp("started")
+    (folder / "run.yaml").write_text(f"format: 1\n{run_file.read_text()}")
     with (
         LocalSwarm(folder, folder=released, on_event=lambda _, event: events.append(event)) as swarm,
         peers_in_process() as make,
     ):
-        new = make(folder / "new", new_swarm=True, run=str(run_file))
+        new = make(folder / "new", new_swarm=True, run=str(folder / "run.yaml"))
         new.participant.join()
         new.participant.start_averaging()
         old = swarm.start_peer("--initial-peers", *new.maddrs, "--fragments", "0:1")
@@ -125,7 +126,7 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
             key = event["fragment"], event["version"]
             whole[key] = whole.get(key, 0) + 1
 
-    run = write_run(tmp_path, averaging={"tokens_per_round": 8000})
+    run = write_run(tmp_path, format=None, averaging={"tokens_per_round": 8000})
     with (
         LocalSwarm(tmp_path / "released", folder=released, on_event=hear) as old,
         LocalSwarm(tmp_path / "today", on_event=hear) as today, peers_in_process() as make,

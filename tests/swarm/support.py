@@ -35,12 +35,14 @@ RunPeer = Callable[..., tuple[int, str]]
 
 
 def write_run(folder: Path, **changes: object) -> Path:
-    """A run of about 60,000 parameters on a small text; `changes` are top-level keys, merged one level deep."""
+    """A run of about 60,000 parameters on a small text; `changes` are top-level keys, merged one level deep.
+    None leaves a key out."""
     text = folder / "text.txt"
     if not text.exists():
         text.write_text("".join(f"{number}. {TEXT}\n" for number in range(3000)))
     document: dict[str, object] = {
         "name": "tiny",
+        "format": 1,
         "model": {"config": GPTJ},
         "fragments": 2,
         "data": {"files": [str(text)]},
@@ -51,7 +53,7 @@ def write_run(folder: Path, **changes: object) -> Path:
         old = document.get(key)
         document[key] = {**old, **value} if isinstance(old, dict) and isinstance(value, dict) else value
     file = folder / "run.yaml"
-    file.write_text(yaml.safe_dump(document))
+    file.write_text(yaml.safe_dump({key: value for key, value in document.items() if value is not None}))
     return file
 
 

@@ -15,7 +15,9 @@ from pathlib import Path
 
 import torch
 
-from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.averaging.state.rules import rules_of
+from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
+from swarm.config_reader import load_yaml
 from swarm.data.found_format import with_found_formats
 from swarm.data.local_files import FROM_NETWORK, FilesBelow, LocalFiles, no_such_folder
 from swarm.data.shared.manifest import file_sources
@@ -89,7 +91,7 @@ def choose_run(
     config = dataclasses.replace(config, base=draft.base_folder)
     plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
     run, held = complete_run(draft, part=plan.fragment_span)
-    run = as_started_here(run, home, is_ready_made=config.run is None)
+    run = as_started_here(run, home, file=run_file(config.run), peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     return RunChoice(prepare_shared_text(run, home, files, emit), draft.base_folder, plan, held)
 
@@ -109,10 +111,7 @@ def draft_run(file: str | None, base: str | None = None) -> RunDraft:
     check_model(run)
     check_positions(architecture(run), run.train.sequence_length)
     load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # nobody could use the run without
-    if run.lowest_format >= 2 and run.tokenizer != BYTES:
-        # a folder's bare name would be a hub id to other peers
-        name = f"./{run.tokenizer}" if Path(run.tokenizer).is_dir() and not is_path(run.tokenizer) else run.tokenizer
-        run = dataclasses.replace(run, tokenizer=name, tokenizer_digest=files_digest(read_tokenizer_files(name)))
+    run = _with_tokenizer_digest(run)
     return RunDraft(run, base, base or (source if run.model.source is None else None))
 
 
@@ -140,23 +139,44 @@ def complete_run(draft: RunDraft, *, part: tuple[int, int] | None = None) -> tup
     ), held
 
 
-def as_started_here(run: RunConfig, home: Home, *, is_ready_made: bool = False) -> RunConfig:
-    """The run with these settings that the home folder has, or else a new one with a nonce of its own. Without it, a
-    peer that comes back from an earlier run of the same file would replace the new model with its own. The shared text
-    is no setting: an earlier run keeps the one that it has.
+def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> RunConfig:
+    """The run with these settings that the home folder has, or else a new one. `run` is as its `file` says.
 
-    `is_ready_made`: the file came with this program, so the same command meant a run of format 1 at the first release.
+    A new run has the newest format unless the file names one, and from format 3 on its starter as owner. It has a nonce
+    of its own: without one, a peer that comes back from an earlier run of the same file would replace the new model.
     """
-    if run.lowest_format < 2 or (run.nonce and not run.share_text):
+    forms = [run]
+    if file.resolve().parent == run_file(None).resolve().parent:  # ready-made files had older formats in each release
+        forms += [dataclasses.replace(run, format=2), dataclasses.replace(run, format=1, tokenizer_digest="")]
+    if stored := _stored_run(home, forms):
+        return stored
+    if "format" not in load_yaml(file):
+        run = _with_tokenizer_digest(dataclasses.replace(run, format=SPOKEN_FORMATS[1]))
+    if rules_of(run).is_amendable and run.access is None:
+        run = dataclasses.replace(run, access=AccessConfig(owner=peer_id))
+    if not rules_of(run).is_protected:
         return run
-    same = [run, dataclasses.replace(run, format=1, tokenizer_digest="")] if is_ready_made else [run]
-    for file in sorted(home.path.glob(f"runs/{run.name}-*/run.json"), key=os.path.getmtime, reverse=True):
+    return _stored_run(home, [run]) or dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8))
+
+
+def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:
+    """The newest run in the home folder with the settings of one of `forms`. The shared text is no setting: an earlier
+    run keeps the one that it has."""
+    for file in sorted(home.path.glob(f"runs/{forms[0].name}-*/run.json"), key=os.path.getmtime, reverse=True):
         with contextlib.suppress(SwarmError):
             earlier = saved_run(home, file.parent.name)
-            settings = dataclasses.replace(earlier, nonce=run.nonce and earlier.nonce, text_digest="")
-            if settings.run_id in (one.run_id for one in same):
+            settings = dataclasses.replace(earlier, nonce=forms[0].nonce and earlier.nonce, text_digest="")
+            if settings.run_id in (one.run_id for one in forms):
                 return earlier
-    return dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8))
+    return None
+
+
+def _with_tokenizer_digest(run: RunConfig) -> RunConfig:
+    if not rules_of(run).is_protected or run.tokenizer == BYTES:
+        return run
+    # a folder's bare name would be a hub id to other peers
+    name = f"./{run.tokenizer}" if Path(run.tokenizer).is_dir() and not is_path(run.tokenizer) else run.tokenizer
+    return dataclasses.replace(run, tokenizer=name, tokenizer_digest=files_digest(read_tokenizer_files(name)))
 
 
 def with_owner(run: RunConfig, peer_id: str) -> RunConfig:

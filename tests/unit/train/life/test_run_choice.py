@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import pytest
 import torch
 
-from swarm.config import PeerConfig, RunConfig, run_from_dict
+from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
 from swarm.data.local_files import FilesBelow, LocalFiles
 from swarm.errors import ConfigError
 from swarm.host.home import Home
+from swarm.host.presets import run_file
+from swarm.host.saved_run import save_run
 from swarm.network.maddr import peer_id_of
-from swarm.train.life.run_choice import choose_files, choose_run, trusted_peers
+from swarm.train.life.run_choice import as_started_here, choose_files, choose_run, trusted_peers
 
 STARTS, RESUMES = PeerConfig(new_swarm=True), PeerConfig()
 JOINS = PeerConfig(initial_peers=["/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"])
@@ -85,3 +88,38 @@ def test_a_wrong_folder_is_named_before_anything_starts(tmp_path: Path) -> None:
     config = PeerConfig(data=str(tmp_path / "nothing"), initial_peers=JOINS.initial_peers)
     with Home.open(tmp_path / "home") as home, pytest.raises(ConfigError, match="there is no folder"):
         choose_run(config, home, torch.device("cpu"), peer_id="me")
+
+
+STARTER = peer_id_of(JOINS.initial_peers[0])
+PLAIN_FILE = "name: t\nmodel: {config: {model_type: gptj}}\ndata: {stdlib: true}\n"
+
+
+def started(file: Path, home: Home) -> RunConfig:
+    return as_started_here(load_run(file), home, file=file, peer_id=STARTER)
+
+
+@pytest.mark.parametrize(("line", "format"), [
+    ("", 3), ("averaging: {adaptive: true}", 3), ("format: 3", 3), ("format: 2", 2), ("format: 1", 1),
+])
+def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_older_one(
+    tmp_path: Path, line: str, format: int
+) -> None:
+    (file := tmp_path / "run.yaml").write_text(PLAIN_FILE + line)
+    with Home.open(tmp_path / "home") as home:
+        new = started(file, home)
+        assert new.format == format and new.access == (AccessConfig(STARTER) if format == 3 else None)
+        save_run(new, home)
+        assert started(file, home) == new
+
+
+@pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (True, 1), (True, 2)])
+def test_the_same_command_finds_a_run_that_a_release_has_stored(
+    tmp_path: Path, is_ready_made: bool, format: int
+) -> None:
+    (tmp_path / "run.yaml").write_text(PLAIN_FILE)
+    file = run_file(None) if is_ready_made else tmp_path / "run.yaml"
+    stored = dataclasses.replace(load_run(file), format=format, nonce="0" * 16 if format == 2 else "")
+    with Home.open(tmp_path / "home") as home:
+        assert started(file, home).format == 3
+        save_run(stored, home)
+        assert started(file, home) == stored
