@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from swarm.__main__ import command_module
 from swarm.config import run_from_dict
 
 ROOT = Path(__file__).parent.parent
@@ -37,7 +38,7 @@ def parser_of(words):
     if words[:2] == ["python", "-m"]:
         name, arguments = words[2], words[3:]
     elif words[0] == "swarm":
-        name, arguments = f"swarm.{words[1]}", words[2:]
+        name, arguments = command_module(words[1]).__name__, words[2:]
     elif words[:2] == ["python", "scripts/wanlab"]:
         name, arguments = "wanlab.command", words[2:]
     else:

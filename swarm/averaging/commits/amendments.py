@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
+from swarm.averaging.commits.messages import Opening
 from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
-from swarm.errors import PeerRefused
+from swarm.errors import BadMessage, PeerRefused
 
 FetchState = Callable[[GlobalState, str, Sequence[str]], Awaitable[GlobalState]]
 """(any state of the fragment, digest of the wanted one, peers to ask) -> that state. Raises NetworkError"""
@@ -36,6 +37,21 @@ class KnownAmendments:
         amendment.check(self._run)
         self.newest = amendment
         return True
+
+    def check_opening(self, opening: Opening, base: GlobalState) -> None:
+        """Raises BadMessage if the opening has an amendment that is not the owner's, or not newer than `base`'s."""
+        if opening.amendment is not None:
+            if opening.amendment.changes.number <= base.course.changes.number:
+                raise BadMessage("an amendment that is not newer than the one in force")
+            opening.amendment.check(self._run)
+            self.take(opening.amendment)
+
+    async def rollback_target(self, opening: Opening, base: GlobalState, source: str) -> GlobalState | None:
+        """The state to which the opening rolls back, if it does; `source` is asked first. Raises NetworkError."""
+        if opening.amendment is None or not base.course.is_rolled_back_by(opening.amendment):
+            return None
+        digest = opening.amendment.rollback_digests[base.fragment]
+        return await self.earlier_state(base, digest, [source, *opening.members])
 
     def missing_digest(self, state: GlobalState) -> str | None:
         """The digest of the earlier state that this peer must get before `state` can be rolled back."""

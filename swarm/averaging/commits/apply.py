@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
-import math
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
@@ -20,10 +19,11 @@ from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context, ignore_exception
 from swarm.averaging.commits.history import COMMITS_AT_ONCE, CommitHistory, Reconciliation
 from swarm.averaging.commits.messages import Commit, Opening, Part
+from swarm.averaging.commits.oversized import OversizedResult, check_sizes
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
 from swarm.averaging.commits.voters import Candidate, Voters
-from swarm.averaging.state import outer_step, result_size, standing
+from swarm.averaging.state import outer_step, standing
 from swarm.averaging.state.course import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.layout import FragmentLayout
@@ -48,14 +48,6 @@ FEWEST_ADAPTIVE_ROUNDS = 8
 """in an adaptive run it may claim this part of the whole run, since a slow connection makes rounds longer"""
 
 log = logging.getLogger(__name__)
-
-
-class OversizedResult(BadMessage):
-    """A commit has results that no honest reducer makes."""
-
-    def __init__(self, reducers: set[str]) -> None:
-        super().__init__("a commit with a result that is far too large")
-        self.reducers = reducers
 
 
 def max_claimed_tokens(run: RunConfig) -> int:
@@ -88,8 +80,6 @@ class Applier:
         again"""
         self._refused: tuple[str, float] = "", 0.0
         """hash of a commit whose results no peer had, and when that was"""
-        self._oversized: tuple[str, set[str]] = "", set()
-        """hash of a commit that was refused for the size of its results, and their reducers"""
         self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
         self._lock = asyncio.Lock()
@@ -105,14 +95,6 @@ class Applier:
             run = state.course.changes.applied_to(self._context.run)
             self._amended = state.course.changes, run
         return run
-
-    def check_amendment(self, opening: Opening, base: GlobalState) -> None:
-        """Raises BadMessage if the opening has an amendment that is not the owner's, or not newer than `base`'s."""
-        if opening.amendment is not None:
-            if opening.amendment.changes.number <= base.course.changes.number:
-                raise BadMessage("an amendment that is not newer than the one in force")
-            opening.amendment.check(self._context.run)
-            self._context.amendments.take(opening.amendment)
 
     def knows(self, peer_id: str) -> bool:
         """Has that peer contributed to this one's state, as far as it remembers, or has this peer joined through it?"""
@@ -171,8 +153,6 @@ class Applier:
         async with self._lock:
             if self._refused[0] == commit.hash and self._refused[1] >= asked_at:
                 raise PeerRefused("nobody had its results a moment ago")  # else each task that waits asks again
-            if self._oversized[0] == commit.hash:
-                raise OversizedResult(self._oversized[1])
             state, previous = self.ledger.state, self.ledger.previous
             version, base = commit.opening.version, commit.opening.base
             mine = self.history.commit(version)
@@ -197,17 +177,20 @@ class Applier:
                 return False
             if not commit.opening.has_right_bits(self.run_at(state), state.tokens):
                 raise BadMessage("a commit of a round with other bits a value")
-            self.check_amendment(commit.opening, state)
+            self._context.amendments.check_opening(commit.opening, state)
             share = commit.contributions.get(self._context.keypair.peer_id)
             async with self._context.applying:
                 try:
-                    earlier = await self._rollback_target(state, commit.opening, source)
+                    earlier = await self._context.amendments.rollback_target(commit.opening, state, source)
                     average = await self._gather(commit, source)
+                    new_state = await asyncio.to_thread(self._step, state, commit, average, earlier)
                 except PeerRefused:
                     self._refused = commit.hash, clock()
                     raise
-                await self._check_sizes(state, commit, average)
-                new_state = await asyncio.to_thread(self._step, state, commit, average, earlier)
+                except OversizedResult as error:  # its reducers have signed it
+                    for peer_id in sorted(error.reducers - {self._context.keypair.peer_id}):
+                        self._context.reputation.failed(peer_id, "results of rounds", is_certain=True)
+                    raise
                 del average
                 if makes is not None and new_state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
@@ -314,33 +297,11 @@ class Applier:
         fine = self.layout.fine_in(part.start, part.end)
         return compress.most_bytes(fine, part.end - part.start - fine, opening.bits)
 
-    async def _check_sizes(self, state: GlobalState, commit: Commit, average: torch.Tensor) -> None:
-        """Raises OversizedResult, and counts it against the reducers, who have signed their results."""
-        opening, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
-        limit = result_size.TOLERATED * result_size.size_limit(self.run_at(state), state, tokens)
-        if limit == math.inf:
-            return
-        reducers = await self._context.compute(lambda: {
-            opening.reducer_of(part) for part in opening.parts
-            if result_size.size_of(average[part.start * BLOCK_VALUES:part.end * BLOCK_VALUES]) > limit
-        }, num_values=self.layout.numel)
-        if reducers:
-            self._oversized = commit.hash, reducers
-            for peer_id in sorted(reducers - {self._context.keypair.peer_id}):
-                self._context.reputation.failed(peer_id, "results of rounds", is_certain=True)
-            raise OversizedResult(reducers)
-
-    async def _rollback_target(self, state: GlobalState, opening: Opening, source: str) -> GlobalState | None:
-        """The state to which this opening rolls back, if it does. Raises NetworkError."""
-        if opening.amendment is None or not state.course.is_rolled_back_by(opening.amendment):
-            return None
-        digest, donors = opening.amendment.rollback_digests[self.fragment], [source, *opening.members]
-        return await self._context.amendments.earlier_state(state, digest, donors)
-
     def _step(
         self, state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
     ) -> GlobalState:
         run = self.run_at(state)
+        check_sizes(run, state, commit, average)
         new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
         if commit.opening.amendment is not None:
             new = amended_state(new, commit.opening.amendment, earlier)

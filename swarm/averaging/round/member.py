@@ -98,7 +98,7 @@ class Member:
             return f"this peer is at version {state.version}"
         if not opening.has_right_bits(self._applier.run, state.tokens):
             return "that round would have other bits a value"
-        self._applier.check_amendment(opening, state)
+        self._context.amendments.check_opening(opening, state)
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= opening.format <= newest:
             return f"a round of format {opening.format}: this peer takes part in formats {lowest} to {newest}"

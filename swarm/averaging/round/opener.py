@@ -10,9 +10,10 @@ import asyncio
 import contextlib
 import logging
 
-from swarm.averaging.commits.apply import Applier, OversizedResult
+from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Opening, Part, make_commit
+from swarm.averaging.commits.oversized import OversizedResult
 from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations
 from swarm.averaging.round.member import Member
