@@ -27,14 +27,14 @@ COMMANDS = {
     "export": "write a swarm's model as a Hugging Face folder",
     "plan": "what a run needs and how it would go, before it starts",
     "invite": "the line with which a friend joins a run for invited people",
-    "run": "change your run for all peers: learning rate, length, stop, rollback",
+    "run": "change your run for all: learning rate, length, stop, rollback",
     "remove": "put somebody out of your run",
     "identity": "save who you are to a file, and bring it back",
     "completion": "let the shell complete these commands and their options",
 }
 IN_CLI_PACKAGE = {"run"}
 USAGE = "\n".join([
-    "usage: swarm COMMAND ...", "Peers on home links train a language model together.", "",
+    "usage: swarm COMMAND ...", "Peers on home links train a language model together.",
     *(f"  {command:<10}  {text}" for command, text in COMMANDS.items()), "",
     "swarm COMMAND --help shows its options, swarm --version the version.",
 ])  # fmt: skip

@@ -1,7 +1,7 @@
 """swarm run: change the run that you have started, for all its peers.
 
     swarm run set --learning-rate 1e-4
-    swarm run set --total-tokens 50M      also continues a complete or stopped run
+    swarm run set --total-tokens 50M      also continues a run that has ended
     swarm run stop
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120

@@ -53,7 +53,8 @@ class Recovery:
     def look(self, now: float) -> None:
         if (rollbacks := self._applied_rollbacks()) != self._rollbacks:
             self._rollbacks, self._averager.rate_factor = rollbacks, 1.0
-            self._first, self._lowest = [], math.inf  # earlier weights may have a much higher loss
+            if not self._attempts:  # the owner may have chosen early weights, whose loss is much higher
+                self._first, self._lowest = [], math.inf
             self._forget_losses()
             self._waits_until = now + ROLLBACK_WAIT_S if self._is_rolling_back() else -math.inf
         if not self._has_diverged() or now < self._waits_until or self.error is not None:
