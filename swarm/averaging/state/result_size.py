@@ -25,8 +25,9 @@ from swarm.config import RunConfig
 
 RESULT_GROWTH = 8.0
 """the limit, as a multiple of the usual size"""
-STEP_REACH = 8.0
-"""the limit after n inner steps, as a multiple of the learning rate times sqrt(n). Pure noise reaches about 3"""
+STEP_REACH = 32.0
+"""the limit after n inner steps, as a multiple of the learning rate times sqrt(n). Pure noise reaches about 3, and
+the whitened drift of a fine-tuning run has reached 14"""
 SIZE_DECAY = 0.75
 """the usual size falls by at most this factor in a round"""
 MAX_FEEDBACK_SHARE = 0.5

@@ -142,8 +142,10 @@ class Books:
         """A commit is known from the moment on at which its state is: it may be on a disk before it is in a history."""
         take = applier._step
 
-        def noted(state: GlobalState, commit: Commit, *more: Any) -> GlobalState:
-            new = take(state, commit, *more)
+        def noted(
+            state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
+        ) -> GlobalState:
+            new = take(state, commit, average, earlier)
             known = self.results.setdefault(commit.hash, new.digest)
             if known != new.digest:
                 raise Broken(f"I1: {peer.process.name} makes {new.digest[:6]} of a commit that made {known[:6]}")

@@ -117,7 +117,7 @@ def test_a_run_reaches_its_end_although_the_weights_stand_still():
 
 def test_an_honest_average_over_the_limit_is_applied_over_several_rounds():
     async def story(swarm):
-        peer = swarm.add(learns=20.0)
+        peer = swarm.add(learns=80.0)
         start = state_of(peer).weights
         await asyncio.sleep(110)
         state = await swarm.settle()
