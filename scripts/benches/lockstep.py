@@ -210,8 +210,9 @@ def average(
             values = offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
             data, decoded[part][name] = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
             sent += len(data) * (owner != number)
-            values.sub_(decoded[part][name])
-        holder.ledgers[index].mark_sent(opening, _never_decoded, QuantisedVector.of(offered))
+            if bits < 32:  # with 32, the decoded values are these ones
+                values.sub_(decoded[part][name])
+        holder.ledgers[index].mark_sent(opening, _never_decoded, QuantisedVector.of(offered) if bits < 32 else None)
     believed = trust.believed(counts, version=version) if trust else counts
     trust = trust or Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
     trust.record(counts, version=version)
