@@ -174,6 +174,9 @@ class Voters:
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
         access = self._context.run.access
         trained = {*state.credit, *(entry.peer_id for entry in state.contributor_history)}
+        for commit in found.commits:  # after a crash, this peer's own state may lack rounds that it took part in
+            if self._me in commit.signers and self._me in commit.contributions:
+                trained.update(commit.contributions)
         sides = long_forks.Sides(
             here=here | {self._me}, there=there,
             worked_here={entry.peer_id for entry in state.contributor_history if entry.version > common},

@@ -52,6 +52,12 @@ def test_both_sides_of_a_long_partition_come_together(kept_commits: int, apart_s
     assert outcome.commits - outcome.versions > kept_commits, "the smaller side made that many commits, too"
 
 
+def test_a_founder_that_crashed_before_its_first_checkpoint_follows_its_friend() -> None:
+    """It remembers nobody, but the friend's commits carry its own signature."""
+    schedule = founded(Crash(8.0, 0, 0, 12.0), Cut(19.0, (0,), 8.0), peers=2, kept_commits=RELEASED_KEPT_COMMITS)
+    assert movers(play(schedule)) == {"p0"}
+
+
 @pytest.mark.slow
 def test_two_peers_that_wake_up_offline_follow_the_one_that_kept_training() -> None:
     asleep = [Freeze(AWAY_AT_S, peer, 0, 60.0) for peer in (0, 1)]
