@@ -125,10 +125,11 @@ def train_swarm(folder: Path, model: str, write: Callable[[Path], None], *, peer
             "--new-swarm", "--model", source, "--data", "chats.jsonl", "--lora", "--private", "--share-text"
         )
         swarm.wait_for(lambda: "ready" in starter.newest, timeout_s=LIMIT_S, what="the starter")
-        for number in range(1, peers):
-            invitation = re.search("--initial-peers.*", command("invite", f"friend-{number}"))
+        if peers > 1:  # one line for all, so that they join at the same time
+            invitation = re.search("--initial-peers.*", command("invite", "--uses", str(peers - 1)))
             assert invitation is not None
-            swarm.start_peer(*shlex.split(invitation[0]))
+            for _ in range(peers - 1):
+                swarm.start_peer(*shlex.split(invitation[0]))
         swarm.wait_for(lambda: not swarm.running(), timeout_s=LIMIT_S, what="the end of the run")
         swarm.finish()
         figures = outcome(swarm.peers, seconds=time.monotonic() - began)
