@@ -32,7 +32,8 @@ class JoinLine:
         with contextlib.suppress(HomeError):  # a full disk; only `swarm invite` needs them
             self._home.remember_join_maddrs(maddrs)
         invite = start_words("invite")
-        if self._home.path != default_home().expanduser().absolute() or "SWARM_HOME" in os.environ:
+        has_own_home = self._home.path != default_home().expanduser().absolute() or "SWARM_HOME" in os.environ
+        if has_own_home and run.access is not None and run.access.owner == network.peer_id:
             invite += f" --home {shlex.quote(str(self._home.path))}"  # it is typed in another terminal
         self._emit((NewAddress if self._told else Ready)(
             run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
