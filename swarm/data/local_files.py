@@ -32,7 +32,7 @@ class LocalFiles:
     _if_none = "check `files` in the run config"
     _to_include = "to read them, use --all-files, or all_files: true in the run config"
     _waived_if_empty = frozenset({Exclusion.IGNORED, Exclusion.IGNORED_ABOVE, Exclusion.OUTSIDE})
-    """Whoever names a folder in which every file is ignored by git, or is a link, means those files."""
+    """A folder in which every file is ignored by git, or is a link, was named for those files."""
 
     def __init__(self) -> None:
         self._sizes: dict[Path, int] = {}
