@@ -23,7 +23,8 @@
     scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
     scripts/bench.py poison     loss with poisoners among the peers, with and without the defence (an hour)
     scripts/bench.py recipe     GPT-JT's recipe in small, in a swarm of four, against causal only (about 20 minutes)
-    scripts/bench.py finetune DATA   README's fine-tune with one and three real peers, beside PEFT (an hour)
+    scripts/bench.py finetune   right answers after a chat fine-tune, by three peers and by one process (half an hour)
+    scripts/bench.py first-tune DATA   README's fine-tune with one and three real peers, beside PEFT (an hour)
     scripts/bench.py first-minutes   seconds from a fresh clone to an exported model, with a recording
 """
 
@@ -44,6 +45,7 @@ from benches import (
     crowd,
     finetune,
     first_minutes,
+    first_tune,
     join,
     large,
     loss,
@@ -71,7 +73,7 @@ BENCHES = {
     bench.NAME: bench
     for bench in (
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
-        overlap, crowd, many, large, text, finetune, first_minutes, yardstick, step, shared_text, speed_up,
+        overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
     )
 }
 
