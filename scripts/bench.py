@@ -67,7 +67,7 @@ from benches import (
 )
 from benches import round as rounds
 
-from swarm.program import guarded, start
+from swarm.host.program import guarded, start
 
 BENCHES = {
     bench.NAME: bench

@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from swarm.data.chat_template import ChatTemplate
+from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.template_traits import TemplateTraits, with_fixed_date
 
 MARKER = re.compile(r"<[|\uff5c][^<>\s'\"]+>|<[a-z_]+\|>|</?(?:think|assistant|(?:start|end)_of_\w+)>|\[/?[A-Z_]{4,}\]")

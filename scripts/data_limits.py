@@ -24,12 +24,12 @@ import psutil
 import zstandard
 
 from swarm.config import SourceConfig
-from swarm.config_reader import load_yaml
-from swarm.data.chat_examples import ChatExamples
-from swarm.data.chat_template import PLAIN
-from swarm.data.few_shot import SampleGroup
-from swarm.data.shards import find_shards
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.config.reader import load_yaml
+from swarm.data.examples.chat_examples import ChatExamples
+from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.sources.shards import find_shards
+from swarm.data.text.chat_template import PLAIN
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 
 CPU_CAP_S, MEMORY_CAP_BYTES, MB = 60, 2 * 10**9, 10**6

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from swarm.config import AccessConfig, AveragingConfig, LoraConfig, ModelConfig, PipelineConfig, RunConfig, TrainConfig
-from swarm.config_data import DataConfig, PhaseConfig, SourceConfig
+from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
 
 PAGE = Path(__file__).parents[1] / "docs" / "run-config.md"
 SECTIONS = {

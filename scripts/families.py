@@ -151,7 +151,7 @@ def check_packed(name: str) -> None:
     """Raises AssertionError, or whatever else goes wrong, unless segments of a row are computed as each alone."""
     import torch
 
-    from swarm.model.segment_attention import model_inputs
+    from swarm.model.compute.segment_attention import model_inputs
 
     model = make(name)
     ids = torch.randint(3, SIZES["vocab_size"], (len(PACKED), LENGTH), generator=torch.Generator().manual_seed(1))

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
-from swarm.program import guarded, start
+from swarm.host.program import guarded, start
 
 if TYPE_CHECKING:
     from swarm.testing.faults.story import Outcome

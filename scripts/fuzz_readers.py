@@ -28,12 +28,12 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 import numpy as np
 
 from swarm.config import SourceConfig, load_run
-from swarm.data.chat_examples import ChatExamples
-from swarm.data.chat_template import PLAIN
-from swarm.data.few_shot import SampleGroup
-from swarm.data.row_source import pack_rows
-from swarm.data.shards import find_shards
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.examples.chat_examples import ChatExamples
+from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream.row_source import pack_rows
+from swarm.data.text.chat_template import PLAIN
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 
 CALL = {"id": "a", "type": "function", "function": {"name": "add", "arguments": '{"a": 1}'}}

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A swarm of N real peers on this machine."""
 
-from swarm.program import start
+from swarm.host.program import start
 from swarm.testing.local_swarm import main, make_parser
 
 __all__ = ["main", "make_parser"]

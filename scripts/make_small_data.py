@@ -135,7 +135,7 @@ def different_pairs(name: str, make: Callable[[random.Random], Pair], seed: int,
 
 def _text(seed: int, num_bytes: int) -> list[dict[str, Any]]:
     """Documents of the standard library in random order, the long ones cut: prose and code by turns."""
-    from swarm.data.stdlib import standard_library
+    from swarm.data.files.stdlib import standard_library
 
     documents = [(name, text[:DOCUMENT_BYTES]) for name, text in standard_library()]
     random.Random(f"{seed}/text").shuffle(documents)
@@ -153,7 +153,7 @@ def _write_tokenizer(folder: Path, seed: int, examples: int) -> None:
     from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
     from transformers import PreTrainedTokenizerFast
 
-    from swarm.data.few_shot import ANSWER_WORDS
+    from swarm.data.examples.few_shot import ANSWER_WORDS
 
     tasks = {name: ("", make) for name, make in P3.items()} | INSTRUCTIONS | {"sums": ("", sum_of_three)}
     texts = [
@@ -192,7 +192,7 @@ def _write(path: Path, data: bytes) -> None:
 
 def main(arguments: Sequence[str]) -> int:
     from swarm.errors import HomeError
-    from swarm.program import guarded
+    from swarm.host.program import guarded
 
     options = make_parser().parse_args(arguments)
     folder = Path(options.folder).expanduser()

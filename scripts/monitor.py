@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """The command `swarm monitor`."""
 
-from swarm.monitor import main, make_parser
-from swarm.program import start
+from swarm.cli.monitor import main, make_parser
+from swarm.host.program import start
 
 __all__ = ["main", "make_parser"]
 

@@ -24,13 +24,13 @@ from swarm.averaging.sync.download import DownloadTarget, download
 from swarm.averaging.sync.heads import ASK_S, choose_head
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
-from swarm.network import join
-from swarm.network.keys import Keypair
-from swarm.network.maddr import peer_id_of
+from swarm.host.program import default_home
+from swarm.network.discovery import join
 from swarm.network.network import Network
-from swarm.network.records import Head, Status
-from swarm.program import default_home
-from swarm.train.life.access_file import guest_ticket
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import peer_id_of
+from swarm.network.wire.records import Head, Status
+from swarm.participant.access_file import guest_ticket
 
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""

@@ -15,15 +15,15 @@ import traceback
 from collections.abc import Callable
 from typing import NoReturn
 
-from swarm import every_gpu, peer_options, restart
 from swarm.config import PeerConfig
 from swarm.errors import SwarmError
+from swarm.host.pasted import plain_arguments
+from swarm.host.program import guarded, quiet_libraries
 from swarm.new_run.early_checks import check_early
-from swarm.pasted import plain_arguments
-from swarm.peer_options import make_parser
-from swarm.peer_session import ECHO_S, POLL_S, PeerSession
-from swarm.peer_signals import STOPS, CalledOff, Stop
-from swarm.program import guarded, quiet_libraries
+from swarm.session import every_gpu, peer_options, restart
+from swarm.session.peer_options import make_parser
+from swarm.session.peer_session import ECHO_S, POLL_S, PeerSession
+from swarm.session.peer_signals import STOPS, CalledOff, Stop
 
 __all__ = ["ECHO_S", "POLL_S", "CalledOff", "Stop", "live", "main", "make_parser", "quiet_libraries", "run"]
 

@@ -11,39 +11,29 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 PACKAGE = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "swarm").rglob("*.py"))}
 
-# A row may import from the rows above it and from itself only where it is one package.
+# A part may import from the rows above it, and from the parts to its left.
 LAYERS = [
-    {
-        "config", "config_access", "config_data", "config_lora", "config_reader", "errors", "events", "hours",
-        "config_peer", "hub_answer", "installation", "pasted", "peer_options", "program", "units", "version",
-    },
-    {"codec", "model", "data", "network", "host"},
-    {"averaging", "pipeline"},
-    {"train"},
-    {"control", "forecast", "ui", "observer"},
-    {"inference", "new_run"},
-    {
-        "peer", "restart", "chat", "evaluate", "export", "identity", "invite", "monitor", "plan",
-        "remove", "peer_session", "peer_signals", "every_gpu", "status", "pause", "resume", "finish", "limits",
-        "service", "doctor", "cli",
-    },
-    {"testing"},
-    {"__main__", "completion", "demo"},
+    ["_moved", "version", "errors", "units", "events", "config"],
+    ["host", "codec", "placement", "network", "model", "data"],
+    ["averaging", "pipeline"],
+    ["train", "participant"],
+    ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],
+    ["session", "peer", "testing", "cli", "__main__"],
 ]
-LEAVES, COMMANDS = LAYERS[0], LAYERS[-3]
-FREE_AMONG_THEMSELVES = (LEAVES, COMMANDS, LAYERS[-1])
-# The same inside the packages that have rooms. Files beside the rooms may import from all of them.
+# The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
     "averaging": ["state", "commits", "reduce", "round", "sync", "spares"],
-    "train": ["optim", "storage", "holding", "loop", "life"],
+    "data": ["base", "text", "examples", "files", "shared", "sources", "stream"],
+    "participant": ["text"],
+    "train": ["optim", "storage", "holding", "loop"],
 }
 ONLY_IN = {
     "hivemind": {"network"},
-    "transformers": {"model", "data", "inference", *COMMANDS},
-    "datasets": {"data", "inference", *COMMANDS},
+    "transformers": {"model", "data", "inference", "evaluation", "cli"},
+    "datasets": {"data", "evaluation", "cli"},
     "rich": {"ui"},
-    "configargparse": {"peer_options"},
-    "shtab": {"completion"},
+    "configargparse": {"session"},
+    "shtab": {"cli"},
 }
 MAX_LINES = 500
 SHARED_NAMES = {"main", "make_parser", "run", "log", "T", "P"}
@@ -55,7 +45,7 @@ def name_of(path):
 
 
 def part_of(path):
-    """swarm/network/link.py -> network, swarm/config.py -> config, swarm/__init__.py -> ''."""
+    """swarm/network/network.py -> network, swarm/units.py -> units, swarm/__init__.py -> ''."""
     inside = path.relative_to(ROOT / "swarm").parts
     return inside[0] if len(inside) > 1 else path.stem.removeprefix("__init__")
 
@@ -81,7 +71,7 @@ def imports():
     return {path: sorted(set(imports_of(tree, path))) for path, tree in trees().items()}
 
 
-ROW = {part: row for row, parts in enumerate(LAYERS) for part in parts}
+ROW = {part: place for place, part in enumerate(part for row in LAYERS for part in row)}
 
 
 def test_every_part_of_the_package_has_its_layer():
@@ -90,8 +80,7 @@ def test_every_part_of_the_package_has_its_layer():
 
 def test_imports_point_to_lower_layers_only():
     def allowed(part, target):
-        together = any(part in row and target in row for row in FREE_AMONG_THEMSELVES)
-        return part in ("", target) or together or ROW[part] > ROW[target]
+        return part == "" or ROW[part] >= ROW[target]
 
     wrong = [
         f"{name_of(path)} imports {module}" for path, modules in imports().items() for module in modules
@@ -133,11 +122,9 @@ def test_heavy_libraries_stay_where_they_belong():
 def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():
     """So that --help and mistakes on the command line do not wait for torch."""
     light = sys.stdlib_module_names | {"yaml", "swarm"}
-    for part in LEAVES:
-        modules = imports()[ROOT / "swarm" / f"{part}.py"]
-        heavy = {module for module in modules if module.split(".")[0] not in light}
-        assert {module.split(".")[0] for module in heavy} <= ({"configargparse"} if part == "peer_options" else set())
-        assert {module.split(".")[1] for module in modules if module.startswith("swarm.")} <= LEAVES
+    for path, modules in imports().items():
+        if part_of(path) in LAYERS[0] or path.stem in ("hub_answer", "installation", "pasted", "program"):
+            assert {module.split(".")[0] for module in modules} <= light, name_of(path)
 
 
 def test_no_file_is_longer_than_anybody_wants_to_read():

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from swarm.__main__ import command_module
+from swarm.cli.commands import command_module
 from swarm.config import run_from_dict
 
 ROOT = Path(__file__).parent.parent
@@ -50,7 +50,7 @@ def parser_of(words):
         if name in ("monitor", "export", "quickstart", "local_swarm"):  # ways in to the package's own
             name = {"quickstart": "swarm.demo", "local_swarm": "swarm.testing.local_swarm"}.get(name, f"swarm.{name}")
     if name == "swarm.peer":
-        from swarm.peer_options import make_parser
+        from swarm.session.peer_options import make_parser
 
         return make_parser(), arguments
     module = importlib.import_module(name) if importlib.util.find_spec(name) else None

@@ -25,7 +25,7 @@ from swarm.averaging.state.contribution import mean_share
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.data.shared.shared_stream import ReadingReports, SharedStream, TextRows
+from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.train.holding.held_model import HeldModel, load_states
 
 ROUND_TRIPS = 2

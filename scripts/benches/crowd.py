@@ -25,7 +25,7 @@ from swarm.averaging.state.layout import fragment_layout
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import ConfigError, NetworkError
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 
 NAME = "crowd"

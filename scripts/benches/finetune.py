@@ -26,7 +26,7 @@ from benches.made_up_chats import Chat, make_chats
 from benches.recipe import outcome, output_of, say
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
-from swarm.model.segment_attention import IGNORED
+from swarm.model.compute.segment_attention import IGNORED
 from swarm.testing.local_swarm import LocalSwarm
 
 NAME = "finetune"

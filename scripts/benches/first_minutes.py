@@ -21,7 +21,7 @@ from typing import Any
 
 from benches import table as tables
 from swarm.errors import SwarmError
-from swarm.installation import CHECKOUT
+from swarm.host.installation import CHECKOUT
 
 NAME = "first-minutes"
 HELP = "seconds from a fresh clone to an exported model, with a recording"

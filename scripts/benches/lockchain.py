@@ -21,8 +21,8 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.config import RunConfig
-from swarm.data.batch import Batch
-from swarm.data.concatenated_stream import ConcatenatedStream
+from swarm.data.base.batch import Batch
+from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.held_model import build_held_model

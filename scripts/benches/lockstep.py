@@ -26,7 +26,7 @@ from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig
-from swarm.data.concatenated_stream import ConcatenatedStream
+from swarm.data.stream.concatenated_stream import ConcatenatedStream
 from swarm.model.block_compiler import BlockCompiler
 from swarm.model.recompute import train_blocks_with
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states

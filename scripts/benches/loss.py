@@ -20,7 +20,7 @@ from benches import options as common
 from benches.lockstep import Simulation
 from benches.pipeline_loss import Text
 from swarm.config import RunConfig
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import load_states
 

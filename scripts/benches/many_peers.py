@@ -28,9 +28,9 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.errors import SwarmError
 from swarm.events import Event, Round
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
 from swarm.network.network import Network
-from swarm.network.records import Status
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Status
 from swarm.train.loop.boundary import Boundary
 
 LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 
 from benches import table as tables
-from swarm.config_data import OBJECTIVES
-from swarm.data.objectives import make_objective
-from swarm.data.row_packing import PackedRow, Packer, to_batch
-from swarm.data.special_tokens import SpecialTokens
+from swarm.config.data import OBJECTIVES
+from swarm.data.examples.objectives import make_objective
+from swarm.data.examples.row_packing import PackedRow, Packer, to_batch
+from swarm.data.text.special_tokens import SpecialTokens
 
 NAME = "objectives"
 HELP = "tokens a second of each objective with packing, one core; padding"

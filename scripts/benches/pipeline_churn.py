@@ -33,7 +33,7 @@ from benches.systems import Setup, stage_peer
 from benches.systems.stages import Stages, StageSpec
 from benches.warm import LOADING_S, launcher
 from swarm.config import RunConfig, canonical_json, run_from_dict
-from swarm.restart import PAUSE_S
+from swarm.session.restart import PAUSE_S
 from swarm.train.holding.microbatches import microbatch_sequences
 
 PARTS = ((0, 2), (2, 4), (4, 6))

@@ -25,8 +25,8 @@ import numpy as np
 from benches import table as tables
 from benches.placement_rules import RULES
 from benches.placement_swarm import Swarm, Trace
-from swarm.pipeline.placement import choose_stage
-from swarm.pipeline.placement_snapshot import PlacementSnapshot
+from swarm.placement.placement import choose_stage
+from swarm.placement.placement_snapshot import PlacementSnapshot
 
 NAME = "placement"
 HELP = "efficiency, gaps and moves of our rule of placement, Petals', SWARM's and none (simulated)"

@@ -13,9 +13,16 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from swarm.pipeline import placement
-from swarm.pipeline.placement import PlacementAction, PlacementState
-from swarm.pipeline.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan, stages_that_fit
+from swarm.placement import placement
+from swarm.placement.placement import PlacementAction, PlacementState
+from swarm.placement.placement_snapshot import (
+    NO_STAGE,
+    Claim,
+    PlacedPeer,
+    PlacementSnapshot,
+    StageSpan,
+    stages_that_fit,
+)
 
 HEARTBEAT_S = 5.0
 PETALS_QUALITY = 0.75

@@ -23,10 +23,10 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.config import RunConfig
-from swarm.data.batch import Batch
-from swarm.data.concatenated_stream import held_out_windows, tokenise_documents
-from swarm.data.held_out_split import load_documents
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.sources.held_out_split import load_documents
+from swarm.data.stream.concatenated_stream import held_out_windows, tokenise_documents
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import PeerRefused
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import load_states

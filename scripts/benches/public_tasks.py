@@ -20,7 +20,7 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
 from swarm.errors import ConfigError
-from swarm.model.segment_attention import IGNORED
+from swarm.model.compute.segment_attention import IGNORED
 
 Pair = tuple[str, str]
 """(question, answer); plain text has no question"""

@@ -40,7 +40,7 @@ WAIT_S, POLL_S = 1800.0, 0.1
 FAULTY_PEER = """
 import runpy, zlib
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.train.life.participant import Participant
+from swarm.participant.participant import Participant
 ChunkStore.compressed = lambda self, chunk: zlib.compress(b"x" * chunk.size)
 Participant.start_training = lambda self: None
 runpy.run_module("swarm.peer", run_name="__main__")

@@ -31,9 +31,9 @@ from benches.public_tasks import TASKS, Task, task_folder
 from swarm.averaging.state import outer_step
 from swarm.config import AccessConfig, RunConfig, canonical_json
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.shared.chunk_writer import write_shared_text
-from swarm.data.shared.shared_stream import SharedStream, TextRows
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.sources.chunk_writer import write_shared_text
+from swarm.data.stream.shared_stream import SharedStream, TextRows
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.malloc import keep_freed_memory
 from swarm.model.architecture import architecture
 from swarm.new_run.chosen_text import choose_text

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import run_from_dict
-from swarm.data.local_files import LocalFiles
-from swarm.data.shards import find_shards
-from swarm.train.life.text import open_text
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.shards import find_shards
+from swarm.participant.text.training_text import open_text
 from swarm.units import format_bytes
 
 from . import memory

@@ -11,9 +11,9 @@ from make_small_data import INSTRUCTIONS, P3, different_pairs
 from tokenizers import ByteLevelBPETokenizer
 from transformers import AutoTokenizer
 
-from swarm.data.concatenated_stream import held_out_windows
-from swarm.data.held_out_split import is_held_out
-from swarm.data.stdlib import standard_library
+from swarm.data.files.stdlib import standard_library
+from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.stream.concatenated_stream import held_out_windows
 from swarm.model.loss import held_out_loss
 from swarm.model.model_builder import CausalModel
 

@@ -29,7 +29,7 @@ from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.sync.amendment_exchange import AmendmentExchange
 from swarm.averaging.sync.heads import SwarmTokenCounter
 from swarm.averaging.sync.state_sync import Synchroniser
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 
 TOKENS_REFRESH_S = 1.0
 """how often to look how far the others are"""

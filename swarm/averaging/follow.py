@@ -15,7 +15,7 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.errors import NetworkError, PeerRefused, StateError
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 
 FOLLOW_AFTER_S = 0.5
 """a commit usually arrives by itself within this time"""

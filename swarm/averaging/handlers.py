@@ -18,10 +18,10 @@ from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.sync.download import Donor
 from swarm.errors import BadMessage, NetworkError, PeerRefused
-from swarm.network import records
-from swarm.network.call_rates import CallRate
-from swarm.network.incoming_requests import Answer
-from swarm.network.link import Link
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire import records
+from swarm.network.wire.call_rates import CallRate
 
 CATCH_UP_S = 5.0
 """an invited peer that is behind has this long to catch up before the round goes on without it"""

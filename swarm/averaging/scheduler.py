@@ -23,7 +23,7 @@ from swarm.averaging.progress import HolderProgress
 from swarm.averaging.state import policy, scaling
 from swarm.averaging.sync.download import LEASE_S
 from swarm.errors import NetworkError, StateError
-from swarm.network.records import Status
+from swarm.network.wire.records import Status
 
 TICK_S = 0.2
 MIN_PATIENCE_S = 3.0

@@ -1,1 +1,1 @@
-"""Commands of `swarm`; `swarm/__main__.py` lists them."""
+"""The commands of `swarm`, one module each; `commands.py` lists them."""

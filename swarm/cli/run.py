@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, HomeError, NetworkError, SwarmError
-from swarm.program import CommandParser, guarded
+from swarm.host.program import CommandParser, guarded
 from swarm.units import parse_count, parse_number
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def run(options: argparse.Namespace) -> int:
     from swarm.averaging.state.course import NO_CHANGES  # imported here, because --help must not wait for torch
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
-    from swarm.network.keys import Keypair
+    from swarm.network.wire.keys import Keypair
     from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
 
     home = Home.open(options.home, exclusive=False)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from swarm.data.chat_template import ChatTemplate
+from swarm.data.text.chat_template import ChatTemplate
 from swarm.inference.generation import TokenSampler, generate_tokens, ids_to_text, text_to_ids
 from swarm.inference.opened_model import OpenedModel
 

@@ -16,11 +16,11 @@ from tokenizers import Tokenizer, decoders, models, normalizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
-from swarm.data.tokenizer import BYTES, EOS, EOS_ID, load_tokenizer, tokenizer_source
-from swarm.data.tokenizer_files import VOCABULARY_FILES
+from swarm.data.text.tokenizer import BYTES, EOS, EOS_ID, load_tokenizer, tokenizer_source
+from swarm.data.text.tokenizer_files import VOCABULARY_FILES
 from swarm.inference.prompt_format import special_tokens_of
-from swarm.model.export_settings import GENERATION_FILE
-from swarm.model.hf_folder import with_names
+from swarm.model.export.export_settings import GENERATION_FILE
+from swarm.model.export.hf_folder import with_names
 
 READS_BYTE_TOKENS = ("llama", "mistral", "mixtral")
 """families whose vocabulary llama.cpp's converter takes from a tokenizer.json with byte tokens"""

@@ -14,8 +14,8 @@ from typing import Protocol
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from swarm.data.batch import Batch
-from swarm.data.tokenizer import start_ids
+from swarm.data.base.batch import Batch
+from swarm.data.text.tokenizer import start_ids
 from swarm.model.loss import next_token
 
 TokenSampler = Callable[[torch.Tensor], int]

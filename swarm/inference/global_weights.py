@@ -19,7 +19,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig, run_from_json
-from swarm.data.local_files import LocalFiles
+from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, HomeError, StateError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
@@ -30,11 +30,11 @@ from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.observer import Observer
+from swarm.participant import report, run_choice
+from swarm.participant.contributor_book import read_names
 from swarm.train.holding import held_model
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.model_sharing import ModelReceiver
-from swarm.train.life import report, run_choice
-from swarm.train.life.contributor_book import read_names
 from swarm.train.storage import checkpoint
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import JOURNAL_FILE

@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from transformers import PreTrainedModel
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
+from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.loss import held_out_loss, mean_loss
-from swarm.model.segment_attention import model_inputs
 
 SEQUENCES_AT_ONCE = 8
 

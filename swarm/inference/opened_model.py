@@ -13,8 +13,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, run_from_json
-from swarm.data.local_files import FilesBelow, LocalFiles
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, one_line
 from swarm.host.device import choose_device
 from swarm.inference import global_weights
@@ -24,8 +24,8 @@ from swarm.inference.local_model import LocalModel
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
 from swarm.model.architecture import architecture, hub_error, max_positions
+from swarm.model.export.hf_folder import RUN_FILE
 from swarm.model.fragments import embedding_rows
-from swarm.model.hf_folder import RUN_FILE
 from swarm.observer import Observer
 
 SEQUENCE_LENGTH_DEFAULT = 1024

@@ -12,9 +12,9 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config_data import CAUSAL_OBJECTIVES
-from swarm.data.chat_template import ChatTemplate
-from swarm.data.special_tokens import SpecialTokens
+from swarm.config.data import CAUSAL_OBJECTIVES
+from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.special_tokens import SpecialTokens
 from swarm.inference.generation import PromptFormat
 
 CAUSAL = "causal"

@@ -1,5 +1,5 @@
 """Exports a run as a folder with tokenizer, run config and model card: the whole model in Hugging Face layout
-(model/hf_folder.py), or its adapters alone in that of PEFT (model/peft_adapter.py)."""
+(model/export/hf_folder.py), or its adapters alone in that of PEFT (model/export/peft_adapter.py)."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
 from swarm.config import RunConfig, canonical_json
-from swarm.data.tokenizer import BYTES, load_tokenizer
+from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.prompt_format import prompt_format_of_run
-from swarm.model import export_settings, model_card
+from swarm.model.export import export_settings, model_card
+from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
+from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.fragments import embedding_rows
-from swarm.model.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
 from swarm.model.model_builder import CausalModel
-from swarm.model.peft_adapter import adapter_files
 from swarm.model.skeleton import has_equal_head
 from swarm.ui.contributors import contributor_rows
 

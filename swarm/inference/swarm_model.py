@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.model.architecture import architecture, max_positions
 from swarm.model.loss import mean_loss
 from swarm.observer import Observer

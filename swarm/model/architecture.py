@@ -15,7 +15,7 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedConf
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
-from swarm.hub_answer import HubAnswer, find_hub_answer
+from swarm.host.hub_answer import HubAnswer, find_hub_answer
 from swarm.units import is_path
 
 INVALID = (

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch.nn import functional
 
-from swarm.model.autocast import product_dtype
-from swarm.model.segment_attention import IGNORED
+from swarm.model.compute.autocast import product_dtype
+from swarm.model.compute.segment_attention import IGNORED
 
 LINEAR_HEADS = frozenset({
     "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn import functional
 
-from swarm.model.autocast import product_dtype
-from swarm.model.split_bf16 import value_ranges
+from swarm.model.compute.autocast import product_dtype
+from swarm.model.compute.split_bf16 import value_ranges
 
 WEIGHTS_PER_SCALE = 64
 """weights that share a scale"""

@@ -1,8 +1,8 @@
 """Measures of a model: its loss on held-out text, and a sample of text.
 
 The loss is the mean over all tokens that are predicted in training: in plain text, all but the first of each sequence.
-It is defined in the same way for a model on this machine and for a live swarm (swarm/evaluate.py). Functions that use a
-model restore its mode and torch's random state, so they can run between two inner steps.
+It is defined in the same way for a model on this machine and for a live swarm (swarm/cli/evaluate.py). Functions that
+use a model restore its mode and torch's random state, so they can run between two inner steps.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from torch.nn import functional
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.model.architecture import max_positions
+from swarm.model.compute.segment_attention import IGNORED, BatchLike, count_targets, model_inputs, targets_of
 from swarm.model.fragments import embedding_rows
-from swarm.model.segment_attention import IGNORED, BatchLike, count_targets, model_inputs, targets_of
 
 
 def held_out_loss(model: PreTrainedModel, batch: BatchLike, batch_sequences: int = 16) -> float:

@@ -16,7 +16,7 @@ from transformers import AutoModelForCausalLM, PreTrainedConfig, PreTrainedModel
 
 from swarm.config import RunConfig
 from swarm.model.architecture import INVALID, architecture, invalid_config_error
-from swarm.model.gelu import use_fast_gelu
+from swarm.model.compute.gelu import use_fast_gelu
 from swarm.model.lora import adapt
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types

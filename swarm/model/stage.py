@@ -24,8 +24,8 @@ from transformers import PreTrainedModel
 
 from swarm.errors import ConfigError
 from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
+from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks, runs_after
-from swarm.model.segment_attention import takes_positions
 
 
 class Stage(nn.Module):

@@ -20,20 +20,21 @@ from typing import Any, TypeVar
 
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NobodyAnswers, NotAdmitted, PeerGone
-from swarm.network import join, reachability
-from swarm.network.body_budget import MAX_BYTES, BodyBudget
-from swarm.network.daemon import Daemon
-from swarm.network.dht import Dht
-from swarm.network.endpoint import Endpoint
-from swarm.network.hole_punching import HolePuncher
-from swarm.network.interfaces import with_usable_addresses
-from swarm.network.keys import Keypair
-from swarm.network.maddr import host_and_port
-from swarm.network.membership import NOT_ADMITTED, AccessMemory, Membership
-from swarm.network.peer_directory import PeerDirectory
-from swarm.network.port_mapping import PortMapping
-from swarm.network.records import Status
-from swarm.network.removal_notices import RemovalNotices
+from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
+from swarm.network.discovery import join
+from swarm.network.discovery.dht import Dht
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.discovery.removal_notices import RemovalNotices
+from swarm.network.nat import reachability
+from swarm.network.nat.hole_punching import HolePuncher
+from swarm.network.nat.port_mapping import PortMapping
+from swarm.network.transport.body_budget import MAX_BYTES, BodyBudget
+from swarm.network.transport.daemon import Daemon
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.wire.interfaces import with_usable_addresses
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import host_and_port
+from swarm.network.wire.records import Status
 
 T = TypeVar("T")
 

@@ -7,8 +7,8 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.data.file_patterns import split_pattern
-from swarm.data.local_files import LocalFiles
+from swarm.data.files.file_patterns import split_pattern
+from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from swarm.config import RunConfig
-from swarm.config_reader import Yaml
+from swarm.config.reader import Yaml
 from swarm.units import printable
 
 COMMENT_COLUMN = 36

@@ -6,10 +6,10 @@ import re
 from pathlib import Path
 
 from swarm.config import PeerConfig, load_run
-from swarm.data.local_files import FilesBelow, LocalFiles, no_such_folder
+from swarm.data.files.local_files import FilesBelow, LocalFiles, no_such_folder
 from swarm.errors import ConfigError, did_you_mean
+from swarm.host.installation import require
 from swarm.host.presets import run_file
-from swarm.installation import require
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import check_sharing_options
 from swarm.units import format_bytes, is_path

@@ -26,7 +26,7 @@ from swarm.new_run.run_files import (
 from swarm.units import format_bytes, format_count, format_ratio
 
 if TYPE_CHECKING:
-    from swarm.data.text_size import TextSize
+    from swarm.data.sources.text_size import TextSize
 
 TEXT_SIZE_TOLERANCE = 0.1
 """Relative change in the size of the text up to which the length of its run still suits it."""

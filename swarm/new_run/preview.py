@@ -10,13 +10,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
-from swarm.data.found_format import with_found_formats
-from swarm.data.left_out import MAX_SHOWN
-from swarm.data.local_files import FilesBelow, LocalFiles
-from swarm.data.readable_samples import format_files, format_samples
-from swarm.data.shards import find_shards
-from swarm.data.text_size import measure_text
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.sources.found_format import with_found_formats
+from swarm.data.sources.left_out import MAX_SHOWN
+from swarm.data.sources.shards import find_shards
+from swarm.data.sources.text_size import measure_text
+from swarm.data.stream.readable_samples import format_files, format_samples
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.measured import measure_hardware
 from swarm.forecast.needs import costs_of
 from swarm.forecast.outlook import forecast_stage
@@ -26,8 +26,8 @@ from swarm.host.presets import run_file
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.start_notes import describe_access
+from swarm.participant.text.training_text import open_text
 from swarm.train.holding.planner import HoldingPlan, plan_holding
-from swarm.train.life.text import open_text
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20

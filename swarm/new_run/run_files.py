@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
-from swarm.config_reader import dataclass_from_dict
+from swarm.config.reader import dataclass_from_dict
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs

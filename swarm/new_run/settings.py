@@ -22,10 +22,10 @@ from swarm.config import (
     SourceConfig,
     TrainConfig,
 )
-from swarm.data.found_format import with_found_formats
-from swarm.data.local_files import LocalFiles
-from swarm.data.text_size import TextSize, measure_text
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.found_format import with_found_formats
+from swarm.data.sources.text_size import TextSize, measure_text
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.needs import costs_of
 from swarm.model.architecture import architecture, max_positions
 from swarm.model.skeleton import build_skeleton

@@ -15,12 +15,12 @@ from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.host.presets import run_file
+from swarm.host.program import default_home, start_words
 from swarm.host.saved_run import saved_runs
-from swarm.model.hf_folder import RUN_FILE
+from swarm.model.export.hf_folder import RUN_FILE
 from swarm.new_run.chosen_text import choose_text, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
-from swarm.program import default_home, start_words
 from swarm.train.storage.checkpoint import MANIFEST
 from swarm.units import format_count
 

@@ -1,2 +1,1 @@
-"""Pipeline stages: which fragments a peer holds (placement.py), and how microbatches pass through them
-(microbatch_handler.py)."""
+"""Pipeline parallelism: how microbatches pass through the stages of several peers."""

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from swarm.errors import BadMessage, NetworkError
-from swarm.network.reputation import Reputation
+from swarm.network.access.reputation import Reputation
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import PeerTransport
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Verdict, Verdicts

@@ -21,11 +21,11 @@ from typing import Any
 import torch
 from torch.func import functional_call
 
-from swarm.data.batch import count_row_targets
+from swarm.data.base.batch import count_row_targets
 from swarm.errors import PeerRefused
-from swarm.model.autocast import bf16_autocast
+from swarm.model.compute.autocast import bf16_autocast
+from swarm.model.compute.segment_attention import Segments, attention_inputs, targets_of
 from swarm.model.fragments import FragmentSpec
-from swarm.model.segment_attention import Segments, attention_inputs, targets_of
 from swarm.model.stage import Stage
 from swarm.pipeline.gradients import MicrobatchGradients
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices

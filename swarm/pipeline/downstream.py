@@ -17,9 +17,9 @@ from typing import Any, Protocol
 
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network import records
-from swarm.network.background_tasks import BackgroundTasks
-from swarm.network.incoming_requests import Answer
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire import records
+from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, path_from
 from swarm.pipeline.routing import Router, StagePeer

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, StateError
 from swarm.pipeline import admission, microbatch_codec
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape, PeerTransport

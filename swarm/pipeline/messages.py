@@ -15,7 +15,7 @@ from pydantic import Field, model_validator
 
 from swarm.config import MAX_FRAGMENTS
 from swarm.errors import BadMessage
-from swarm.network.records import PeerIdText, Strict
+from swarm.network.wire.records import PeerIdText, Strict
 
 MAX_HOPS = MAX_FRAGMENTS
 MAX_SEQUENCES = 4096

@@ -18,7 +18,7 @@ import torch
 from swarm.codec import quantise
 from swarm.codec.quantise import BLOCK_VALUES, CPU_DEVICE
 from swarm.config import RunConfig
-from swarm.data.batch import Batch, Segment
+from swarm.data.base.batch import Batch, Segment
 from swarm.errors import BadMessage, PeerRefused
 from swarm.pipeline.messages import Bits, MicrobatchRequest
 

@@ -38,12 +38,12 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, PeerRefused
-from swarm.network import records
-from swarm.network.background_tasks import BackgroundTasks
-from swarm.network.incoming_requests import Answer
-from swarm.network.link import Link
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire import records
+from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import Admission, check_size
 from swarm.pipeline.compute import StageCompute

@@ -14,7 +14,7 @@ import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
 from swarm.pipeline.messages import MicrobatchAnswer, Verdict, Verdicts

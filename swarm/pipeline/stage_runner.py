@@ -13,9 +13,9 @@ from dataclasses import dataclass
 import torch
 
 from swarm.codec.transfer import read_in_background
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
-from swarm.network.incoming_requests import Answer
+from swarm.network.transport.incoming_requests import Answer
 from swarm.pipeline import downstream, microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, DownstreamClient, ModelShape

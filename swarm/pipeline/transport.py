@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from swarm.network import records
-from swarm.network.call_rates import CallRate
-from swarm.network.endpoint import Endpoint
-from swarm.network.incoming_requests import Answer
-from swarm.network.link import Link
-from swarm.network.peer_directory import PeerDirectory
-from swarm.network.records import Status
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire import records
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Status
 from swarm.pipeline.downstream import DownstreamClient
 from swarm.pipeline.messages import MicrobatchNotice, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from multiprocessing import get_context
 from multiprocessing.connection import Connection
 
-from swarm.restart import PRELOADED_MODULES
+from swarm.session.restart import PRELOADED_MODULES
 
 LOADED = ["swarm.peer", *PRELOADED_MODULES]
 

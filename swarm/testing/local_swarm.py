@@ -24,8 +24,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from swarm.peer_signals import finish_with_parent
-from swarm.program import HelpFormatter
+from swarm.host.program import HelpFormatter
+from swarm.session.peer_signals import finish_with_parent
 from swarm.ui.peer_summary import mean_reported_loss
 
 START_S = 120.0

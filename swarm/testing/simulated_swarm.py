@@ -23,10 +23,10 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.events import Event, Round
-from swarm.network.call_rates import CallRate
-from swarm.network.incoming_requests import Handler
-from swarm.network.keys import Keypair
-from swarm.network.records import Contact, Status
+from swarm.network.transport.incoming_requests import Handler
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Contact, Status
 from swarm.train.loop.boundary import Boundary
 
 

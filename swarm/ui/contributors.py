@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS, Credit
-from swarm.network.keys import friendly_name
+from swarm.network.wire.keys import friendly_name
 
 
 def contributor_rows(credit: Credit, names: Mapping[str, str], *, most: int = MAX_LISTED) -> list[dict[str, Any]]:

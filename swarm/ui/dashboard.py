@@ -19,7 +19,7 @@ from swarm.units import format_layers, printable
 
 if TYPE_CHECKING:
     from swarm.averaging.state.credit import Credit
-    from swarm.network.records import Status as PeerStatus
+    from swarm.network.wire.records import Status as PeerStatus
 
 MAX_POINTS = 600
 """of the loss curve; when there are more, every other one is removed"""

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from swarm.config import RunConfig
 from swarm.events import Complete
 from swarm.host.home import Home
-from swarm.program import default_home, start_words
+from swarm.host.program import default_home, start_words
 from swarm.train.storage.validation_record import ValidationRecord, is_clearly_better, read_validations
 from swarm.ui.status import validation_line
 

@@ -25,7 +25,7 @@ from typing import Any
 
 from swarm.errors import ConfigError, HomeError, SwarmError
 from swarm.host.home import atomic_write
-from swarm.network.interfaces import usable_addresses
+from swarm.network.wire.interfaces import usable_addresses
 from swarm.ui.dashboard import Dashboard
 
 HOST, FIRST_PORT, PORTS = "127.0.0.1", 8390, 10

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from swarm.network.records import Status
+    from swarm.network.wire.records import Status
 
 
 def summarise_peer(status: Status) -> dict[str, Any]:

@@ -9,10 +9,10 @@ import torch
 from benches import loss
 
 from swarm.config import RunConfig, load_run
-from swarm.data.batch import Batch
-from swarm.data.concatenated_stream import held_out_windows, tokenise_documents
-from swarm.data.held_out_split import load_documents
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.sources.held_out_split import load_documents
+from swarm.data.stream.concatenated_stream import held_out_windows, tokenise_documents
+from swarm.data.text.tokenizer import load_tokenizer
 from tests.swarm.support import write_run
 
 

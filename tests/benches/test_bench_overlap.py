@@ -12,7 +12,7 @@ from benches.systems import timed_peer
 from benches.systems.system import Setup
 from benches.systems.timed_peer import SLEEPS, Steps
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
 from swarm.testing.local_swarm import ALL_FILES
 

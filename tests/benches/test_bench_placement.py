@@ -14,7 +14,7 @@ from benches import placement
 from benches.placement_rules import RULES, FixedStages, Ours, Petals
 from benches.placement_swarm import CLASSES, Swarm, Trace, figures
 
-from swarm.pipeline.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
+from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
 
 SHORT = Trace(12, 3600.0, hours=0.5, warm_hours=0.25)
 EIGHT = FragmentCosts((1,) * 8, (1.0,) * 8)

@@ -9,7 +9,7 @@ from benches import speed_up
 from benches.public_tasks import score_tokens
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from tests.unit.asking.support import GPTJ, adapted
+from tests.unit.inference.support import GPTJ, adapted
 
 
 def curve(*points):

@@ -11,7 +11,7 @@ from benches.yardstick_text import TextAndTasks
 from benches.yardstick_trial import SIZES, Yardstick
 
 from swarm.model.skeleton import build_skeleton
-from tests.unit.asking.support import adapted
+from tests.unit.inference.support import adapted
 
 IDEAS = "good: {ratio: 10, peers: 2, trained: true}\nhopeless: {ratio: 10, peers: 2, rate: 1000}"
 

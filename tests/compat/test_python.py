@@ -79,3 +79,9 @@ def test_released_names_are_there_and_take_the_same_arguments(released, module):
         else:
             found.append(f"{name} is gone")
     assert names and not found, f"swarm.{module}: " + "; ".join(found)
+
+
+def test_every_module_of_the_second_release_can_be_imported(second_release):
+    paths = [path.relative_to(second_release).with_suffix("") for path in (second_release / "swarm").rglob("*.py")]
+    modules = [importlib.import_module(".".join(path.parts).removesuffix(".__init__")) for path in paths]
+    assert len(modules) > 300

@@ -8,12 +8,12 @@ import sys
 import time
 from pathlib import Path
 
-from swarm.network.endpoint import DIAL_AGAIN_S, PeerID
-from swarm.network.keys import Keypair
-from swarm.network.maddr import without_peer_id
+from swarm.network.discovery.peer_table import HEARSAY_S
 from swarm.network.network import Network
-from swarm.network.peer_table import HEARSAY_S
-from swarm.network.records import Status
+from swarm.network.transport.endpoint import DIAL_AGAIN_S, PeerID
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import without_peer_id
+from swarm.network.wire.records import Status
 
 STATUS = Status(run_id="run-0123456789ab", name="n", role="trainer")
 

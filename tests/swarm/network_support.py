@@ -13,11 +13,11 @@ from hivemind.p2p import P2PContext, PeerID
 from hivemind.proto import dht_pb2
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.network import records
-from swarm.network.call_rates import CallRate
-from swarm.network.keys import Keypair
 from swarm.network.network import Network
-from swarm.network.records import Status
+from swarm.network.wire import records
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Status
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 OFTEN = CallRate(1e6, burst=10**6)

@@ -15,9 +15,9 @@ import yaml
 from swarm.config import PeerConfig
 from swarm.events import Bus, Event
 from swarm.host.home import Home
+from swarm.participant.participant import Participant
 from swarm.testing.forked import Forked, peer
 from swarm.testing.local_swarm import ALL_FILES, LocalPeer, LocalSwarm
-from swarm.train.life.participant import Participant
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "
 

@@ -7,10 +7,10 @@ import pytest
 
 from swarm.config import AccessConfig
 from swarm.errors import NotAdmitted, PeerGone, PeerRefused
-from swarm.network import endpoint as endpoints
-from swarm.network import join
-from swarm.network.membership import REMOVED
-from swarm.network.tickets import Ticket, encode
+from swarm.network.access.membership import REMOVED
+from swarm.network.access.tickets import Ticket, encode
+from swarm.network.discovery import join
+from swarm.network.transport import endpoint as endpoints
 from tests.swarm.network_support import (
     KEY,
     LOOPBACK,

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from swarm import chat, evaluate, export
-from swarm.inference.held_out_evaluation import held_out_report
+from swarm.cli import chat, evaluate, export
+from swarm.evaluation.held_out_evaluation import held_out_report
 from swarm.inference.local_model import LocalModel
 from swarm.model.loss import sample_text
 from swarm.pipeline import inference_client

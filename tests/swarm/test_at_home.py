@@ -13,11 +13,12 @@ from pathlib import Path
 import psutil
 import pytest
 
-from swarm import doctor, every_gpu, export, finish, limits, pause, resume, status
-from swarm.control.owner_socket import ask_peer
+from swarm.cli import doctor, export, finish, limits, pause, resume, status
+from swarm.config.hours import format_minute, minute_of_day
 from swarm.errors import SwarmError
-from swarm.hours import format_minute, minute_of_day
-from swarm.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.session import every_gpu
+from swarm.session.owner_socket import ask_peer
+from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 from swarm.testing.forked import Forked
 from tests.seeds import slow
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run

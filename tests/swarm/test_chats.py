@@ -10,9 +10,9 @@ import pytest
 import torch
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
-from swarm import chat, evaluate, export
+from swarm.cli import chat, evaluate, export
 from swarm.config import PeerConfig
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.host.home import Home
 from swarm.new_run.from_model import write_run_file
 from swarm.train.storage.validation_record import read_validations

@@ -9,8 +9,8 @@ import msgpack
 import pytest
 from hivemind.dht.routing import DHTID
 
-from swarm.network import dht, record_tree
-from swarm.network.record_tree import RecordTree, hash_bits
+from swarm.network.discovery import dht, record_tree
+from swarm.network.discovery.record_tree import RecordTree, hash_bits
 from tests.swarm.network_support import (
     KEY,
     OTHER_RUN,

@@ -8,9 +8,9 @@ import socket
 import pytest
 
 from swarm.errors import PeerGone, PeerRefused
-from swarm.network import peer_directory as directories
-from swarm.network import peer_table, record_tree
-from swarm.network.records import Contact, Head
+from swarm.network.discovery import peer_directory as directories
+from swarm.network.discovery import peer_table, record_tree
+from swarm.network.wire.records import Contact, Head
 from tests.swarm.network_support import (
     OTHER_RUN,
     RUN,

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from swarm.errors import NetworkError, PeerGone, PeerRefused
-from swarm.network import hole_punching
-from swarm.network.dial_guard import reaches_as_far
-from swarm.network.maddr import host_and_port
+from swarm.network.nat import hole_punching
+from swarm.network.nat.dial_guard import reaches_as_far
+from swarm.network.wire.maddr import host_and_port
 from tests.swarm.network_support import PATIENCE_S, call, soon
 
 

@@ -7,12 +7,12 @@ import time
 
 import pytest
 
-from swarm import invite, monitor, remove
+from swarm.cli import invite, monitor, remove
 from swarm.errors import NetworkError, NotAdmitted
-from swarm.network import endpoint as endpoints
-from swarm.network.call_rates import CallRates
-from swarm.network.link import Link
-from swarm.peer_options import parse_peer_config
+from swarm.network.transport import endpoint as endpoints
+from swarm.network.transport.link import Link
+from swarm.network.wire.call_rates import CallRates
+from swarm.session.peer_options import parse_peer_config
 from tests.swarm.network_support import Nets, key, until
 from tests.swarm.support import peers_in_process, wait_until, write_run
 

@@ -10,8 +10,9 @@ import pytest
 
 from swarm.config import canonical_json
 from swarm.errors import JoinError, PeerRefused
-from swarm.network import join, reachability
-from swarm.network.maddr import host_and_port
+from swarm.network.discovery import join
+from swarm.network.nat import reachability
+from swarm.network.wire.maddr import host_and_port
 from tests.seeds import slow
 from tests.swarm.network_support import (
     DEAD,

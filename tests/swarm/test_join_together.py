@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from swarm.host.home import Home
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_until, write_run
 
 TIMES = 3

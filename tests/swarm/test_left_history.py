@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm import export
+from swarm.cli import export
 from tests.swarm.support import QUICK, peers_in_process, wait_until, write_run
 
 

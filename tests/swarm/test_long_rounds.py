@@ -10,9 +10,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from swarm import export
+from swarm.cli import export
+from swarm.evaluation.validator import Validator
 from swarm.events import Round, Validation
-from swarm.inference.validator import Validator
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import TEXT, peers_in_process, wait_until, write_run
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from swarm.events import Round
-from swarm.network import frames
+from swarm.network.wire import frames
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 RATE = 120_000

@@ -5,15 +5,15 @@ import shutil
 import pytest
 import torch
 
-from swarm import export
-from swarm.data.tokenizer import load_tokenizer
+from swarm.cli import export
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError, PeerRefused
 from swarm.events import Check
 from swarm.model.lora import frozen_tensors
 from swarm.train.holding import model_sharing
 from swarm.train.holding.held_model import build_held_model
 from tests.swarm.support import peers_in_process, wait_until, write_run
-from tests.unit.asking.support import adapted
+from tests.unit.inference.support import adapted
 
 
 @pytest.fixture

@@ -16,11 +16,11 @@ import pytest
 from hivemind.p2p import PeerID
 
 from swarm.errors import JoinError, NetworkError, PeerGone, PeerRefused
-from swarm.network import endpoint as endpoints
-from swarm.network import places
-from swarm.network.link import Link
-from swarm.network.maddr import host_and_port, peer_id_of
-from swarm.network.membership import Membership
+from swarm.network.access.membership import Membership
+from swarm.network.transport import connection_limits as places
+from swarm.network.transport import endpoint as endpoints
+from swarm.network.transport.link import Link
+from swarm.network.wire.maddr import host_and_port, peer_id_of
 from swarm.testing.forked import Forked
 from tests.swarm.network_support import (
     DEAD,

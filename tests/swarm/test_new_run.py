@@ -11,7 +11,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.new_run.from_model import write_run_file
 from tests.swarm.support import RunPeer, peers_in_process, write_run
-from tests.unit.asking.support import TEXT, adapted
+from tests.unit.inference.support import TEXT, adapted
 
 
 def test_a_model_and_a_folder_are_enough(run_peer: RunPeer, tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from swarm import export, monitor
+from swarm.cli import export, monitor
 from swarm.train.holding import held_model
 from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_until, write_run
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from swarm.averaging.scheduler import RoundScheduler
-from swarm.train.life import leave
+from swarm.participant import leave
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 

@@ -20,9 +20,9 @@ from typing import Any
 import psutil
 import pytest
 
-from swarm import peer_options
 from swarm.host.home import Home
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
+from swarm.session import peer_options
 from swarm.testing.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
 from tests.swarm.support import QUICK, RunPeer, Swarm, own_ports, write_run
 

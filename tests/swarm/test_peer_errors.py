@@ -19,9 +19,9 @@ from swarm.config import PeerConfig, canonical_json
 from swarm.errors import JoinError
 from swarm.events import Bus
 from swarm.host.home import Home
-from swarm.network import join
-from swarm.peer_options import EXAMPLE_PEER
-from swarm.train.life.participant import Participant
+from swarm.network.discovery import join
+from swarm.participant.participant import Participant
+from swarm.session.peer_options import EXAMPLE_PEER
 from tests.swarm.network_support import DEAD, Nets
 from tests.swarm.support import InProcessPeer, RunPeer, peers_in_process, wait_until, write_run
 

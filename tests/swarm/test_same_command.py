@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from swarm import export, peer
-from tests.unit.asking.support import TEXT, adapted
+from swarm import peer
+from swarm.cli import export
+from tests.unit.inference.support import TEXT, adapted
 
 ROOT = Path(__file__).parents[2]
 RELEASE = "866728e"

@@ -12,11 +12,11 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from swarm import demo, export, monitor
 from swarm.averaging.sync.heads import rank_heads
+from swarm.cli import demo, export, monitor
 from swarm.host.home import Home
-from swarm.network.keys import friendly_name
-from swarm.network.records import Head, Status
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Head, Status
 from swarm.observer import Observer, Seen
 from tests.swarm.support import peers_in_process, wait_until, write_run
 

@@ -8,14 +8,14 @@ import zlib
 
 import pytest
 
-from swarm import evaluate, invite
-from swarm.data.shared import chunk_writer
+from swarm.cli import evaluate, invite
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.shared.split_reader import SplitReader
+from swarm.data.sources import chunk_writer
+from swarm.data.stream.split_reader import SplitReader
 from swarm.errors import ConfigError, JoinError
+from swarm.evaluation.validation_set import ValidationSet
 from swarm.events import Activity, Check, Ready, Warning
-from swarm.inference.validation_set import ValidationSet
-from swarm.train.life import shared_text, text_watch
+from swarm.participant.text import shared_text, text_watch
 from tests.swarm.support import peers_in_process, wait_until, write_run
 from tests.swarm.test_invited_run import ask_everything
 from tests.unit.data.task_sets import write_jsonl

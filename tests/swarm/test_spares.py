@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 from swarm.testing.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.storage import state_file
 from tests.swarm.support import GPTJ, Swarm, write_run

@@ -13,12 +13,12 @@ import pytest
 import torch
 from hivemind.p2p import PeerID
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
-from swarm.network.incoming_requests import Answer, Method
-from swarm.network.link import Link
 from swarm.network.network import Network
-from swarm.network.records import Status
+from swarm.network.transport.incoming_requests import Answer, Method
+from swarm.network.transport.link import Link
+from swarm.network.wire.records import Status
 from swarm.observer import Observer
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import MicrobatchRequest

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from swarm import chat
+from swarm.cli import chat
 from swarm.errors import NetworkError
 from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights
 from swarm.inference.local_model import LocalModel
 from swarm.model.loss import sample_text
-from tests.unit.asking.support import make_home, make_weights
+from tests.unit.inference.support import make_home, make_weights
 
 
 @pytest.fixture(scope="module")

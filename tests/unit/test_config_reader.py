@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from swarm.config_reader import convert, dataclass_from_dict, has_text_keys, load_yaml, short_repr
+from swarm.config.reader import convert, dataclass_from_dict, has_text_keys, load_yaml, short_repr
 from swarm.errors import ConfigError
 
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from swarm import evaluate
+from swarm.cli import evaluate
 from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights
-from swarm.model.hf_folder import RUN_FILE
-from swarm.model.model_card import BEGIN, END
-from tests.unit.asking.support import make_home, make_weights
+from swarm.model.export.hf_folder import RUN_FILE
+from swarm.model.export.model_card import BEGIN, END
 from tests.unit.data.raft_support import made_up, write_csv, write_settings
+from tests.unit.inference.support import make_home, make_weights
 
 ADE = "ade_corpus_v2"
 

@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from swarm import hours
-from swarm.hours import DAY_MINUTES, format_minute, parse_hours
+from swarm.config import hours
+from swarm.config.hours import DAY_MINUTES, format_minute, parse_hours
 
 
 @pytest.mark.parametrize(("text", "inside", "outside"), [

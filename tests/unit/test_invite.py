@@ -8,16 +8,16 @@ import time
 
 import pytest
 
-from swarm import identity, invite
+from swarm.cli import identity, invite
 from swarm.config import AccessConfig, DataConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
-from swarm.network.keys import Keypair
-from swarm.network.tickets import decode, encode
-from swarm.peer_options import parse_peer_config
-from swarm.train.life.access_file import accept_ticket, own_ticket, save_ticket
-from swarm.train.life.run_choice import with_owner
+from swarm.network.access.tickets import decode, encode
+from swarm.network.wire.keys import Keypair
+from swarm.participant.access_file import accept_ticket, own_ticket, save_ticket
+from swarm.participant.run_choice import with_owner
+from swarm.session.peer_options import parse_peer_config
 from tests.swarm.network_support import RUN, key
 
 ADDRESS = f"/ip4/192.168.1.7/tcp/31337/p2p/{key('owner').peer_id}"
@@ -205,7 +205,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
 
 
 def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("swarm.installation._origin", lambda: "")
+    monkeypatch.setattr("swarm.host.installation._origin", lambda: "")
     monkeypatch.setattr(invite, "CHECKOUT", tmp_path)
     assert invite.main(["--home", str(make_home(tmp_path)[0])]) == 0
     said = capsys.readouterr().err

@@ -3,12 +3,13 @@
 import os
 import subprocess
 import sys
+from importlib.machinery import ModuleSpec
 
 import pytest
 
 from swarm import __main__, __version__
 from swarm.__main__ import COMMANDS
-from swarm.program import CommandParser, start_words
+from swarm.host.program import CommandParser, start_words
 
 HEAVY = {"torch", "hivemind", "transformers", "datasets", "numpy", "pydantic"}
 
@@ -71,14 +72,14 @@ def test_the_help_of_each_command_fits_a_terminal_and_loads_nothing_heavy():
 
 
 def test_usage_names_the_command_as_it_was_typed(monkeypatch):
-    monkeypatch.setattr(sys, "argv", ["/somewhere/swarm/chat.py"])
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", ModuleSpec("swarm.chat", None))
     assert CommandParser("chat", "").prog == "python -m swarm.chat"
-    monkeypatch.setattr(sys, "argv", ["/somewhere/bin/swarm", "chat"])
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", None)
     assert CommandParser("chat", "").prog == "swarm chat"
 
 
 def test_libraries_do_not_warn_people_of_each_other():
-    warn = "import warnings; from swarm.program import quiet_libraries; quiet_libraries({}); warnings.warn('old', {})"
+    warn = "from swarm.host.program import quiet_libraries as q; q({}); import warnings; warnings.warn('old', {})"
     for verbose in (False, True):
         program = warn.format(verbose, "FutureWarning")
         done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
@@ -87,7 +88,7 @@ def test_libraries_do_not_warn_people_of_each_other():
 
 TOLD_TO_THE_HUB = """
 import sys
-from swarm.program import start
+from swarm.host.program import start
 
 def main(arguments):
     assert not {"datasets", "huggingface_hub", "transformers"} & set(sys.modules)

@@ -5,13 +5,15 @@ import shlex
 
 import pytest
 
-from swarm import installation, monitor
+from swarm.cli import monitor
 from swarm.config import load_run
 from swarm.errors import ConfigError
+from swarm.host import installation
 from swarm.host.presets import run_file
-from swarm.network import first_contact, interfaces
-from swarm.network.maddr import join_command, who_can_join
-from swarm.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.network.nat import first_contact
+from swarm.network.wire import interfaces
+from swarm.network.wire.maddr import join_command, who_can_join
+from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 
 A, B = (f"/{host}/tcp/31337{EXAMPLE_PEER}" for host in ("ip4/203.0.113.7", "ip6/2001:db8::5"))
 

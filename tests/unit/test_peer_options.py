@@ -10,10 +10,10 @@ import sys
 import pytest
 import yaml
 
-from swarm import peer_options
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
-from swarm.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.session import peer_options
+from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 
 GOOD = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER}"
 OTHER = f"/dns4/peer.example.org/tcp/31338{EXAMPLE_PEER}"
@@ -372,7 +372,7 @@ def test_help_names_the_two_ways_and_exits_0(capsys):
 
 def test_help_imports_nothing_heavy():
     program = (
-        "import sys\nfrom swarm.peer_options import parse_peer_config\n"
+        "import sys\nfrom swarm.session.peer_options import parse_peer_config\n"
         "try:\n    parse_peer_config(['--help'], {})\nexcept SystemExit as left:\n    assert left.code == 0\n"
         "print('\\n'.join(sys.modules), file=sys.stderr)\n"
     )
@@ -387,7 +387,7 @@ def test_help_imports_nothing_heavy():
 @pytest.mark.slow
 def test_who_draws_no_text_does_not_load_what_reads_it():
     """A second or two of a start, and memory: of a chain only who holds the first fragment draws text."""
-    program = "import sys, swarm.train.life.participant\nprint('\\n'.join(sys.modules))"
+    program = "import sys, swarm.participant.participant\nprint('\\n'.join(sys.modules))"
     environ = {**os.environ, "PYTHONPATH": "."}
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, env=environ)
     loaded = {name.split(".")[0] for name in done.stdout.split()}

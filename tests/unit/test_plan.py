@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import yaml
 
-from swarm import plan
+from swarm.cli import plan
+from swarm.cli.plan import KNOWN_SHAPES, parse_machine
 from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.host.presets import preset_path
-from swarm.plan import KNOWN_SHAPES, parse_machine
 
 GPT_J = 6_050_882_784
 SMALL = {

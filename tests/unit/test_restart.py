@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from swarm import restart
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
+from swarm.session import restart
 from swarm.testing.forked import Forked
 
 END_S = 60

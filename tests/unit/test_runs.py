@@ -10,13 +10,13 @@ import pytest
 
 from scripts import make_small_data
 from swarm.config import MAX_RUN_CONFIG_BYTES, canonical_json, load_run, run_from_json
-from swarm.data.held_out_data import held_out_questions, held_out_rows
-from swarm.data.hub import PARQUET, REPLACED
-from swarm.data.mixture import open_mixture
-from swarm.data.objectives import make_objective
-from swarm.data.shards import find_shards
-from swarm.data.special_tokens import SpecialTokens
-from swarm.data.tokenizer import byte_tokenizer, load_tokenizer
+from swarm.data.examples.objectives import make_objective
+from swarm.data.sources.hub import PARQUET, REPLACED
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream.held_out_data import held_out_questions, held_out_rows
+from swarm.data.stream.mixture import open_mixture
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from swarm.errors import HomeError
 from swarm.model.architecture import architecture
 from swarm.model.fragments import cut

@@ -17,8 +17,8 @@ from typing import Any
 
 import torch
 
+from swarm.model.compute.segment_attention import Segments
 from swarm.model.fragments import FragmentSpec
-from swarm.model.segment_attention import Segments
 from swarm.model.stage import Stage
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.work_queue import WorkQueue, _Item

@@ -20,13 +20,13 @@ from typing import Annotated, Any
 import torch
 from pydantic import Field
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError
-from swarm.network import records
-from swarm.network.endpoint import Endpoint
-from swarm.network.incoming_requests import Answer
-from swarm.network.link import Link
-from swarm.network.records import Strict
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire import records
+from swarm.network.wire.records import Strict
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S
 from swarm.pipeline.microbatch_handler import MicrobatchHandler

@@ -24,8 +24,8 @@ from typing import Any
 
 from swarm import peer
 from swarm.averaging.state.ledger import Ledger
-from swarm.data.batch import Batch
-from swarm.train.life import participant
+from swarm.data.base.batch import Batch
+from swarm.participant import participant
 from swarm.train.optim.inner import InnerOptimizer
 
 SLEEPS = "--sleeps"

@@ -15,9 +15,9 @@ from safetensors.torch import load_file, save_file
 from benches.systems.system import THREADS
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
-from swarm.data.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
-from swarm.data.held_out_split import load_documents
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.sources.held_out_split import load_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.malloc import keep_freed_memory
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model

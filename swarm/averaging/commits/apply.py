@@ -33,8 +33,8 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.events import Round
-from swarm.network import frames, records
-from swarm.network.records import Head
+from swarm.network.wire import frames, records
+from swarm.network.wire.records import Head
 
 PUSHED_S, SLOW_BYTES_PER_S = 3.0, 128e3
 """a result that its reducer pushes is fetched after this time, and the time that its bytes take at 1 Mbit/s"""

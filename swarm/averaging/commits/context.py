@@ -16,10 +16,10 @@ from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.events import Event
 from swarm.host.retention import FULL_RETENTION, Retention
-from swarm.network.endpoint import Endpoint
-from swarm.network.keys import Keypair
-from swarm.network.peer_directory import PeerDirectory
-from swarm.network.reputation import Reputation
+from swarm.network.access.reputation import Reputation
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.wire.keys import Keypair
 
 T = TypeVar("T")
 log = logging.getLogger(__name__)

@@ -25,8 +25,8 @@ from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PE
 from swarm.averaging.state.rules import FormatRules, rules_of_format
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage
-from swarm.network.keys import Keypair, verify
-from swarm.network.records import Contact, Digest, Hashed, PeerIdText, Strict
+from swarm.network.wire.keys import Keypair, verify
+from swarm.network.wire.records import Contact, Digest, Hashed, PeerIdText, Strict
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
 MemberIndex = Annotated[int, Field(ge=0, lt=MAX_MEMBERS)]
@@ -69,7 +69,7 @@ class Opening(Hashed):
     """None: this opens a round. Otherwise it opens a subgroup, whose first member takes the average of these members to
     the round of the opener that is named here"""
     format: Annotated[int, Field(ge=1, le=10_000)] = 1
-    """codec, outer step and rules of the round (swarm/config.py, `SPOKEN_FORMATS`)"""
+    """codec, outer step and rules of the round (swarm/config/run.py, `SPOKEN_FORMATS`)"""
     amendment: Amendment | None = None
     """holds from the version that the round makes"""
 

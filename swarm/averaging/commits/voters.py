@@ -26,7 +26,7 @@ from swarm.averaging.state import policy, standing
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.rules import rules_of
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 
 ABSTAIN_S = 30.0
 ASLEEP_S = 3.0

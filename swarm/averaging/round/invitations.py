@@ -17,8 +17,8 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import BUSY_REASON, Invitation, Opening, Subgroup, member_message
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network import records
-from swarm.network.keys import verify
+from swarm.network.wire import records
+from swarm.network.wire.keys import verify
 
 MADDRS_PER_MEMBER = 2
 """of each member, sent along with an opening"""

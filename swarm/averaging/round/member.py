@@ -36,8 +36,8 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network import records
-from swarm.network.records import Status
+from swarm.network.wire import records
+from swarm.network.wire.records import Status
 
 PUSH_RETRY_S = 0.5
 """before a contribution is sent again after its link ended"""

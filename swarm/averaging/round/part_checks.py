@@ -34,8 +34,8 @@ from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress, quantise
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerGone
-from swarm.network import records
-from swarm.network.incoming_requests import Answer
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire import records
 
 CHECKED = 0.03
 """the part of all results that is made again, by one member or another"""

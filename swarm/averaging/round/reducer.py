@@ -39,7 +39,7 @@ from swarm.averaging.state.rules import rules_of
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerRefused
-from swarm.network import records
+from swarm.network.wire import records
 
 OPENING_KNOWN_S = 10.0
 """a contribution waits this long for its opening: the reducer of the part may have to catch up first"""

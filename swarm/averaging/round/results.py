@@ -14,8 +14,8 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Contributor, Opening, PartResult
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer
 from swarm.errors import BadMessage, NetworkError
-from swarm.network import records
-from swarm.network.keys import verify
+from swarm.network.wire import records
+from swarm.network.wire.keys import verify
 
 REDUCTIONS = 3
 """times that the reducers are asked for a result without the members that are missing"""

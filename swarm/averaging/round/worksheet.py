@@ -21,8 +21,8 @@ from swarm.averaging.commits.messages import Part, PartResult, Tokens, canonical
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import BadMessage, PeerRefused
-from swarm.network.incoming_requests import Answer
-from swarm.network.records import Digest, Hashed
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire.records import Digest, Hashed
 
 KEPT_S = 30.0
 """how long a reducer can show its work after a commit, or after somebody has last looked at it"""

@@ -12,7 +12,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from swarm.network.records import MAX_SPARES
+from swarm.network.wire.records import MAX_SPARES
 
 SPARES = 2
 """copies of each fragment, besides those of its holders"""

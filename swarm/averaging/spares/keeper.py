@@ -35,7 +35,7 @@ from swarm.averaging.sync.download import StateShape
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 
 SPARES_CHECK_S = 5.0
 RENEW_S = 10.0

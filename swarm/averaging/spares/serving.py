@@ -16,7 +16,7 @@ from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.sync.download import Donor
 from swarm.errors import PeerRefused
-from swarm.network.records import MAX_SPARES, Head, Spare
+from swarm.network.wire.records import MAX_SPARES, Head, Spare
 
 MAX_ROOM_BYTES = 2**50
 """the most that a status can name"""

@@ -25,8 +25,8 @@ from pydantic import Field
 from swarm.averaging.state import policy
 from swarm.config import RunConfig
 from swarm.errors import BadMessage
-from swarm.network import records
-from swarm.network.records import MAX_TOKENS, PeerIdText, Strict
+from swarm.network.wire import records
+from swarm.network.wire.records import MAX_TOKENS, PeerIdText, Strict
 
 PRESENT_VERSIONS = 3
 """a peer that is in none of the last 3 commits has left"""

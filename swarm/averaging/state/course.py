@@ -16,8 +16,8 @@ from pydantic import Field
 from swarm.averaging.state.rules import rules_of
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage, ConfigError
-from swarm.network.keys import Keypair, verify
-from swarm.network.records import MAX_TOKENS, Digest, Strict
+from swarm.network.wire.keys import Keypair, verify
+from swarm.network.wire.records import MAX_TOKENS, Digest, Strict
 
 MAX_LISTED_AMENDMENTS = 24
 """a state lists the newest ones, so that it fits into the header of a message and of its file"""

@@ -19,8 +19,8 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.network import records
-from swarm.network.records import MAX_TOKENS, Strict
+from swarm.network.wire import records
+from swarm.network.wire.records import MAX_TOKENS, Strict
 
 OTHERS = "others"
 MAX_LISTED = 400

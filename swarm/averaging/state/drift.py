@@ -14,7 +14,7 @@ import torch
 
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec.transfer import to_device
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 
 BeforeWrite = Callable[[], None]
 """called before working weights change"""

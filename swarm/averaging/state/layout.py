@@ -14,7 +14,7 @@ import torch
 
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.transfer import reading_stream, to_host
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec
 
 

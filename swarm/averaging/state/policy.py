@@ -51,9 +51,9 @@ def _weight(peer_id: str, fragment: int, version: int) -> bytes:
 def reachable_by_all(reaches: Mapping[str, str], *, others_outbound: bool = False) -> list[str]:
     """Peers that may open rounds and reduce parts, since all others can connect to them; all peers if there is none.
 
-    `reaches`: peer id -> its reachability (network/reachability.py). Two peers behind routers connect by hole punching,
-    but not if one of them can only make outgoing connections ("outbound"). `others_outbound`: there is such a peer
-    besides those in `reaches`.
+    `reaches`: peer id -> its reachability (network/nat/reachability.py). Two peers behind routers connect by hole
+    punching, but not if one of them can only make outgoing connections ("outbound"). `others_outbound`: there is such a
+    peer besides those in `reaches`.
     """
     outbound = others_outbound or "outbound" in reaches.values()
     allowed = ("public", "") if outbound else ("public", "punched", "")

@@ -19,10 +19,10 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.download import DownloadTarget, download
 from swarm.errors import NetworkError, PeerRefused, StateError
-from swarm.network import records
-from swarm.network.call_rates import CallRate
-from swarm.network.incoming_requests import Answer
-from swarm.network.link import Link
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire import records
+from swarm.network.wire.call_rates import CallRate
 
 AMENDMENT_CALLS = CallRate(1.0, burst=20)
 EXCHANGE_S = 5.0

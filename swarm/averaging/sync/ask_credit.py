@@ -11,8 +11,8 @@ from swarm.averaging.state import credit
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.sync.heads import ASK_S
 from swarm.errors import NetworkError
-from swarm.network.endpoint import Endpoint
-from swarm.network.peer_directory import PeerDirectory
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.transport.endpoint import Endpoint
 
 WITNESSES = 3
 """peers that are asked for the same table, so that one of them alone cannot change it"""

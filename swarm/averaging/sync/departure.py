@@ -14,7 +14,7 @@ from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError
 from swarm.events import Warning
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 
 APART_S = 60.0
 """a longer history is reported once it has been refused for this long; shorter disagreements resolve themselves"""

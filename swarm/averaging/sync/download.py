@@ -25,9 +25,9 @@ from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, chunk_length, digest_of, num_chunks
 from swarm.averaging.sync.ask_credit import ask_credit
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
-from swarm.network import records
-from swarm.network.endpoint import Endpoint
-from swarm.network.records import MAX_TOKENS, Head
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.wire import records
+from swarm.network.wire.records import MAX_TOKENS, Head
 
 LEASE_S = 30.0
 """a donor keeps an old version this long after the last request for it"""

@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from swarm.errors import NetworkError
-from swarm.network.endpoint import Endpoint
-from swarm.network.peer_directory import PeerDirectory
-from swarm.network.records import Head, Status
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.wire.records import Head, Status
 
 ATTEST_S = 10.0
 """after this time a head is taken that only one of several holders knows"""

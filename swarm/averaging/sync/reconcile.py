@@ -24,7 +24,7 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.sync.heads import peers_with_head
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 
 UNANSWERED_RETRY_S, ABSENT_RETRY_S = 120.0, 45.0
 """how long to ask again: living peers that do not answer, and peers that are silent altogether, which may be dead"""

@@ -23,7 +23,7 @@ from swarm.averaging.sync.heads import ATTEST_S, HEAD_RETRY_S, choose_head
 from swarm.averaging.sync.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.errors import NetworkError, StateError
 from swarm.events import Warning
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 
 DOWNLOAD_ATTEMPTS = 5
 SWITCHING_S = 5.0

@@ -15,16 +15,16 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from swarm.data.file_content import ending, explain, open_utf8, read_whole
-from swarm.data.file_places import FilePlace
-from swarm.data.file_rows import Pick, Row
+from swarm.data.files.file_content import ending, explain, open_utf8, read_whole
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.limits import MAX_WHOLE_BYTES, too_large
 from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
-from swarm.data.row_formats import OtherFormat
+from swarm.data.files.text_cache import stamp_of
 from swarm.data.text.cell_values import cell_text
-from swarm.data.text_cache import stamp_of
+from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
-from swarm.installation import require
+from swarm.host.installation import require
 
 MAX_DOCX_XML_BYTES = 2**25
 """thousands of pages; the parser holds all of it in memory as a tree"""

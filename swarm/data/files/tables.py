@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from swarm.data.file_rows import Pick
-from swarm.data.row_formats import MissingColumn, OtherFormat
+from swarm.data.files.file_rows import Pick
+from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError
 
 HEADER_LINES = 20

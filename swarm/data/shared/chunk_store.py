@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from swarm.data.sample import Sample
+from swarm.data.base.sample import Sample
 from swarm.data.shared.manifest import TextChunk, TextManifest, parse_manifest
 from swarm.errors import BadMessage, ConfigError, DiskFull
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.data.local_files import LocalFiles
-from swarm.data.sample import Sample
+from swarm.data.base.sample import Sample
+from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import file_sources
 from swarm.errors import ConfigError

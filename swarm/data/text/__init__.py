@@ -1,1 +1,1 @@
-"""From the values of a row to messages, and from messages to the text of a chat template."""
+"""From the values of a row to messages, and from messages to tokens."""

@@ -10,8 +10,8 @@ from typing import Any
 
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network.call_rates import CallRate
-from swarm.network.incoming_requests import Handler
+from swarm.network.transport.incoming_requests import Handler
+from swarm.network.wire.call_rates import CallRate
 from swarm.testing.faults.loop import Process, StepLoop
 from swarm.testing.faults.network import Link, Network
 

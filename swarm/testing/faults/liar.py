@@ -32,9 +32,9 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import NetworkError, PeerRefused
-from swarm.network.keys import Keypair
-from swarm.network.peer_directory import HEARTBEAT_S
-from swarm.network.records import Head, Status
+from swarm.network.discovery.peer_directory import HEARTBEAT_S
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head, Status
 from swarm.testing.faults.endpoint import Answer, Endpoint
 from swarm.testing.faults.peer import Surroundings
 

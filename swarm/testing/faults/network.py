@@ -1,9 +1,9 @@
 """A network in which messages get lost, come late, twice and in another order; lines are cut, and peers vanish.
 
-Between two peers there is one link, as in the product (swarm/network/link.py): what was sent on it arrives on it or
-not at all. The death of a process ends its links within a moment; a cut is noticed only when nothing has moved for
-`STALL_S`, and what was under way when it heals may still arrive: a while later, since TCP tries again ever less often.
-So a peer may hear a new one before those that it was parted from.
+Between two peers there is one link, as in the product (swarm/network/transport/link.py): what was sent on it arrives on
+it or not at all. The death of a process ends its links within a moment; a cut is noticed only when nothing has moved
+for `STALL_S`, and what was under way when it heals may still arrive: a while later, since TCP tries again ever less
+often. So a peer may hear a new one before those that it was parted from.
 """
 
 from __future__ import annotations

@@ -24,10 +24,10 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import NetworkError, StateError
 from swarm.events import Event
 from swarm.host.retention import Retention
-from swarm.network.keys import Keypair
-from swarm.network.peer_directory import HEARTBEAT_S
-from swarm.network.peer_table import ALIVE_S, UNSURE_S
-from swarm.network.records import Contact, Status
+from swarm.network.discovery.peer_directory import HEARTBEAT_S
+from swarm.network.discovery.peer_table import ALIVE_S, UNSURE_S
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Contact, Status
 from swarm.testing.faults.endpoint import Answer, Endpoint
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Link, Network

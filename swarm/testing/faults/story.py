@@ -25,7 +25,7 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.books import BROKEN, Books, Broken
 from swarm.testing.faults.liar import Liar
 from swarm.testing.faults.long_schedule import MAX_PEERS

@@ -13,8 +13,8 @@ from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.model import split_bf16
 from swarm.model.architecture import architecture
+from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.model_builder import CausalModel, build_model

@@ -14,8 +14,8 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
-from swarm.model import split_bf16
-from swarm.model.autocast import has_fast_bf16
+from swarm.model.compute import split_bf16
+from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.lora import cast_frozen_parameters, is_adapted
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
@@ -27,7 +27,7 @@ RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old vers
 @dataclass(frozen=True)
 class MemoryMode:
     uses_bf16: bool = False
-    """weights in bfloat16 with 8 further bits (swarm/model/split_bf16.py)"""
+    """weights in bfloat16 with 8 further bits (swarm/model/compute/split_bf16.py)"""
     optimizer_bits: int = 32
     retention: Retention = FULL_RETENTION
     recompute: bool = False
@@ -37,7 +37,7 @@ class MemoryMode:
     base: str | None = None
     """folder of the frozen base model, in runs that train adapters"""
     autocast: bool = False
-    """fp32 weights are multiplied in bfloat16 (swarm/model/autocast.py)"""
+    """fp32 weights are multiplied in bfloat16 (swarm/model/compute/autocast.py)"""
     keeps_parts: bool = False
     """with `forward_sequences`: the graphs of all parts of a microbatch are kept, which saves a forward"""
     block_forward: BlockForward = plain_forward

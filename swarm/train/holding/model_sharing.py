@@ -22,17 +22,17 @@ from safetensors.torch import save
 
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
-from swarm.data.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
+from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.host.home import atomic_write
 from swarm.model.lora import base_digest
 from swarm.model.received_base import base_file, base_layouts, wire_dtype
-from swarm.network.call_rates import CallRate
-from swarm.network.endpoint import Endpoint
-from swarm.network.incoming_requests import Answer
-from swarm.network.link import Link
 from swarm.network.network import Network
-from swarm.network.records import Strict, parse
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Strict, parse
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel
 from swarm.units import format_bytes, is_path

@@ -10,8 +10,8 @@ import statistics
 from collections.abc import Mapping
 
 from swarm.config import RunConfig
-from swarm.network.records import Span, Status
-from swarm.pipeline.placement_snapshot import NO_STAGE, Claim, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
+from swarm.network.wire.records import Span, Status
+from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
 
 
 def snapshot_of_peers(

@@ -1,5 +1,5 @@
 """Which fragments a peer holds at its start: those that its owner chose, or the whole model where it fits, or as many
-fragments as fit, at the place where the swarm needs them most (pipeline/placement.py).
+fragments as fit, at the place where the swarm needs them most (placement/placement.py).
 
 The plan counts all that training and averaging keep in memory. Where a stage is too large, the peer first plans for
 fewer microbatches at once, down to one, then for a mode that takes less memory (memory_modes.py), and last for fewer
@@ -29,9 +29,9 @@ from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, 
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward
 from swarm.model.skeleton import build_skeleton
-from swarm.network.records import Status
-from swarm.pipeline.placement import choose_stage
-from swarm.pipeline.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer
+from swarm.network.wire.records import Status
+from swarm.placement.placement import choose_stage
+from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer
 from swarm.train.holding import peer_snapshot
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
 from swarm.train.holding.microbatches import GPU_IN_FLIGHT, MAX_IN_FLIGHT, microbatch_sequences

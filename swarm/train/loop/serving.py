@@ -15,7 +15,7 @@ from dataclasses import dataclass
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
-from swarm.data.text_stream import TextStream, next_batch_async
+from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
 from swarm.network.network import Network

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
-from swarm.data.text_stream import TextClosed, TextStream, next_batch_async
+from swarm.data.base.text_stream import TextClosed, TextStream, next_batch_async
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
 from swarm.train.holding.microbatches import microbatch_sequences

@@ -12,7 +12,7 @@ from functools import partial
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
-from swarm.data.text_stream import TextClosed, TextStream
+from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.network.network import Network
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.stage_steps import scale_gradients, target_density

@@ -1,8 +1,8 @@
 """AdamW (https://arxiv.org/abs/1711.05101): torch's own where weights and moments are fp32, else `StridedAdamW`.
 
-With 8-bit moments (moments.py), or bfloat16 weights with further bits (swarm/model/split_bf16.py), the same step goes
-through each parameter in strides. It computes in fp32 and makes no fp32 copy of a whole parameter. Each peer chooses
-for itself, since no other peer sees the state of its inner optimizer.
+With 8-bit moments (moments.py), or bfloat16 weights with further bits (swarm/model/compute/split_bf16.py), the same
+step goes through each parameter in strides. It computes in fp32 and makes no fp32 copy of a whole parameter. Each peer
+chooses for itself, since no other peer sees the state of its inner optimizer.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import torch
 from torch.optim.adamw import adamw as functional_adamw
 
 from swarm.config import TrainConfig
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from swarm.train.optim.moments import Moments, moments_of
 
 RAMP_STEPS = TrainConfig.ramp_steps

@@ -11,12 +11,12 @@ from collections.abc import Callable, Sequence
 import torch
 
 from swarm.config import RunConfig
-from swarm.data.batch import Batch
-from swarm.model.autocast import bf16_autocast
+from swarm.data.base.batch import Batch
 from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
+from swarm.model.compute.autocast import bf16_autocast
+from swarm.model.compute.segment_attention import model_inputs, targets_of
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
-from swarm.model.segment_attention import model_inputs, targets_of
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.optim.optimizers import OptimizerSet
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import torch
 
-from swarm.installation import require
+from swarm.host.installation import require
 
 MOMENTS_BLOCK = 256
 MIN_VALUES = 4096

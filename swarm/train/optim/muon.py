@@ -19,7 +19,7 @@ from collections.abc import Sequence
 import torch
 
 from swarm.config import TrainConfig
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from swarm.train.optim.adamw import EPS
 
 MOMENTUM = 0.95

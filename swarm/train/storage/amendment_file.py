@@ -14,8 +14,8 @@ from swarm.averaging.state.course import NO_CHANGES, Amendment, Changes, sign_am
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.host.home import atomic_write
-from swarm.network.keys import Keypair
-from swarm.network.records import Head
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head
 from swarm.train.storage import checkpoint, state_file
 
 AMENDMENT_FILE = "amendment.json"

@@ -34,8 +34,8 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
 from swarm.host.home import atomic_write, sync_folder
-from swarm.network import records
-from swarm.network.records import Head
+from swarm.network.wire import records
+from swarm.network.wire.records import Head
 from swarm.train.storage import state_file
 
 KEPT_CHECKPOINTS = 3

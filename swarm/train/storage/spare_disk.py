@@ -16,7 +16,7 @@ from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 from swarm.train.storage import state_file
 from swarm.units import format_bytes
 

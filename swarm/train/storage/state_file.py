@@ -25,8 +25,8 @@ from swarm.averaging.state.course import Course
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write
-from swarm.network import records
-from swarm.network.records import Head
+from swarm.network.wire import records
+from swarm.network.wire.records import Head
 
 MAX_HEADER_BYTES = 64 * 1024
 _DTYPES = {torch.int64: "I64", torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}

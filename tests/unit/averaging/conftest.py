@@ -24,7 +24,7 @@ from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from tests.unit.averaging.four_peers import Tell, play_four
 
 torch.set_num_threads(1)

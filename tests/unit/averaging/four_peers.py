@@ -14,7 +14,7 @@ from swarm.averaging.commits.voters import Voters
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 
 Story = Callable[[list[Peer]], Coroutine[Any, Any, None]]

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from swarm.errors import BadMessage
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 from swarm.testing.faults.story import KEYS
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import KeptVersion, next_amendment

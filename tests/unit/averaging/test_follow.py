@@ -12,7 +12,7 @@ from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.follow import DISTRUST_S, FOLLOW_AFTER_S, MAX_DISTRUST_S
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import PeerGone
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import Tell, learn, meet, open_round
 

@@ -14,7 +14,7 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.fragment import Lifecycle
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Caller, Peer, play
 from tests.unit.averaging.partial import LAYOUTS, fragment_of, head_in, make_world
 

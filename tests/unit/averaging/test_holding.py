@@ -13,7 +13,7 @@ from swarm.averaging.fragment import TRANSITIONS, Lifecycle
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.config import RunConfig
 from swarm.errors import PeerGone, StateError
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play, start_of
 from tests.seeds import seeds
 from tests.unit.averaging.partial import (

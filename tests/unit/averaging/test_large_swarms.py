@@ -14,7 +14,7 @@ from swarm.averaging.state.contributor_history import updated_history
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import slow
 

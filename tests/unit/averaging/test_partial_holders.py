@@ -11,7 +11,7 @@ import pytest
 
 from swarm.config import RunConfig
 from swarm.errors import StateError
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, play
 from tests.seeds import seeds, slow
 from tests.unit.averaging.partial import (

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.progress import MAX_EXTRAPOLATION_S, HolderProgress
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 
 MakeCommit = Callable[..., Commit]
 BASE, NEW = "b" * 64, "n" * 64

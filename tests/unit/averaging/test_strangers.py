@@ -31,8 +31,8 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
-from swarm.network.keys import Keypair
-from swarm.network.records import Head, Status
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head, Status
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import some
 

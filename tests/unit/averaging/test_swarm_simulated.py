@@ -13,7 +13,7 @@ from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import seeds, slow
 

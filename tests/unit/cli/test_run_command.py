@@ -11,8 +11,8 @@ from swarm.cli.run import main
 from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
-from swarm.model.model_card import ModelCardFacts, render_model_card
-from swarm.network.keys import Keypair
+from swarm.model.export.model_card import ModelCardFacts, render_model_card
+from swarm.network.wire.keys import Keypair
 from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 

@@ -6,13 +6,13 @@ import sys
 
 import pytest
 
-from swarm import service
+from swarm.cli import service
 from swarm.config import PeerConfig, load_run
 from swarm.events import Check
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import save_run
-from swarm.peer_options import parse_peer_config
+from swarm.session.peer_options import parse_peer_config
 from swarm.ui import log_file
 
 

@@ -7,10 +7,10 @@ import psutil
 import pytest
 
 from swarm.config import PeerConfig
-from swarm.control import steering
-from swarm.control.steering import COOL_DOWN_S, STEERING_FILE, Steering
 from swarm.errors import ConfigError
 from swarm.host import sensors
+from swarm.session import steering
+from swarm.session.steering import COOL_DOWN_S, STEERING_FILE, Steering
 
 
 def test_a_changed_limit_holds_until_the_peer_is_started_with_another(tmp_path):

@@ -9,9 +9,9 @@ import numpy as np
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import PreTrainedTokenizerFast
 
-from swarm.data.chat_examples import ChatExamples
-from swarm.data.few_shot import SampleGroup
-from swarm.data.sample import CHAT, Sample, TrainingExample
+from swarm.data.base.sample import CHAT, Sample, TrainingExample
+from swarm.data.examples.chat_examples import ChatExamples
+from swarm.data.examples.few_shot import SampleGroup
 
 CHATML = (
     "{% for message in messages %}<|start|>{{ message.role }}: {{ message.content }}<|end|>{% endfor %}"

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 
 from swarm.config import PhaseConfig
-from swarm.data.batch import Batch
-from swarm.data.mixture import Mixture
-from swarm.data.row_packing import PackedRow
-from swarm.data.sample_reader import ChunkCursor
+from swarm.data.base.batch import Batch
+from swarm.data.examples.row_packing import PackedRow
+from swarm.data.stream.mixture import Mixture
+from swarm.data.stream.sample_reader import ChunkCursor
 
 LENGTH = 8
 ROWS = 6

@@ -1,4 +1,4 @@
-"""RAFT's files as they are published, with made-up rows: for tests here and in tests/unit/asking."""
+"""RAFT's files as they are published, with made-up rows: for tests here and in tests/unit/inference."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from datasets import ClassLabel, Dataset, Features, Value
 
-from swarm.inference.raft_benchmark import FIELDS
+from swarm.evaluation.raft_benchmark import FIELDS
 
 LABELS = ("ADE-related", "not ADE-related")
 SETTINGS = "prompt_construction_settings.jsonl"

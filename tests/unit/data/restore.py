@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from swarm.data.sample import TrainingExample
-from swarm.data.special_tokens import MODES, SpecialTokens
+from swarm.data.base.sample import TrainingExample
+from swarm.data.text.special_tokens import MODES, SpecialTokens
 
 
 def restored(example: TrainingExample, marks: SpecialTokens) -> tuple[str, list[int], list[tuple[int, int]]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 
 TOKENS = torch.arange(24).view(4, 6)
 SEGMENTS = (((0, 6),), ((2, 6),), ((0, 2), (3, 3), (1, 1)), ((0, 3), (2, 3)))

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 from transformers import PreTrainedTokenizerFast
 
-from swarm.data.chat_examples import ChatExamples
-from swarm.data.chat_template import PLAIN, plain_template
-from swarm.data.few_shot import SampleGroup
-from swarm.data.row_packing import to_batch
-from swarm.data.row_source import pack_rows
-from swarm.data.sample import CHAT, Sample, TrainingExample
+from swarm.data.base.sample import CHAT, Sample, TrainingExample
+from swarm.data.examples.chat_examples import ChatExamples
+from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.examples.row_packing import to_batch
+from swarm.data.stream.row_source import pack_rows
+from swarm.data.text.chat_template import PLAIN, plain_template
 from swarm.errors import ConfigError
 from tests.unit.data.chat_support import CHATML, examples_of, letter_tokenizer
 

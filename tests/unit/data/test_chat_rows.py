@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from swarm.data.row_formats import OtherFormat, find_columns, to_sample
-from swarm.data.sample import CHAT
+from swarm.data.base.sample import CHAT
+from swarm.data.text.row_formats import OtherFormat, find_columns, to_sample
 from swarm.errors import ConfigError
 
 

@@ -10,8 +10,8 @@ from datasets import Dataset
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
-from swarm.data.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, StateError
 
 

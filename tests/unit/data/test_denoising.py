@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.data.denoising import UL2, UL2R, Denoiser, DenoisingObjective, draw_hidden_spans, split_at, window
-from swarm.data.sample import TrainingExample
-from swarm.data.special_tokens import SpecialTokens
+from swarm.data.base.sample import TrainingExample
+from swarm.data.examples.denoising import UL2, UL2R, Denoiser, DenoisingObjective, draw_hidden_spans, split_at, window
+from swarm.data.text.special_tokens import SpecialTokens
 from tests.unit.data.restore import given_twice, restored
 
 MARKS = SpecialTokens(50_256, (50_257, 50_258, 50_259), tuple(range(50_260, 50_400)))

@@ -8,9 +8,9 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.data import few_shot
-from swarm.data.few_shot import SampleGroup, group_samples, labels_of, render_prompt_and_answer
-from swarm.data.sample import Sample
+from swarm.data.base.sample import Sample
+from swarm.data.examples import few_shot
+from swarm.data.examples.few_shot import SampleGroup, group_samples, labels_of, render_prompt_and_answer
 
 
 def dice(seed: int = 0) -> np.random.RandomState:

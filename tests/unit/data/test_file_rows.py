@@ -15,11 +15,11 @@ import pyarrow.parquet
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data.file_content import ending
-from swarm.data.file_places import FilePlace
-from swarm.data.file_rows import read_tables
-from swarm.data.file_samples import read_samples
-from swarm.data.shards import find_shards
+from swarm.data.files.file_content import ending
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_rows import read_tables
+from swarm.data.sources.file_samples import read_samples
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 
 TEXTS = ["caf\u00e9", 'two\nlines, and a "quote"', "x" * 200_000, "; tab\t|", "last"]

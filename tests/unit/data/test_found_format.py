@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, canonical_json, run_from_json
-from swarm.data.found_format import with_found_formats
-from swarm.data.mixture import open_mixture
-from swarm.data.tokenizer import load_tokenizer
+from swarm.data.sources.found_format import with_found_formats
+from swarm.data.stream.mixture import open_mixture
+from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from tests.unit.data.task_sets import run_over, write_jsonl
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from swarm.data import held_out_data as held_out_file
-from swarm.data.held_out_data import held_out_questions, held_out_rows
-from swarm.data.held_out_split import is_held_out
-from swarm.data.mixture import open_mixture
-from swarm.data.tokenizer import byte_tokenizer, load_tokenizer
+from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.stream import held_out_data as held_out_file
+from swarm.data.stream.held_out_data import held_out_questions, held_out_rows
+from swarm.data.stream.mixture import open_mixture
+from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from tests.unit.data.task_sets import p3_rows, run_over, write_instructions, write_jsonl
 
 BYTES = byte_tokenizer()

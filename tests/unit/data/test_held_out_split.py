@@ -15,12 +15,12 @@ import pyarrow.parquet
 import pytest
 
 from swarm.config import DataConfig, SourceConfig
-from swarm.data import held_out_split
-from swarm.data.held_out_split import is_held_out, load_documents, split_samples
-from swarm.data.local_files import LocalFiles
-from swarm.data.sample import Sample
-from swarm.data.shards import find_shards
-from swarm.data.stdlib import standard_library
+from swarm.data.base.sample import Sample
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.stdlib import standard_library
+from swarm.data.sources import held_out_split
+from swarm.data.sources.held_out_split import is_held_out, load_documents, split_samples
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 
 

@@ -11,12 +11,13 @@ import pyarrow
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data import hub, row_source
-from swarm.data.held_out_split import is_held_out
-from swarm.data.mixture import Mixture, open_mixture
-from swarm.data.sample_reader import ChunkCursor, ReadSettings, StreamingReader
-from swarm.data.shards import find_shards
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.sources import hub
+from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream import row_source
+from swarm.data.stream.mixture import Mixture, open_mixture
+from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, StreamingReader
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from tests.unit.data.task_sets import run_over
 

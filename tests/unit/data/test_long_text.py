@@ -13,20 +13,23 @@ import datasets
 import pytest
 
 from swarm.config import DataConfig, SourceConfig
-from swarm.data import file_places, file_samples, opening_stream, row_source, text_documents
-from swarm.data.concatenated_stream import ConcatenatedStream, tokenise_documents
-from swarm.data.copied_text import OpeningReader, TextCopy
-from swarm.data.file_places import FilePlace
-from swarm.data.held_out_split import load_documents
-from swarm.data.opening_stream import OpeningStream, open_data
-from swarm.data.row_source import SampleSource
-from swarm.data.sample import Sample
-from swarm.data.sample_file import SampleFile
-from swarm.data.sample_reader import ChunkCursor, ReadSettings, ShuffledReader
-from swarm.data.shards import find_shards
-from swarm.data.text_parts import split_text
-from swarm.data.text_stream import TextClosed, TextStream
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.sample import Sample
+from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.files import file_offsets as file_places
+from swarm.data.files import text_documents
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.text_parts import split_text
+from swarm.data.sources import file_samples
+from swarm.data.sources.held_out_split import load_documents
+from swarm.data.sources.sample_file import SampleFile
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream import opening_stream, row_source
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, tokenise_documents
+from swarm.data.stream.copied_text import OpeningReader, TextCopy
+from swarm.data.stream.opening_stream import OpeningStream, open_data
+from swarm.data.stream.row_source import SampleSource
+from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, ShuffledReader
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, DiskFull
 from tests.unit.data.task_sets import run_over
 
@@ -78,7 +81,7 @@ def test_a_stream_goes_on_in_the_middle_of_a_file(name: str, tmp_path: Path, mon
         begun_at.append(FilePlace(place.row, place.offset))
         return read(path, name, source, place, note)
 
-    monkeypatch.setattr("swarm.data.shards.read_samples", watched)
+    monkeypatch.setattr("swarm.data.sources.shards.read_samples", watched)
 
     def chunks(cache: Path | None) -> Iterator[tuple[ChunkCursor, Any]]:
         cursor = ChunkCursor()

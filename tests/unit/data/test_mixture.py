@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.data.mixture import CATCH_UP_ROWS, open_mixture
-from swarm.data.prefetcher import CHUNK_TIMEOUT_S, FIRST_CHUNK_TIMEOUT_S
-from swarm.data.text_stream import TextClosed
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.text_stream import TextClosed
+from swarm.data.stream.mixture import CATCH_UP_ROWS, open_mixture
+from swarm.data.stream.prefetcher import CHUNK_TIMEOUT_S, FIRST_CHUNK_TIMEOUT_S
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, NetworkError, StateError
 from tests.unit.data.made_up import LENGTH, ROWS, World, in_order, of_sources, origins
 from tests.unit.data.task_sets import p3_rows, run_over, write_jsonl

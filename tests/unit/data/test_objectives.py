@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.config_data import OBJECTIVES
-from swarm.data.objectives import make_objective
-from swarm.data.sample import truncate_task
-from swarm.data.special_tokens import SpecialTokens
+from swarm.config.data import OBJECTIVES
+from swarm.data.base.sample import truncate_task
+from swarm.data.examples.objectives import make_objective
+from swarm.data.text.special_tokens import SpecialTokens
 from swarm.errors import ConfigError
 
 MARKS = SpecialTokens(99, (100, 101, 102), tuple(range(103, 130)))

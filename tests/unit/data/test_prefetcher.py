@@ -8,10 +8,17 @@ import weakref
 
 import pytest
 
-from swarm.data import prefetcher
-from swarm.data.prefetcher import CHUNK_TIMEOUT_S, FIRST_CHUNK_TIMEOUT_S, MAX_BACKOFF_S, Prefetcher, RowCursor, reason
-from swarm.data.row_packing import PackedRow
-from swarm.data.sample_reader import ChunkCursor
+from swarm.data.examples.row_packing import PackedRow
+from swarm.data.stream import prefetcher
+from swarm.data.stream.prefetcher import (
+    CHUNK_TIMEOUT_S,
+    FIRST_CHUNK_TIMEOUT_S,
+    MAX_BACKOFF_S,
+    Prefetcher,
+    RowCursor,
+    reason,
+)
+from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.errors import ConfigError, NetworkError
 from tests.unit.data.made_up import ROWS, MadeUp, in_order
 

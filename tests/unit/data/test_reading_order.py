@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from swarm.config import DataConfig, SourceConfig
-from swarm.data.concatenated_stream import ConcatenatedStream, tokenise_documents
-from swarm.data.held_out_split import load_documents
-from swarm.data.row_source import SampleSource
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.sources.held_out_split import load_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, tokenise_documents
+from swarm.data.stream.row_source import SampleSource
+from swarm.data.text.tokenizer import byte_tokenizer
 
 
 def digest(value):

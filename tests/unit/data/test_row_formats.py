@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.data.row_formats import Columns, find_columns, to_sample
-from swarm.data.sample import Sample
+from swarm.data.base.sample import Sample
+from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
 

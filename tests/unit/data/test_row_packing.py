@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 from torch.nn import functional
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.data.batch import count_row_targets
-from swarm.data.objectives import make_objective
-from swarm.data.row_packing import PackedRow, Packer, to_batch, to_segments
-from swarm.data.sample import TrainingExample
-from swarm.data.special_tokens import SpecialTokens
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.batch import count_row_targets
+from swarm.data.base.sample import TrainingExample
+from swarm.data.examples.objectives import make_objective
+from swarm.data.examples.row_packing import PackedRow, Packer, to_batch, to_segments
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.model.compute.segment_attention import are_causal, model_inputs
 from swarm.model.loss import held_out_loss
-from swarm.model.segment_attention import are_causal, model_inputs
 from swarm.train.holding.held_model import build_held_model
 
 PAD = 7_777

@@ -12,13 +12,13 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
-from swarm.data import row_source as supply_file
-from swarm.data.held_out_split import is_held_out
-from swarm.data.row_packing import PackedRow
-from swarm.data.row_source import RowSource, SampleSource, make_read_settings
-from swarm.data.sample_reader import ChunkCursor
-from swarm.data.special_tokens import SpecialTokens
-from swarm.data.tokenizer import byte_tokenizer, tokenise_texts
+from swarm.data.examples.row_packing import PackedRow
+from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.stream import row_source as supply_file
+from swarm.data.stream.row_source import RowSource, SampleSource, make_read_settings
+from swarm.data.stream.sample_reader import ChunkCursor
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.tokenizer import byte_tokenizer, tokenise_texts
 from swarm.errors import ConfigError
 from tests.unit.data.task_sets import p3_rows, run_over, write_jsonl
 

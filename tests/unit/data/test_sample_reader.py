@@ -9,18 +9,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.data import sample_reader
-from swarm.data.held_out_split import is_held_out
-from swarm.data.sample import Sample
-from swarm.data.sample_reader import (
+from swarm.data.base.sample import Sample
+from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.sources.shards import Shard
+from swarm.data.stream import sample_reader
+from swarm.data.stream.sample_reader import (
     ChunkCursor,
     ReadSettings,
     SampleReader,
     ShuffledReader,
     StreamingReader,
 )
-from swarm.data.seeded_rng import seeded_rng
-from swarm.data.shards import Shard
 
 LAYOUT = ReadSettings(chunk_chars=200, room_chars=100, shots=2, held_out_percent=10.0)
 

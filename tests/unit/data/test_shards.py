@@ -10,10 +10,10 @@ import datasets
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.config_data import FORMATS, TextFormat, check_sources
-from swarm.data import hub
-from swarm.data.sample import Sample
-from swarm.data.shards import find_shards
+from swarm.config.data import FORMATS, TextFormat, check_sources
+from swarm.data.base.sample import Sample
+from swarm.data.sources import hub
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError, NetworkError
 from tests.unit.data.task_sets import p3_rows, write_instructions, write_jsonl
 
@@ -236,7 +236,7 @@ def test_a_data_set_that_breaks_off_can_be_tried_again(local_hub: str, monkeypat
 
 
 def test_a_stream_begins_near_the_start_of_one_long_document(tmp_path, monkeypatch):
-    monkeypatch.setattr("swarm.data.text_documents.LONGEST", 100)
+    monkeypatch.setattr("swarm.data.files.text_documents.LONGEST", 100)
     (tmp_path / "book.txt").write_text("word " * 100)
     (tmp_path / "stories.txt").write_text("word\n<|endoftext|>\n" * 100)
     found = find_shards(SourceConfig(files=[str(tmp_path)], streaming=True))

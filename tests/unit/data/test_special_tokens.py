@@ -5,8 +5,8 @@ from __future__ import annotations
 from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from swarm.data.special_tokens import MODES, SpecialTokens
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.text.special_tokens import MODES, SpecialTokens
+from swarm.data.text.tokenizer import byte_tokenizer
 
 
 def words(*more: str) -> PreTrainedTokenizerFast:

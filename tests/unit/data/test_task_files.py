@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from swarm.data.sample import Sample
-from swarm.data.task_files import read_subjects, read_task, task_paths
+from swarm.data.base.sample import Sample
+from swarm.data.files.task_files import read_subjects, read_task, task_paths
 from swarm.errors import ConfigError
 from tests.unit.data.task_sets import write_instructions
 

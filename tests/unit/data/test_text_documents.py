@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data.file_samples import read_samples
-from swarm.data.shards import find_shards
+from swarm.data.sources.file_samples import read_samples
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 
 

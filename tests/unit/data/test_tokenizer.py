@@ -13,7 +13,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, SourceConfig
-from swarm.data.tokenizer import (
+from swarm.data.text.tokenizer import (
     EOS_ID,
     byte_tokenizer,
     is_byte_tokenizer,

@@ -22,8 +22,8 @@ from swarm.host.memory import (
     plan_memory,
 )
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION
-from swarm.model import split_bf16
-from swarm.model.segment_attention import model_inputs
+from swarm.model.compute import split_bf16
+from swarm.model.compute.segment_attention import model_inputs
 
 MILLION = StageSize(1_000_000, num_blocks=2)
 WORK = Workload(hidden_size=100, num_heads=4, sequence_length=10, microbatch_sequences=2, microbatches_in_flight=3)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.inference.conversation import Conversation
 from swarm.inference.generation import PromptFormat, ids_to_text, make_token_sampler
 from swarm.inference.opened_model import OpenedModel

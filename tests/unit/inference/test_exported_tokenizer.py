@@ -11,9 +11,9 @@ import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedTokenizerFast
 
-from swarm.data.tokenizer import is_byte_tokenizer
+from swarm.data.text.tokenizer import is_byte_tokenizer
 from swarm.inference import run_export
-from tests.unit.asking.support import make_weights
+from tests.unit.inference.support import make_weights
 
 SIZES: dict[str, Any] = {
     "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2,

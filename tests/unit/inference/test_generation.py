@@ -9,8 +9,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.data.batch import Batch
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.inference.generation import (
     PromptFormat,
     generate_answer,

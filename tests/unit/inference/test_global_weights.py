@@ -13,11 +13,11 @@ from swarm.errors import ConfigError, HomeError, StateError
 from swarm.events import Contributors, Warning
 from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights, from_folder, from_home
-from swarm.model.model_card import FILE
-from swarm.network.keys import Keypair, friendly_name
-from swarm.train.life.contributor_book import NAMES_FILE
+from swarm.model.export.model_card import FILE
+from swarm.network.wire.keys import Keypair, friendly_name
+from swarm.participant.contributor_book import NAMES_FILE
 from swarm.ui.journal import Journal
-from tests.unit.asking.support import make_home, make_weights, moved
+from tests.unit.inference.support import make_home, make_weights, moved
 
 
 @pytest.fixture(scope="module")

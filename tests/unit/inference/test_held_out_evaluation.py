@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from swarm.data.batch import Batch
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
-from swarm.inference.held_out_evaluation import losses, make_held_out_batches, overall, target_bytes
+from swarm.evaluation.held_out_evaluation import losses, make_held_out_batches, overall, target_bytes
 from swarm.inference.local_model import LocalModel
-from tests.unit.asking.support import make_run
+from tests.unit.inference.support import make_run
 
 
 class Known:

@@ -4,10 +4,10 @@ import json
 
 import pytest
 
-from swarm import chat, evaluate
-from swarm.train.life.run_choice import DATA_FILE, STARTED_HERE
+from swarm.cli import chat, evaluate
+from swarm.participant.run_choice import DATA_FILE, STARTED_HERE
 from tests.hub_support import small_hub
-from tests.unit.asking.support import adapted, make_home, make_weights
+from tests.unit.inference.support import adapted, make_home, make_weights
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ import torch
 from torch.nn import functional
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.data.batch import Batch, Segment
+from swarm.data.base.batch import Batch, Segment
 from swarm.inference.generation import PromptFormat, generate_tokens, make_token_sampler
 from swarm.inference.local_model import LocalModel
-from swarm.model.segment_attention import segment_mask
+from swarm.model.compute.segment_attention import segment_mask
 
 FAMILIES: dict[str, dict[str, Any]] = {
     "gptj": {"n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 64, "vocab_size": 300},

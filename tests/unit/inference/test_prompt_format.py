@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.data.special_tokens import SpecialTokens
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.inference.prompt_format import make_prompt_format
-from swarm.model.hf_folder import with_names
+from swarm.model.export.hf_folder import with_names
 
 
 @pytest.mark.parametrize(("objective", "prefix", "mark"), [

@@ -11,14 +11,14 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from swarm.config import canonical_json
-from swarm.data.special_tokens import SpecialTokens
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.inference import run_export
 from swarm.inference.global_weights import GlobalWeights
-from swarm.model.hf_folder import RUN_FILE, with_names
-from swarm.model.model_card import FILE
-from tests.unit.asking.support import GPTJ, make_run, make_weights
+from swarm.model.export.hf_folder import RUN_FILE, with_names
+from swarm.model.export.model_card import FILE
 from tests.unit.data.chat_support import letter_tokenizer
+from tests.unit.inference.support import GPTJ, make_run, make_weights
 
 auto: Any = AutoModelForCausalLM
 

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 import pytest
 import torch
 
-from swarm.data.batch import Batch
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.evaluation.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
+from swarm.evaluation.task_accuracy import Score, ask_raft, ask_tasks, average
 from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel
-from swarm.inference.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
-from swarm.inference.task_accuracy import Score, ask_raft, ask_tasks, average
 from tests.unit.data.raft_support import LABELS, made_up
 
 

@@ -10,16 +10,16 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from swarm import chat, evaluate, export
-from swarm.data.local_files import LocalFiles
-from swarm.data.tokenizer import load_tokenizer
+from swarm.cli import chat, evaluate, export
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.evaluation import validator
+from swarm.evaluation.held_out_evaluation import held_out_report
+from swarm.evaluation.validation_set import ValidationSet
+from swarm.evaluation.validator import Validator, is_overfitting, keep_if_best
 from swarm.events import Bus, Check, Round, Validation, Warning
 from swarm.host.home import Home
-from swarm.inference import validator
-from swarm.inference.held_out_evaluation import held_out_report
 from swarm.inference.local_model import LocalModel
-from swarm.inference.validation_set import ValidationSet
-from swarm.inference.validator import Validator, is_overfitting, keep_if_best
 from swarm.train.holding.model_sharing import tensors_of
 from swarm.train.holding.planner import planner_of
 from swarm.train.storage.validation_record import (
@@ -30,7 +30,7 @@ from swarm.train.storage.validation_record import (
     read_validations,
 )
 from swarm.ui.ending import ending_of, held_out_summary
-from tests.unit.asking.support import GPTJ, make_home, make_weights, moved, recipe
+from tests.unit.inference.support import GPTJ, make_home, make_weights, moved, recipe
 
 
 def result(tokens, loss, right=0, questions=0, targets=400):

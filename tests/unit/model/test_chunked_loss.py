@@ -6,7 +6,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 
 from swarm.model import chunked_loss as module
 from swarm.model.chunked_loss import LINEAR_HEADS, chunked_loss, has_chunked_loss
-from swarm.model.segment_attention import IGNORED
+from swarm.model.compute.segment_attention import IGNORED
 
 OWN_SIZES = {
     "gptj": {"rotary_dim": 4}, "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16}, "gemma": {"head_dim": 16},

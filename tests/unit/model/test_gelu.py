@@ -3,7 +3,7 @@
 import torch
 from transformers.activations import NewGELUActivation
 
-from swarm.model.gelu import FastGelu
+from swarm.model.compute.gelu import FastGelu
 
 
 def test_values_and_slopes_also_far_from_zero():

@@ -14,9 +14,9 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, HomeError
-from swarm.model.hf_folder import MARKER, export
+from swarm.model.export.hf_folder import MARKER, export
 from swarm.model.model_builder import build_model
 
 FAMILIES: dict[str, dict[str, Any]] = {

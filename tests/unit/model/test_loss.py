@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.data.batch import Batch
-from swarm.data.tokenizer import byte_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.model.loss import held_out_loss, mean_loss, next_token, perplexity, sample_text
 from swarm.model.model_builder import build_model
 

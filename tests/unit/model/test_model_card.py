@@ -13,7 +13,15 @@ from hypothesis import strategies as st
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, canonical_json
 from swarm.errors import ConfigError, HomeError
-from swarm.model.model_card import BEGIN, END, FILE, ModelCardFacts, add_evaluation, render_model_card, tokens_by_phase
+from swarm.model.export.model_card import (
+    BEGIN,
+    END,
+    FILE,
+    ModelCardFacts,
+    add_evaluation,
+    render_model_card,
+    tokens_by_phase,
+)
 
 RUN = RunConfig(
     name="gpt-jt", model=ModelConfig(source="EleutherAI/gpt-j-6b", revision="abc"), data=DataConfig(hub="some/text"),

@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from swarm.model import packed_mask
-from swarm.model.packed_mask import PackedMask, without_texts
+from swarm.model.compute import packed_mask
+from swarm.model.compute.packed_mask import PackedMask, without_texts
+from swarm.model.compute.segment_attention import attention_inputs
 from swarm.model.recompute import recompute_blocks
-from swarm.model.segment_attention import attention_inputs
 from tests.unit.model.test_chunked_loss import small
 
 SEGMENTS = (((0, 100), (-20, 50), (70, 200), (-3, 62), (100, 100)), ((1, 511), (0, 1)))

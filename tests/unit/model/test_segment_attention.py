@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.model.model_builder import build_model
-from swarm.model.segment_attention import (
+from swarm.model.compute.segment_attention import (
     IGNORED,
     are_causal,
     attention_inputs,
@@ -22,6 +21,7 @@ from swarm.model.segment_attention import (
     takes_positions,
     targets_of,
 )
+from swarm.model.model_builder import build_model
 
 Segments = tuple[tuple[tuple[int, int], ...], ...]
 SIZES: dict[str, dict[str, Any]] = {

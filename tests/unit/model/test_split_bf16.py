@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 
 
 def parameter_of(values: torch.Tensor, *, halved: bool = True) -> torch.nn.Parameter:

@@ -13,8 +13,8 @@ import torch
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from swarm.errors import ConfigError
+from swarm.model.compute.segment_attention import attention_inputs, model_inputs
 from swarm.model.fragments import cut, find_blocks
-from swarm.model.segment_attention import attention_inputs, model_inputs
 from swarm.model.skeleton import untie
 from swarm.model.stage import Stage
 from tests.seeds import slow, some

@@ -5,10 +5,10 @@ import contextlib
 import socket
 
 from swarm.errors import PeerRefused
-from swarm.network import frames
-from swarm.network.call_rates import CallRate
-from swarm.network.incoming_requests import Method
-from swarm.network.link import Link
+from swarm.network.transport.incoming_requests import Method
+from swarm.network.transport.link import Link
+from swarm.network.wire import frames
+from swarm.network.wire.call_rates import CallRate
 
 PATIENCE_S = 20.0
 MB = 1024 * 1024

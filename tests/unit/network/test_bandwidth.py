@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from swarm.network.bandwidth import (
+from swarm.network.transport.bandwidth import (
     GAP_S,
     LEAST_BURST_S,
     MEMORY_S,

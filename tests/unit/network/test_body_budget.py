@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 
-from swarm.network import frames
-from swarm.network.body_budget import BodyBudget
-from swarm.network.incoming_requests import BODY_PAUSE_S
+from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.incoming_requests import BODY_PAUSE_S
+from swarm.network.wire import frames
 from tests.unit.network.link_support import MB, PATIENCE_S, one_link, read_frame, request, run, soon
 
 

@@ -3,9 +3,9 @@
 import pytest
 
 from swarm.errors import BadMessage, PeerRefused
-from swarm.network import frames
-from swarm.network.call_rates import PATIENCE, CallRate, CallRates, TokenBucket, TokenBuckets
-from swarm.network.incoming_requests import Method
+from swarm.network.transport.incoming_requests import Method
+from swarm.network.wire import frames
+from swarm.network.wire.call_rates import PATIENCE, CallRate, CallRates, TokenBucket, TokenBuckets
 from tests.unit.network.link_support import (
     METHODS,
     PATIENCE_S,

@@ -6,11 +6,11 @@ import asyncio
 import json
 from typing import Any
 
-from swarm.network import fragment_holders as files
-from swarm.network.dht import Dht
-from swarm.network.fragment_holders import RENEWALS, TTL_S, FragmentHolders, fragments_to_look_up
-from swarm.network.keys import Keypair
-from swarm.network.record_tree import RecordTree
+from swarm.network.discovery import fragment_holders as files
+from swarm.network.discovery.dht import Dht
+from swarm.network.discovery.fragment_holders import RENEWALS, TTL_S, FragmentHolders, fragments_to_look_up
+from swarm.network.discovery.record_tree import RecordTree
+from swarm.network.wire.keys import Keypair
 
 RUN_ID = "run-000000000000"
 KEYS = [Keypair(bytes([number]) * 32) for number in range(1, 5)]

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import BadMessage
-from swarm.network import frames
+from swarm.network.wire import frames
 
 patient = settings(deadline=None)
 KINDS = range(frames.REQUEST, frames.CANCEL + 1)

@@ -11,9 +11,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import BadMessage
-from swarm.network import heartbeats as beats_module
-from swarm.network.heartbeats import KEPT, REPEAT_CONTACTS_S, Heartbeat, Heartbeats
-from swarm.network.records import Contact, Head, Status, parse
+from swarm.network.discovery import heartbeats as beats_module
+from swarm.network.discovery.heartbeats import KEPT, REPEAT_CONTACTS_S, Heartbeat, Heartbeats
+from swarm.network.wire.records import Contact, Head, Status, parse
 
 RUN = "run-0123456789ab"
 A, B, C = (letter * 40 for letter in "ABC")

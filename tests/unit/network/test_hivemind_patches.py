@@ -15,7 +15,7 @@ from hivemind.p2p.p2p_daemon_bindings.utils import read_pbmsg_safe, write_pbmsg
 from hivemind.proto import p2pd_pb2
 from hivemind.utils.multiaddr import Multiaddr
 
-from swarm.network.hivemind_patches import closed_on_failure, is_client_reading, patch_client
+from swarm.network.transport.hivemind_patches import closed_on_failure, is_client_reading, patch_client
 
 PEER = PeerID(b"\x12\x20" + b"x" * 32)
 

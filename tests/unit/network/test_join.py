@@ -9,10 +9,10 @@ from typing import Any, cast
 import pytest
 
 from swarm.errors import JoinError, PeerGone
-from swarm.network import join
-from swarm.network.endpoint import Endpoint
-from swarm.network.keys import Keypair
-from swarm.network.link import Link
+from swarm.network.discovery import join
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.link import Link
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import play
 
 FIRST, SECOND, GONE = (Keypair(bytes([number]) * 32).peer_id for number in (1, 2, 3))

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.network import keys
-from swarm.network.keys import Keypair, friendly_name, verify
+from swarm.network.wire import keys
+from swarm.network.wire.keys import Keypair, friendly_name, verify
 
 ONE, OTHER = Keypair(b"\1" * 32), Keypair(b"\2" * 32)
 patient = settings(deadline=None)

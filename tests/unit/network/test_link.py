@@ -6,10 +6,11 @@ import json
 import pytest
 
 from swarm.errors import PeerGone, PeerRefused
-from swarm.network import frames, incoming_requests, link, pacing, send_queue
-from swarm.network.bandwidth import BandwidthEstimator
-from swarm.network.body_budget import BodyBudget
-from swarm.network.incoming_requests import Method
+from swarm.network.transport import incoming_requests, link, pacing, send_queue
+from swarm.network.transport.bandwidth import BandwidthEstimator
+from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.incoming_requests import Method
+from swarm.network.wire import frames
 from tests.unit.network.link_support import (
     MB,
     METHODS,

@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network import frames, incoming_requests, send_queue
-from swarm.network.body_budget import BodyBudget
-from swarm.network.incoming_requests import Method
+from swarm.network.transport import incoming_requests, send_queue
+from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.incoming_requests import Method
+from swarm.network.wire import frames
 from tests.unit.network.link_support import (
     MB,
     OFTEN,

@@ -7,8 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import ConfigError
-from swarm.network.keys import Keypair
-from swarm.network.maddr import host_and_port, join_command, maddr_scope, peer_id_of, ranked, without_peer_id
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import host_and_port, join_command, maddr_scope, peer_id_of, ranked, without_peer_id
 
 ID, RELAY = Keypair(b"\1" * 32).peer_id, Keypair(b"\2" * 32).peer_id
 PUBLIC = f"/ip4/8.8.8.8/tcp/31337/p2p/{ID}"

@@ -7,10 +7,10 @@ import pytest
 
 from swarm.config import AccessConfig
 from swarm.errors import BadMessage
-from swarm.network import membership
-from swarm.network.keys import Keypair
-from swarm.network.membership import NOT_INVITED, REMOVED, AccessMemory, Membership
-from swarm.network.tickets import GUEST_S, Ticket, encode
+from swarm.network.access import membership
+from swarm.network.access.membership import NOT_INVITED, REMOVED, AccessMemory, Membership
+from swarm.network.access.tickets import GUEST_S, Ticket, encode
+from swarm.network.wire.keys import Keypair
 from tests.swarm.network_support import RUN
 
 NOW, DAY = 1_800_000_000, 86_400

@@ -6,7 +6,7 @@ from collections import deque
 
 import pytest
 
-from swarm.network.pacing import (
+from swarm.network.transport.pacing import (
     ACK_BYTES,
     BURST_S,
     CATCH_UP,

@@ -7,11 +7,11 @@ import random
 from typing import Any
 
 from swarm.errors import PeerGone
-from swarm.network import peer_table
-from swarm.network.heartbeats import Heartbeat
-from swarm.network.peer_directory import PeerDirectory
-from swarm.network.peer_table import FEW, MAX_SLOWNESS
-from swarm.network.records import Status
+from swarm.network.discovery import peer_table
+from swarm.network.discovery.heartbeats import Heartbeat
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.discovery.peer_table import FEW, MAX_SLOWNESS
+from swarm.network.wire.records import Status
 
 RUN = "run-0123456789ab"
 

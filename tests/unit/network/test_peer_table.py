@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarm.network.peer_table import HEARSAY_S, NAMES, Hearsay, PeerTable
-from swarm.network.records import Status
+from swarm.network.discovery.peer_table import HEARSAY_S, NAMES, Hearsay, PeerTable
+from swarm.network.wire.records import Status
 
 THERE = ["/ip4/8.8.8.8/tcp/5000"]
 

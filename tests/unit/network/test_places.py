@@ -4,7 +4,14 @@ from dataclasses import dataclass
 
 import pytest
 
-from swarm.network.places import MAX_LINKS, MAX_OF_ONE_NETWORK, MAX_STRANGERS, ROOMY, has_place, network_of
+from swarm.network.transport.connection_limits import (
+    MAX_LINKS,
+    MAX_OF_ONE_NETWORK,
+    MAX_STRANGERS,
+    ROOMY,
+    has_place,
+    network_of,
+)
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from swarm.network.reachability import MAX_ASKED, OUTBOUND, PUBLIC, PUNCHED, UNKNOWN, Sighting, ask, can_dial, judge
+from swarm.network.nat.reachability import MAX_ASKED, OUTBOUND, PUBLIC, PUNCHED, UNKNOWN, Sighting, ask, can_dial, judge
 
 PORT = 31337
 

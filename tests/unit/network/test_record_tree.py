@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from swarm.network.record_tree import (
+from swarm.network.discovery.record_tree import (
     MAX_DEPTH,
     MAX_NEIGHBOURS,
     MIN_NEIGHBOURS,

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import BadMessage
-from swarm.network import records
-from swarm.network.heartbeats import Heartbeat
-from swarm.network.keys import Keypair
-from swarm.network.records import Contact, Head, Status, parse, seal, unseal
+from swarm.network.discovery.heartbeats import Heartbeat
+from swarm.network.wire import records
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Contact, Head, Status, parse, seal, unseal
 
 ME, OTHER = Keypair(b"\1" * 32), Keypair(b"\2" * 32)
 KEY, NOW = b"k" * 20, 1_000_000.0

@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarm.network import reputation
-from swarm.network.reputation import Reputation
+from swarm.network.access import reputation
+from swarm.network.access.reputation import Reputation
 
 A, B, C = "QmAlice", "QmBob", "QmCarol"
 

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from swarm.network import frames
-from swarm.network.bandwidth import BandwidthEstimator
-from swarm.network.send_queue import SendQueue
-from swarm.network.throttle import ON_TOP, UPLOAD_BURST_S, Throttle
+from swarm.network.transport.bandwidth import BandwidthEstimator
+from swarm.network.transport.send_queue import SendQueue
+from swarm.network.transport.throttle import ON_TOP, UPLOAD_BURST_S, Throttle
+from swarm.network.wire import frames
 from swarm.testing.simulated_swarm import play
 
 RATE = 100_000.0

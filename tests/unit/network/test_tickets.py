@@ -7,9 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import BadMessage
-from swarm.network import tickets
-from swarm.network.keys import Keypair
-from swarm.network.tickets import GUEST_S, MAX_USES, MAX_WORD_CHARACTERS, Ticket, decode, encode
+from swarm.network.access import tickets
+from swarm.network.access.tickets import GUEST_S, MAX_USES, MAX_WORD_CHARACTERS, Ticket, decode, encode
+from swarm.network.wire.keys import Keypair
 
 RUN, NOW, DAY = "demo-0123456789ab", 1_800_000_000, 86_400
 OWNER, INVITED, FRIEND, SECOND, THIRD, COMMAND = (Keypair(bytes([number]) * 32) for number in range(1, 7))

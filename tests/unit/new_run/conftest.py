@@ -1,7 +1,7 @@
 import pytest
 
 from swarm.config import PeerConfig
-from tests.unit.asking.support import TEXT, adapted
+from tests.unit.inference.support import TEXT, adapted
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import re
 from dataclasses import replace
 from pathlib import Path
 
-from swarm.data.readable_samples import parts_of_first
+from swarm.data.stream.readable_samples import parts_of_first
 from swarm.host.home import Home
 from swarm.new_run.from_model import write_run_file
 from swarm.new_run.preview import preview_run

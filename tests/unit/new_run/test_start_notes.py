@@ -9,12 +9,12 @@ from dataclasses import replace
 
 import pytest
 
-from swarm import export
+from swarm.cli import export
 from swarm.config import AccessConfig, DataConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig, canonical_json
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.new_run.start_notes import start_notes
-from swarm.peer_options import parse_peer_config
+from swarm.session.peer_options import parse_peer_config
 
 FIRST = RunConfig(name="notes", model=ModelConfig(source="ada/model"), data=DataConfig(files=["notes"]), format=3)
 CHANGED = replace(FIRST, train=TrainConfig(learning_rate=1e-4))

@@ -15,11 +15,11 @@ from typing import Any, TypeVar
 
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError, PeerGone
-from swarm.network import records
-from swarm.network.incoming_requests import Answer
-from swarm.network.reputation import Reputation
+from swarm.network.access.reputation import Reputation
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire import records
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.inference_client import InferenceClient

@@ -9,7 +9,7 @@ import pytest
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.model.architecture import architecture, max_positions
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import BUSY, WAITING_S, Admission, check_size
 from swarm.pipeline.downstream import ModelShape

@@ -11,8 +11,9 @@ import pytest
 import torch
 
 from swarm.errors import PeerRefused
-from swarm.network import records, reputation
-from swarm.network.incoming_requests import Answer
+from swarm.network.access import reputation
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire import records
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.answer_checks import MOST, SAVINGS, USUAL_RATE, AnswerChecks
 from swarm.pipeline.messages import MicrobatchRequest

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from swarm.errors import PeerRefused
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from swarm.pipeline.compute import StageCompute
 from tests.unit.pipeline.toy import Toy, fragments_of, in_one_process, microbatches
 

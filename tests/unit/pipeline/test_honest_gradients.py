@@ -14,7 +14,7 @@ import torch
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerGone
 from swarm.events import Event
-from swarm.network.reputation import Reputation
+from swarm.network.access.reputation import Reputation
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute

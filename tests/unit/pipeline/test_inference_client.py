@@ -7,7 +7,7 @@ import asyncio
 import pytest
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.pipeline import downstream, inference_client, microbatch_codec
 from swarm.pipeline.messages import Bits, MicrobatchRequest

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from swarm.errors import BadMessage
-from swarm.network import frames
-from swarm.network.records import parse
+from swarm.network.wire import frames
+from swarm.network.wire.records import parse
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Verdicts, path_from
 
 A, B, C = "A" * 20, "B" * 20, "C" * 20

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, PipelineConfig, RunConfig
-from swarm.data.batch import Batch, Segment
+from swarm.data.base.batch import Batch, Segment
 from swarm.errors import BadMessage, PeerRefused
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import MicrobatchRequest

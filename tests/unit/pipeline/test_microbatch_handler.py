@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, PeerRefused
 from swarm.pipeline import admission, downstream, microbatch_codec
 from swarm.pipeline import microbatch_handler as chains

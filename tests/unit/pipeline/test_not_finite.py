@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import StateError
 from swarm.pipeline.origin import WARN_EVERY_S
 from swarm.testing.simulated_swarm import play

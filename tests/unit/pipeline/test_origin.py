@@ -7,7 +7,7 @@ import itertools
 
 import pytest
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.pipeline import origin as origins
 from swarm.pipeline.origin import InFlightLimit, Origin
 from swarm.testing.simulated_swarm import play

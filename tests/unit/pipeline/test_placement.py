@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.pipeline.placement import (
+from swarm.placement.placement import (
     CLAIM_S,
     DECISION_INTERVAL_S,
     HEAL_S,
@@ -24,7 +24,7 @@ from swarm.pipeline.placement import (
     decide,
     decision_interval_s,
 )
-from swarm.pipeline.placement_snapshot import (
+from swarm.placement.placement_snapshot import (
     NO_STAGE,
     Claim,
     FragmentCosts,

@@ -7,8 +7,8 @@ import itertools
 import pytest
 import torch
 
-from swarm.data.batch import Batch, Segment
-from swarm.model.segment_attention import model_inputs, segment_mask, targets_of
+from swarm.data.base.batch import Batch, Segment
+from swarm.model.compute.segment_attention import model_inputs, segment_mask, targets_of
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.messages import Verdict

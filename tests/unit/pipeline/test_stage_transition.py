@@ -7,7 +7,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from swarm.pipeline.placement_snapshot import (
+from swarm.placement.placement_snapshot import (
     NO_STAGE,
     SPEED_CAP,
     Claim,
@@ -16,7 +16,7 @@ from swarm.pipeline.placement_snapshot import (
     PlacementSnapshot,
     StageSpan,
 )
-from swarm.pipeline.stage_transition import next_fragment, servable_stages, stage_to_serve
+from swarm.placement.stage_transition import next_fragment, servable_stages, stage_to_serve
 
 EIGHT = FragmentCosts((1,) * 8, (1.0,) * 8)
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import torch
 
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import PeerRefused
-from swarm.network import records
-from swarm.network.incoming_requests import Answer
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.wire import records
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.messages import Hop, MicrobatchAnswer, MicrobatchRequest, Verdict
 from swarm.pipeline.routing import TRUSTED_ANSWERS

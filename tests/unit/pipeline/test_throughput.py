@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy.optimize import linprog
 
-from swarm.pipeline.throughput import NOTHING, Floats, Stages, fair_rates, flow, masks_of, placement_value, stages_of
+from swarm.placement.throughput import NOTHING, Floats, Stages, fair_rates, flow, masks_of, placement_value, stages_of
 
 
 def stages(*rows: tuple[int, int, float], num_fragments: int) -> Stages:

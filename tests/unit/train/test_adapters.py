@@ -22,20 +22,20 @@ from swarm.config import (
     canonical_json,
     run_from_json,
 )
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from swarm.model.lora import frozen_tensors, merge_adapters
 from swarm.model.model_builder import build_model
 from swarm.model.stage_builder import join_stages
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
+from swarm.participant import run_choice
+from swarm.participant.run_choice import complete_run, draft_run
 from swarm.pipeline.compute import StageCompute
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.holding import fragment_tensors, held_model
 from swarm.train.holding.held_model import HeldModel, build_held_model, load_states
 from swarm.train.holding.memory_modes import MemoryMode
-from swarm.train.life import run_choice
-from swarm.train.life.run_choice import complete_run, draft_run
 from swarm.train.optim.inner import InnerOptimizer
 from swarm.train.optim.optimizers import OptimizerSet
 from tests.seeds import slow

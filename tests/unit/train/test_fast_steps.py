@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.model.block_compiler import BlockCompiler
 from swarm.model.recompute import plain_forward
 from swarm.pipeline.compute import StageCompute

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.network.records import Head, Spare, Status
-from swarm.train.life.arrive import covers
-from swarm.train.life.leave import needs_us, spares_need_us
+from swarm.network.wire.records import Head, Spare, Status
+from swarm.participant.arrive import covers
+from swarm.participant.leave import needs_us, spares_need_us
 
 
 def head(tokens: int | None) -> Head | None:

@@ -17,9 +17,9 @@ import pytest
 import swarm.ui.page as pages
 from swarm.errors import ConfigError
 from swarm.events import Validation
-from swarm.network.keys import friendly_name
-from swarm.network.records import Head
-from swarm.network.records import Status as PeerStatus
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Head
+from swarm.network.wire.records import Status as PeerStatus
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.dashboard import MAX_POINTS, MAX_ROWS, Curve, Dashboard, page_data, times_less
 from swarm.ui.page import FIRST_PORT, HOST, PORTS, Page, page_key

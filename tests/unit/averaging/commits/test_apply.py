@@ -28,8 +28,8 @@ from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.events import Event, Round
-from swarm.network.keys import Keypair
-from swarm.network.records import Head, Status
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head, Status
 from swarm.train.loop.boundary import Boundary
 from tests.unit.averaging.four_peers import without_votes
 

@@ -14,9 +14,9 @@ from swarm.averaging.commits.messages import Commit, Contributor, Invitation, Op
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_SUBGROUP_PEERS
 from swarm.errors import BadMessage
-from swarm.network import frames
-from swarm.network.keys import Keypair
-from swarm.network.records import parse
+from swarm.network.wire import frames
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import parse
 
 MakeCommit = Callable[..., Commit]
 NUM_BLOCKS, MAX_CLAIM = 5, 1000

@@ -17,7 +17,7 @@ from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.standing import vote_weights
 from swarm.config import AveragingConfig
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 
 ME, ANN, BOB, STRANGER = "me", "ann", "bob", "stranger"
 HERE, THERE = "a" * 64, "b" * 64

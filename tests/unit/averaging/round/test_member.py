@@ -27,8 +27,8 @@ from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
-from swarm.network.keys import Keypair
-from swarm.network.records import Head, Status
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head, Status
 from swarm.train.loop.boundary import Boundary
 
 RUN, HEAD = "run-0123456789ab", Head(version=0, digest="0" * 64, tokens=0)

@@ -29,7 +29,7 @@ from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.events import Event
-from swarm.network.keys import Keypair, verify
+from swarm.network.wire.keys import Keypair, verify
 from swarm.train.loop.boundary import Boundary
 
 Story = Callable[["World"], Coroutine[Any, Any, None]]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from scipy.optimize import linprog
 
 from swarm.averaging.spares.assignment import SPARES, SpareCandidate, assign, spare_order
-from swarm.network.records import MAX_SPARES
+from swarm.network.wire.records import MAX_SPARES
 
 Swarm = dict[str, SpareCandidate]
 AMPLE = 10**9

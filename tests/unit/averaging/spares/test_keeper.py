@@ -19,8 +19,8 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Warning
-from swarm.network.keys import Keypair
-from swarm.network.records import Head
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.storage.spare_disk import SpareDisk
 from tests.seeds import seeds, slow

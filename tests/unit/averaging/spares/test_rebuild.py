@@ -21,7 +21,7 @@ from swarm.config import LoraConfig, RunConfig
 from swarm.errors import StateError
 from swarm.events import Warning
 from swarm.model.fragments import FragmentSpec, TensorSpec
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import seeds, slow
 from tests.unit.averaging.spares.test_keeper import make_disk

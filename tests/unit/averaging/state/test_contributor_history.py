@@ -24,7 +24,7 @@ from swarm.averaging.state.contributor_history import (
 )
 from swarm.config import RunConfig
 from swarm.errors import BadMessage
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 
 MakeRun = Callable[..., RunConfig]
 NAMES = [Keypair(bytes([number]) * 32).peer_id for number in range(1, 9)]

@@ -15,7 +15,7 @@ from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import initial_state
 from swarm.config import RunConfig
 from swarm.errors import BadMessage
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 
 ADA, BOB, EVE = (Keypair(bytes([i]) * 32).peer_id for i in range(1, 4))
 

@@ -12,7 +12,7 @@ from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from tests.unit.averaging.state.test_ledger import draw
 
 

@@ -11,7 +11,7 @@ from swarm.averaging.sync import ask_credit
 from swarm.averaging.sync.ask_credit import SwarmCredit
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, play
 from tests.unit.averaging.four_peers import meet
 from tests.unit.averaging.partial import make_world

@@ -21,7 +21,7 @@ from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState
 from swarm.averaging.sync import download as module
 from swarm.averaging.sync.download import ASKED_S, LEASE_S, MAX_LEASES, Donor, DownloadTarget, download
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
-from swarm.network.keys import Keypair
+from swarm.network.wire.keys import Keypair
 
 NUMEL = 3 * STATE_CHUNK_BYTES // 4 + 100
 

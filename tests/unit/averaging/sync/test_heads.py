@@ -21,7 +21,7 @@ from swarm.averaging.sync.heads import (
     rank_heads,
 )
 from swarm.errors import PeerGone, PeerRefused
-from swarm.network.records import MAX_TOKENS, Head, Status
+from swarm.network.wire.records import MAX_TOKENS, Head, Status
 
 HEAD = Head(version=3, digest="a" * 64, tokens=700)
 

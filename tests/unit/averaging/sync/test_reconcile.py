@@ -12,7 +12,7 @@ from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.sync.reconcile import ABSENT_RETRY_S, UNANSWERED_RETRY_S, _may_hold, reconcile_with
 from swarm.averaging.sync.state_sync import SWITCHING_S
 from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 from swarm.testing.simulated_swarm import Peer
 from tests.seeds import slow
 from tests.unit.averaging.four_peers import Tell, learn, meet, open_round

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from swarm.config import SourceConfig, canonical_json, run_from_dict
-from swarm.data import local_files
-from swarm.data.local_files import FilesBelow, LocalFiles
-from swarm.data.readable_samples import format_files
-from swarm.data.shards import find_shards
+from swarm.data.files import local_files
+from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream.readable_samples import format_files
 from swarm.errors import ConfigError
 
 KEY = "-----BEGIN OPENSSH PRIVATE" + " KEY-----\nmade up\n"

@@ -7,8 +7,8 @@ import tracemalloc
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data import csv_rows, file_content, json_rows
-from swarm.data.file_samples import read_samples
+from swarm.data.files import csv_rows, file_content, json_rows
+from swarm.data.sources.file_samples import read_samples
 from swarm.errors import ConfigError
 
 

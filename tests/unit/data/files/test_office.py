@@ -9,8 +9,8 @@ from pypdf import PdfWriter
 from pypdf.generic import DictionaryObject, NameObject, StreamObject
 
 from swarm.config import SourceConfig
-from swarm.data.file_samples import read_samples
 from swarm.data.files import office
+from swarm.data.sources.file_samples import read_samples
 from swarm.errors import ConfigError
 
 

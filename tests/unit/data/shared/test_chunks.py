@@ -9,12 +9,12 @@ import zlib
 import pytest
 
 from swarm.config import DataConfig
-from swarm.data.held_out_data import held_out_rows
-from swarm.data.held_out_split import find_documents, split_documents
-from swarm.data.shared import chunk_writer
 from swarm.data.shared.chunk_store import ChunkStore, write_chunk
 from swarm.data.shared.manifest import SharedSource, TextManifest, parse_manifest
 from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources import chunk_writer
+from swarm.data.sources.held_out_split import find_documents, split_documents
+from swarm.data.stream.held_out_data import held_out_rows
 from swarm.errors import BadMessage, ConfigError
 from tests.unit.data.shared.support import TOKENIZER, share, share_numbered
 from tests.unit.data.task_sets import run_over

@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from swarm.data.shared import chunk_writer
 from swarm.data.shared.pass_split import KEPT_RANGES, LAST_BELIEVED_SLOT, REPORTED_RANGES, PassSplit, ReadingReport
-from swarm.data.shared.shared_stream import SharedStream
+from swarm.data.sources import chunk_writer
+from swarm.data.stream.shared_stream import SharedStream
 from tests.seeds import slow
 from tests.unit.data.shared.support import Readers, numbers_in, rows_of, share_numbered
 

@@ -9,13 +9,13 @@ from collections import Counter
 import pytest
 
 from swarm.config import AveragingConfig, DataConfig, SourceConfig
-from swarm.data.mixture import open_mixture
-from swarm.data.shards import find_shards
-from swarm.data.shared import chunk_writer
+from swarm.data.base.text_stream import TextClosed
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.shared.chunk_writer import write_own_text
-from swarm.data.shared.shared_stream import SharedStream
-from swarm.data.text_stream import TextClosed
+from swarm.data.sources import chunk_writer
+from swarm.data.sources.chunk_writer import write_own_text
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream.mixture import open_mixture
+from swarm.data.stream.shared_stream import SharedStream
 from swarm.errors import StateError
 from tests.unit.data.shared.support import LENGTH, TOKENIZER, numbered, numbers_in, rows_of, share, share_numbered
 from tests.unit.data.task_sets import run_over, write_jsonl

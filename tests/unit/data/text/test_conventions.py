@@ -13,8 +13,8 @@ import pyarrow.parquet
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data.found_format import with_found_formats
-from swarm.data.shards import find_shards
+from swarm.data.sources.found_format import with_found_formats
+from swarm.data.sources.shards import find_shards
 from swarm.errors import ConfigError
 from tests.seeds import seeds
 from tests.unit.data.chat_support import examples_of, letter_tokenizer

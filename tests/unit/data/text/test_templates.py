@@ -5,7 +5,7 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
-from swarm.data.chat_template import TURNS_AT_ONCE, ChatTemplate
+from swarm.data.text.chat_template import TURNS_AT_ONCE, ChatTemplate
 from swarm.errors import ConfigError
 from tests.unit.data.chat_support import CHATML, examples_of, letter_tokenizer
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from swarm.config import DataConfig, ModelConfig, RunConfig
-from swarm.network.records import StageClaim, Status
-from swarm.pipeline.placement_snapshot import NO_STAGE, Claim, FragmentCosts
+from swarm.network.wire.records import StageClaim, Status
+from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts
 from swarm.train.holding import peer_snapshot
 
 RUN = RunConfig(

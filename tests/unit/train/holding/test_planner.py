@@ -20,7 +20,7 @@ from swarm.config import (
 )
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.memory import PROGRAM_BYTES
-from swarm.network.records import Head, Status
+from swarm.network.wire.records import Head, Status
 from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
 from swarm.train.holding.microbatches import MAX_IN_FLIGHT
 from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, plan_holding, planner_of

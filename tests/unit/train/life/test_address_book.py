@@ -9,8 +9,8 @@ import pytest
 
 from swarm.errors import HomeError
 from swarm.host.home import MAX_ADDRESSES, Home
-from swarm.network.keys import Keypair
-from swarm.train.life.address_book import ADDRESSES_PER_PEER, AddressBook
+from swarm.network.wire.keys import Keypair
+from swarm.participant.address_book import ADDRESSES_PER_PEER, AddressBook
 
 PEERS = [Keypair(bytes([number]) * 32).peer_id for number in range(100)]
 

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from swarm.errors import PeerGone
-from swarm.network import reachability
-from swarm.network.keys import Keypair
-from swarm.network.records import Head, Status
+from swarm.network.nat import reachability
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head, Status
+from swarm.participant import arrive
+from swarm.participant.arrive import SwarmConnection, covers
 from swarm.testing.simulated_swarm import play
-from swarm.train.life import arrive
-from swarm.train.life.arrive import SwarmConnection, covers
 
 PUBLISHING_S = 9.0
 RUN = SimpleNamespace(run_id="r", fragments=2)

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from swarm.network.keys import friendly_name
-from swarm.network.records import Status
-from swarm.train.life.contributor_book import MAX_KEPT_NAMES, NAMES_FILE, ContributorBook, learnt_names, read_names
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Status
+from swarm.participant.contributor_book import MAX_KEPT_NAMES, NAMES_FILE, ContributorBook, learnt_names, read_names
 
 
 def called(name: str) -> Status:

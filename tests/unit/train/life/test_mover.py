@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from swarm.pipeline.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
-from swarm.train.life.mover import Mover
+from swarm.participant.mover import Mover
+from swarm.placement.placement_snapshot import FragmentCosts, PlacedPeer, PlacementSnapshot
 
 THREE = FragmentCosts((1,) * 3, (1.0,) * 3)
 

@@ -4,12 +4,12 @@ import dataclasses
 
 import pytest
 
-from swarm.data.local_files import FilesBelow, LocalFiles
+from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.errors import ConfigError
 from swarm.events import Check
-from swarm.train.life.run_choice import what_friends_add
-from swarm.train.life.text_found import check_text_found, own_shards
-from swarm.train.life.text_watch import PassCounter, TextWatch
+from swarm.participant.run_choice import what_friends_add
+from swarm.participant.text.text_found import check_text_found, own_shards
+from swarm.participant.text.text_watch import PassCounter, TextWatch
 from tests.unit.data.task_sets import run_over
 
 CHATS = run_over({"chats": {"format": "chat", "files": ["~/chats.jsonl"]}})

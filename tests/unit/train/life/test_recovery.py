@@ -6,8 +6,8 @@ import math
 import pytest
 import torch
 
-from swarm.train.life.amendment_keeper import AmendmentKeeper
-from swarm.train.life.recovery import LOSS_WINDOW_STEPS, RECOVERED_STEPS, Recovery
+from swarm.participant.amendment_keeper import AmendmentKeeper
+from swarm.participant.recovery import LOSS_WINDOW_STEPS, RECOVERED_STEPS, Recovery
 from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
 from tests.unit.averaging.live_swarm import applier_of, play_live, state_of, warnings_of

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from swarm.averaging.state.scaling import speed_up
-from swarm.network.keys import friendly_name
-from swarm.network.records import Head, Status
-from swarm.train.life import report
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Head, Status
+from swarm.participant import report
 
 HEAD = Head(version=2, digest="a" * 64, tokens=7)
 

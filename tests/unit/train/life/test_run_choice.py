@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from swarm.config import AccessConfig, PeerConfig, RunConfig, load_run, run_from_dict
-from swarm.data.local_files import FilesBelow, LocalFiles
+from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.presets import run_file
 from swarm.host.saved_run import save_run
-from swarm.network.maddr import peer_id_of
-from swarm.train.life.run_choice import as_started_here, choose_files, choose_run, trusted_peers
+from swarm.network.wire.maddr import peer_id_of
+from swarm.participant.run_choice import as_started_here, choose_files, choose_run, trusted_peers
 
 STARTS, RESUMES = PeerConfig(new_swarm=True), PeerConfig()
 JOINS = PeerConfig(initial_peers=["/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"])

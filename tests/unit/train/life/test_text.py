@@ -11,16 +11,16 @@ import torch
 import yaml
 
 from swarm.config import ModelConfig, SourceConfig, run_from_dict
-from swarm.data.batch import Batch
-from swarm.data.concatenated_stream import ConcatenatedStream
-from swarm.data.local_files import LocalFiles
-from swarm.data.mixture import Mixture
-from swarm.data.text_stream import TextClosed, next_batch_async
-from swarm.data.tokenizer import byte_tokenizer, load_tokenizer
+from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextClosed, next_batch_async
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.stream.concatenated_stream import ConcatenatedStream
+from swarm.data.stream.mixture import Mixture
+from swarm.data.text.tokenizer import byte_tokenizer, load_tokenizer
 from swarm.errors import ConfigError
+from swarm.participant.run_choice import complete_run, draft_run
+from swarm.participant.text.training_text import open_text
 from swarm.train.holding.held_model import check_model
-from swarm.train.life.run_choice import complete_run, draft_run
-from swarm.train.life.text import open_text
 
 MODEL = {"config": {"model_type": "gptj", "vocab_size": 320, "n_embd": 16, "n_layer": 1, "n_head": 2, "rotary_dim": 4}}
 

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
 from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.loop.stage_steps import StageSteps, scale_gradients, target_density

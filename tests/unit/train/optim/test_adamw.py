@@ -10,8 +10,8 @@ import torch
 from transformers import PreTrainedModel
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.data.batch import Batch
-from swarm.model import split_bf16
+from swarm.data.base.batch import Batch
+from swarm.model.compute import split_bf16
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
 from swarm.train.optim import moments

@@ -12,10 +12,10 @@ from torch.nn import functional
 from transformers import PreTrainedModel
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.data.batch import Batch
+from swarm.data.base.batch import Batch
+from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
-from swarm.model.segment_attention import model_inputs
 from swarm.train.optim.adamw import RAMP_STEPS
 from swarm.train.optim.inner import InnerOptimizer
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.model import split_bf16
+from swarm.model.compute import split_bf16
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
 from swarm.train.optim.adamw import RAMP_STEPS

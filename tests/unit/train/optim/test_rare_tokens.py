@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
-from swarm.data.batch import Batch
-from swarm.model import split_bf16
+from swarm.data.base.batch import Batch
+from swarm.model.compute import split_bf16
 from swarm.model.fragments import cut
 from swarm.model.model_builder import build_model
 from swarm.train.optim.adamw import ramp

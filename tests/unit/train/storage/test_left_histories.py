@@ -16,7 +16,7 @@ from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.sync.departure import APART_S, Departures, abandoned_tokens
 from swarm.errors import DiskFull
-from swarm.network.records import Head
+from swarm.network.wire.records import Head
 from swarm.testing.simulated_swarm import play
 from swarm.train.storage import checkpoint
 from swarm.train.storage.left_histories import LEFT_FOLDER, keep_left_history

@@ -19,8 +19,8 @@ from swarm.averaging.state.contributor_history import MAX_ENTRIES, Entry
 from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
-from swarm.network.keys import Keypair
-from swarm.network.records import Head
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.records import Head
 from swarm.train.storage import state_file
 
 NUMEL = 512

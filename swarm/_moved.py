@@ -1,0 +1,99 @@
+"""Keeps the module names of earlier releases working, for `import` and for `python -m`.
+
+An old name gives the same module object as the new one, so classes and module state exist only once.
+"""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import sys
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from types import CodeType, ModuleType
+
+_MOVED = {  # (old package, new package): modules
+    ("", "cli"): (
+        "chat completion demo doctor evaluate export finish identity invite limits monitor pause plan remove resume "
+        "service status"
+    ),
+    ("", "config"): "hours",
+    ("", "host"): "hub_answer installation pasted program",
+    ("", "session"): "every_gpu peer_options peer_session peer_signals restart",
+    ("control", "session"): "owner_socket service_files steering",
+    ("data", "data.base"): "batch sample seeded_rng text_stream",
+    ("data", "data.examples"): "chat_examples denoising example_maker few_shot objectives row_packing",
+    ("data", "data.files"): (
+        "csv_rows file_content file_patterns file_rows json_rows local_files saved_datasets stdlib task_files "
+        "text_cache text_documents text_parts"
+    ),
+    ("data", "data.sources"): (
+        "file_samples found_format held_out_split hub hub_samples left_out sample_file shards text_size"
+    ),
+    ("data", "data.stream"): (
+        "concatenated_stream copied_text held_out_data mixture opening_stream prefetcher readable_samples row_source "
+        "sample_reader token_file"
+    ),
+    ("data", "data.text"): "chat_rows chat_template row_formats special_tokens tokenizer tokenizer_files",
+    ("data.shared", "data.sources"): "chunk_writer",
+    ("data.shared", "data.stream"): "chunk_rows shared_stream split_reader",
+    ("inference", "cli"): "model_options",
+    ("inference", "evaluation"): (
+        "answer_metrics evaluation_report held_out_evaluation lm_eval_harness raft_benchmark raft_benchmark_files "
+        "task_accuracy validation_set validator"
+    ),
+    ("model", "model.compute"): "autocast gelu packed_mask segment_attention split_bf16",
+    ("model", "model.export"): "export_settings hf_folder model_card peft_adapter",
+    ("network", "network.access"): "membership reputation tickets",
+    ("network", "network.discovery"): (
+        "dht dht_access fragment_holders heartbeats join peer_directory peer_table record_tree removal_notices"
+    ),
+    ("network", "network.nat"): "dial_guard first_contact hole_punching port_mapping reachability",
+    ("network", "network.transport"): (
+        "bandwidth body_budget daemon endpoint hivemind_patches incoming_requests link pacing send_queue throttle "
+        "watchdog"
+    ),
+    ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
+    ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
+    ("train.life", "participant"): (
+        "access_file address_book amendment_keeper arrive assemble contributor_book first_part join_line leave mover "
+        "own_status participant peer_text recovery report restore run_choice"
+    ),
+    ("train.life", "participant.text"): "lazy_text shared_text text_exchange text_found text_origin text_watch",
+}
+_RENAMED = {
+    "config_access": "config.access",
+    "config_data": "config.data",
+    "config_lora": "config.lora",
+    "config_peer": "config.peer",
+    "config_reader": "config.reader",
+    "data.file_places": "data.files.file_offsets",
+    "network.places": "network.transport.connection_limits",
+    "train.life.text": "participant.text.training_text",
+}
+NEW_NAMES = {
+    f"swarm.{old}.{module}".replace("..", "."): f"swarm.{new}.{module}"
+    for (old, new), modules in _MOVED.items() for module in modules.split()
+} | {f"swarm.{old}": f"swarm.{new}" for old, new in _RENAMED.items()}
+_REMOVED_PACKAGES = ("swarm.control", "swarm.train.life")
+
+
+class _AliasLoader(SourceFileLoader):
+    """Loads the module of another name. `name` and `path` are those of the new module."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = importlib.import_module(self.name)
+
+    def get_code(self, fullname: str) -> CodeType | None:  # for `python -m`
+        return SourceFileLoader(self.name, self.path).get_code(self.name)
+
+
+class MovedModuleFinder:
+    """A finder for `sys.meta_path` that resolves the old names."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name in _REMOVED_PACKAGES:
+            return ModuleSpec(name, None, is_package=True)
+        new = importlib.util.find_spec(NEW_NAMES[name]) if name in NEW_NAMES else None
+        if new is None or new.origin is None:
+            return None
+        return ModuleSpec(name, _AliasLoader(new.name, new.origin), origin=new.origin)

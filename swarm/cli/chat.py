@@ -1,0 +1,178 @@
+"""swarm chat: talk to an export, a checkpoint, a model on the hub, or a live swarm.
+
+    swarm chat my-model                              line by line, until Ctrl+D
+    swarm chat my-model --prompt "Who are you?"      one answer
+    swarm chat --initial-peers /ip4/203.0.113.7/...  a swarm that is training
+
+A model that has learnt chats answers you as in those, with its tokenizer's chat template. For any other, your lines and
+the answers are one text, which it continues; --plain does so with every model. /new begins anew, Ctrl+C ends an answer.
+A live swarm computes each token with its peers. That is slow, but nothing is downloaded. Peers that hold the first or
+the last fragment see your text.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import json
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from swarm.cli.model_options import add_options, at_least_zero, check_options, chosen_checkpoint, positive
+from swarm.errors import SwarmError
+from swarm.host.program import CommandParser, guarded, start
+
+if TYPE_CHECKING:
+    from swarm.inference.conversation import Conversation
+    from swarm.inference.opened_model import OpenedModel
+
+DEFAULT_ANSWER_TOKENS = 160
+CHAT_HELP = "/new: forget what was said   /quit (or Ctrl+D): leave   Ctrl+C: end an answer"
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = make_parser()
+    options = parser.parse_args(argv)
+    check_options(parser, options)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    from swarm.inference import opened_model
+    from swarm.inference.conversation import Conversation
+    from swarm.inference.generation import make_token_sampler
+
+    with _ends_at_once(), opened_model.open_model(
+        options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
+        device=options.device, join_timeout_s=options.join_timeout_s, say=_print_stderr,
+        which=chosen_checkpoint(options),
+    ) as asked:
+        if options.plain:
+            asked = dataclasses.replace(asked, prompt_format=dataclasses.replace(asked.prompt_format, is_chat=False))
+        choose = make_token_sampler(
+            asked.prompt_format, temperature=options.temperature, top_k=options.top_k, seed=options.seed
+        )
+        conversation = Conversation(
+            asked, choose=choose, max_tokens=options.max_tokens, stop_at_newline=options.stop_at_newline
+        )
+        if options.prompt is not None:
+            print_answer(conversation, asked, options, options.prompt, goes_on=True)
+        else:
+            talk(conversation, asked, options)
+    return 0
+
+
+def talk(conversation: Conversation, asked: OpenedModel, options: argparse.Namespace) -> None:
+    """Answer each line of the input until its end."""
+    is_person = sys.stdin.isatty()
+    if is_person:
+        with contextlib.suppress(ImportError):
+            import readline  # noqa: F401  arrow keys in input()
+        _print_stderr(f"This is {asked.what}. {CHAT_HELP}")
+    for line in input_lines(is_person):
+        if line == "/quit":
+            return
+        if line == "/new":
+            conversation.forget()
+        elif line.startswith("/"):
+            _print_stderr(CHAT_HELP)
+        elif line:
+            try:
+                print_answer(conversation, asked, options, line)
+            except SwarmError as error:  # a swarm may answer again later
+                _print_stderr(str(error))
+            except KeyboardInterrupt:
+                if not options.json:
+                    print(flush=True)
+
+
+def input_lines(is_person: bool) -> Iterator[str]:
+    while True:
+        try:
+            yield input("> " if is_person else "").strip()
+        except EOFError:
+            return
+        except UnicodeDecodeError:
+            _print_stderr("that was not UTF-8 text")
+
+
+def print_answer(
+    conversation: Conversation, asked: OpenedModel, options: argparse.Namespace, line: str, *, goes_on: bool = False
+) -> None:
+    """Print the answer as it is generated, or as one JSON object."""
+    began, text, screen = time.monotonic(), "", AnswerPrinter()
+    for text in conversation.reply(line, goes_on=goes_on):
+        if not options.json:
+            screen.show(text)
+    seconds = time.monotonic() - began
+    if options.json:
+        print(json.dumps({
+            **asked.facts, "prompt": line, "text": text, "tokens": len(conversation.ids), "seconds": round(seconds, 2),
+        }), flush=True)
+        return
+    screen.show(text, is_all=True)
+    if goes_on:
+        _print_stderr(f"{len(conversation.ids)} tokens in {seconds:.1f} s")
+
+
+class AnswerPrinter:
+    """Prints a text as it grows. Only printable characters reach the terminal, since unknown people have trained the
+    model and it could write anything."""
+
+    def __init__(self) -> None:
+        self._shown = 0
+
+    def show(self, text: str, *, is_all: bool = False) -> None:
+        """`text`: all of it so far. The end waits while it may be an incomplete character."""
+        known = text if is_all else text.rstrip("\ufffd")
+        new = known[self._shown:].expandtabs()
+        self._shown = max(self._shown, len(known))
+        print("".join(c if c.isprintable() or c == "\n" else "?" for c in new), end="\n" if is_all else "", flush=True)
+
+
+@contextlib.contextmanager
+def _ends_at_once() -> Iterator[None]:
+    """SIGTERM ends the program at once; Ctrl+C still ends only an answer."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def leave(number: int, frame: FrameType | None) -> None:
+        raise SystemExit(128 + number)
+
+    before: Any = signal.signal(signal.SIGTERM, leave)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _print_stderr(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("chat", __doc__)
+    add_options(parser)
+    parser.add_argument("--prompt", metavar="TEXT", help="answer or continue this, and exit")
+    parser.add_argument("--plain", action="store_true", help="continue the text, without a chat template")
+    parser.add_argument(
+        "--max-tokens", type=positive, default=DEFAULT_ANSWER_TOKENS, metavar="N",
+        help=f"longest answer ({DEFAULT_ANSWER_TOKENS})"
+    )
+    parser.add_argument("--stop-at-newline", action="store_true", help="an answer is one line")
+    parser.add_argument("--temperature", type=at_least_zero, default=0.8, metavar="T", help="0: the likeliest (0.8)")
+    parser.add_argument("--top-k", type=positive, default=0, metavar="K", help="draw from the K likeliest tokens (all)")
+    parser.add_argument("--seed", type=int, default=0, metavar="N", help="the same seed gives the same text (0)")
+    parser.add_argument("--json", action="store_true", help="print each answer as one JSON object")
+    return parser
+
+
+if __name__ == "__main__":
+    start(main)

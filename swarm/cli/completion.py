@@ -1,0 +1,45 @@
+"""swarm completion: print the script with which a shell completes the commands of `swarm` and their options.
+
+    eval "$(swarm completion bash)"        in ~/.bashrc
+    eval "$(swarm completion zsh)"         in ~/.zshrc, after compinit
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from swarm.cli.commands import COMMANDS, command_module
+from swarm.host.program import CommandParser
+
+SHELLS = ("bash", "zsh")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    import shtab
+
+    options = make_parser().parse_args(argv)
+    print(shtab.complete(make_whole_parser(), options.shell))
+    return 0
+
+
+def make_whole_parser() -> argparse.ArgumentParser:
+    """One parser that has those of all commands. Files and folders are completed as such."""
+    import shtab
+
+    files = {"FILE": shtab.FILE, "DIR": shtab.DIRECTORY, "FOLDER": shtab.DIRECTORY, "TARGET": shtab.DIRECTORY}
+    whole = argparse.ArgumentParser(prog="swarm")
+    commands = whole.add_subparsers()
+    for name, text in COMMANDS.items():
+        options = command_module(name).make_parser()
+        for action in options._actions:
+            if action.metavar in files:
+                action.complete = files[action.metavar]
+        commands.add_parser(name, help=text, parents=[options], add_help=False)
+    return whole
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("completion", __doc__)
+    parser.add_argument("shell", choices=SHELLS, help="for which shell")
+    return parser

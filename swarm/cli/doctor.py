@@ -1,0 +1,102 @@
+"""swarm doctor: what this machine offers a peer, as one block to paste into a bug report.
+
+It names no addresses, keys or files. Clock and reachability are what other peers see, so they need a running peer.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import importlib.metadata
+import platform
+import shutil
+import socket
+import textwrap
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import psutil
+
+from swarm.errors import SwarmError, one_line
+from swarm.host import sensors
+from swarm.host.home import Home
+from swarm.host.program import CommandParser, guarded
+from swarm.network.wire.interfaces import usable_addresses
+from swarm.session.owner_socket import ask_peer
+from swarm.units import format_bytes
+from swarm.version import VERSION
+
+PACKAGES = ("torch", "transformers", "hivemind", "datasets", "bitsandbytes")
+REACH_WORDS = {
+    "public": "others can connect", "punched": "behind a router; others connect after an introduction",
+    "outbound": "others cannot connect, which is fine for training",
+}
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    home = options.home.expanduser().absolute()
+    for findings in (_machine(home), _network(home), _device()):
+        for name, text in findings:
+            print(textwrap.fill(text, 80, initial_indent=f"{name:<11}", subsequent_indent=" " * 11), flush=True)
+    return 0
+
+
+def _machine(home: Path) -> Iterator[tuple[str, str]]:
+    yield "swarm", f"{VERSION}, Python {platform.python_version()}, {platform.platform()}"
+    yield "packages", ", ".join(f"{name} {_version(name)}" for name in PACKAGES)
+    memory, disk = psutil.virtual_memory(), shutil.disk_usage(next(p for p in (home, *home.parents) if p.exists()))
+    yield "memory", f"{format_bytes(memory.available)} free of {format_bytes(memory.total)}"
+    yield "disk", f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
+    celsius, power = sensors.hottest_celsius(), "on battery" if sensors.is_on_battery() else "plugged in"
+    yield "processor", f"{psutil.cpu_count()} threads, {power}, {f'{celsius:.0f} C' if celsius else 'no thermometer'}"
+    yield "GPU", "; ".join(sensors.query_gpus("name,memory.total,driver_version")) or "nvidia-smi finds none"
+
+
+def _network(home: Path) -> Iterator[tuple[str, str]]:
+    for version in (4, 6):
+        kinds = {"public" if ip.is_global else "local" for ip in usable_addresses() if ip.version == version}
+        yield f"IPv{version}", f"{' and '.join(sorted(kinds)) or 'no'} address"
+    port = Home.open(home, exclusive=False).listen_port if home.is_dir() else None
+    try:
+        status = ask_peer(home, "status")
+    except SwarmError:
+        status = {"activity": {"state": "not running"}}
+    others, skew_s = (status.get("progress") or {}).get("peers", 1) - 1, status.get("clock_skew_s")
+    yield "peer", status["activity"]["state"] + (f", with {others} more" if others else "")
+    yield "port", "none remembered" if port is None else f"{port}, {'free' if _is_free(port) else 'in use'}"
+    unknown = "not known: no other peer to ask"
+    yield "reachable", REACH_WORDS.get(status.get("reach", ""), unknown)
+    yield "clock", unknown if skew_s is None else f"{abs(skew_s):.1f} s from the other peers' (3 s are allowed)"
+
+
+def _device() -> Iterator[tuple[str, str]]:
+    try:
+        from swarm.host.device import choose_device  # last, because torch takes seconds
+
+        device, reason = choose_device("auto", 0)
+        yield "device", f"{device}: {reason}"
+    except Exception as error:  # a broken installation is what this command is for
+        yield "device", f"torch does not work: {one_line(error)}"
+
+
+def _version(package: str) -> str:
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        return importlib.metadata.version(package)
+    return "absent"
+
+
+def _is_free(port: int) -> bool:
+    with contextlib.suppress(OSError), socket.create_server(("", port)):
+        return True
+    return False
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("doctor", __doc__)
+    parser.add_home()
+    return parser

@@ -1,0 +1,207 @@
+"""swarm export: write a swarm's model as a plain Hugging Face folder, from a live swarm or from a peer's home folder.
+
+    swarm export my-model                               of your peer
+    swarm export my-model --initial-peers /ip4/203...   of any swarm
+
+From a home folder it takes the newest checkpoint, or the best one if the run is complete and has overfitted; the peer
+may run or not. From a live swarm it downloads and checks the model as a newcomer does.
+
+AutoModelForCausalLM.from_pretrained("my-model") then loads it without any code of ours. Its model card (README.md) says
+what it was trained on and how to use it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from swarm.cli.model_options import add_checkpoint_options, chosen_checkpoint
+from swarm.errors import ConfigError
+from swarm.host.program import CommandParser, default_home, guarded, start
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedModel, PreTrainedTokenizerBase
+
+    from swarm.config import RunConfig
+    from swarm.data.files.local_files import LocalFiles
+    from swarm.inference.global_weights import GlobalWeights
+
+SAMPLE_TOKENS = 160
+SHARD = "5GB"
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    from swarm.inference import global_weights
+    from swarm.model.export.hf_folder import check_replaceable
+
+    if options.adapter and options.evaluate:
+        raise ConfigError(
+            "--evaluate is for a whole model", why="adapters answer only together with their base",
+            do="leave out --adapter, or evaluate the home folder with swarm evaluate",
+        )
+    if options.best and options.initial_peers:
+        raise ConfigError(
+            "--best is for a home folder", why="each peer keeps what did best on its own held-out text",
+            do="leave out --initial-peers or --best",
+        )
+    check_replaceable(options.out.expanduser().resolve())
+    if options.initial_peers:
+        found = global_weights.from_swarm(
+            options.initial_peers, run_id=options.run_id, base=options.base, say=say,
+            join_timeout_s=options.join_timeout_s, with_base=not options.adapter,
+        )
+    else:
+        found = global_weights.from_folder(
+            options.home, run_id=options.run_id, base=options.base, with_base=not options.adapter, say=say,
+            which=chosen_checkpoint(options),
+        )
+    result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter)
+    if not options.json:
+        versions, which = ", ".join(map(str, result["versions"])), " (the best checkpoint)" if found.is_best else ""
+        what = f"{result['tokens']:,} tokens{which}, versions {versions}"
+        print(f"{result['run_id']}: {what}, written to {result['folder']}")
+    if options.evaluate:
+        result |= evaluate_export(found.run, options.out, options.prompt, found.files)
+        if not options.json:
+            print(f"held-out loss {result['held_out_loss']:.3f} nats a token")
+            print("\n".join(quoted(options.prompt + result["sample"])))
+    if options.json:
+        print(json.dumps(result))
+    return 0
+
+
+def write(
+    found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, adapter: bool = False
+) -> dict[str, Any]:
+    """Write the model with these global weights, or only its adapters, to `out`; returns what it is. Raises ConfigError
+    or HomeError."""
+    from swarm.inference import run_export
+
+    if adapter:
+        run_export.export_adapter(found, out)
+    else:
+        run_export.export_run(found, out, max_shard_bytes=max_shard_bytes)
+    return {
+        "run_id": found.run.run_id,
+        "tokens": found.tokens,
+        "versions": [state.version for state in found.states],
+        "digests": [state.digest for state in found.states],
+        "names": found.names,
+        "is_best": found.is_best,
+        "folder": str(out.expanduser().resolve()),
+    }
+
+
+def evaluate_export(
+    config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None
+) -> dict[str, Any]:
+    """Loads the export as anybody would, and writes its held-out loss into its card."""
+    from swarm.evaluation import evaluation_report
+
+    model, tokenizer = reload(out)
+    report = evaluate_held_out(config, model, tokenizer, files)
+    evaluation_report.write_into_card(out, report)
+    return {
+        "held_out_loss": round(report["nats_per_token"], 4), "held_out": report["held_out"],
+        "sample": sample(model, tokenizer, prompt),
+    }
+
+
+def reload(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
+    """As anybody would load it, without any code of ours."""
+    from swarm.inference.opened_model import load_export
+
+    return load_export(folder)
+
+
+def evaluate_held_out(
+    config: RunConfig, model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, files: LocalFiles | None = None
+) -> dict[str, Any]:
+    """Loss on text that no peer of the run trains on. `files`: those of this machine that may be read (default: all).
+    """
+    from swarm.evaluation import held_out_evaluation
+    from swarm.inference.local_model import LocalModel
+    from swarm.model.fragments import embedding_rows
+
+    return held_out_evaluation.held_out_report(
+        config, LocalModel(model), tokenizer, vocabulary=embedding_rows(model), files=files
+    )
+
+
+def sample(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, prompt: str) -> str:
+    from swarm.model.loss import sample_text
+
+    return sample_text(model, tokenizer, prompt, max_new_tokens=SAMPLE_TOKENS)
+
+
+def quoted(text: str) -> list[str]:
+    """Lines for a terminal: strangers trained the model, so what it writes could be anything."""
+    from swarm.units import printable
+
+    return [f"  | {printable(line.expandtabs(), max_chars=110)}".rstrip() for line in text.rstrip().splitlines()]
+
+
+def say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def size(text: str) -> int:
+    from swarm.units import parse_bytes
+
+    try:
+        found = parse_bytes(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if found < 1:
+        raise argparse.ArgumentTypeError("must be at least one byte")
+    return found
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("export", __doc__)
+    parser.add_argument(
+        "out", type=Path, metavar="FOLDER", help="folder to write: a new one, an empty one, or an earlier export"
+    )
+    source = parser.add_mutually_exclusive_group()
+    source.add_argument(
+        "--home", type=Path, default=default_home(), metavar="DIR",
+        help="home folder of a peer, running or stopped, or one of its checkpoints (~/.swarm)",
+    )
+    source.add_argument("--initial-peers", nargs="+", metavar="MADDR", help="peers of a live swarm: from a join line")
+    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument(
+        "--base", metavar="DIR",
+        help="folder with the frozen model of a run with adapters, where it is neither on the hub nor known to --home",
+    )
+    add_checkpoint_options(parser)
+    parser.add_argument(
+        "--adapter", action="store_true",
+        help="write only the adapters of a run that trains adapters, for PEFT, vLLM or llama.cpp",
+    )
+    parser.add_argument(
+        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
+    )
+    parser.add_argument(
+        "--max-shard-size", type=size, default=size(SHARD), metavar="SIZE",
+        help=f"the weights are cut into files of at most so much ({SHARD})",
+    )
+    parser.add_argument(
+        "--evaluate", action="store_true",
+        help="reload it, show held-out loss and a text sample, and put the loss into the card",
+    )
+    parser.add_argument("--prompt", default="The ", metavar="TEXT", help="what the sample goes on from")
+    parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
+    return parser
+
+
+if __name__ == "__main__":
+    start(main)

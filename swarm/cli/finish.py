@@ -1,0 +1,38 @@
+"""swarm finish: end the peer on this machine as Ctrl+C does, and wait until it has handed over its work."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Sequence
+
+from swarm.errors import SwarmError
+from swarm.host.program import CommandParser, guarded
+from swarm.session.owner_socket import NotRunning, ask_peer
+
+FINISH_S = 300.0
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    pid = ask_peer(options.home, "finish")["pid"]
+    print("it hands over its work ...", flush=True)
+    deadline = time.monotonic() + FINISH_S
+    while time.monotonic() < deadline:
+        time.sleep(0.2)
+        try:
+            ask_peer(options.home, "status")
+        except NotRunning:
+            print("it has finished; swarm peer goes on from here")
+            return 0
+    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"end it at once: kill {pid}")
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("finish", __doc__)
+    parser.add_home()
+    return parser

@@ -1,0 +1,108 @@
+"""swarm identity: save who you are to a file, and bring it back on a new machine or after reinstalling.
+
+    swarm identity export me.json
+    swarm identity import me.json
+
+The file has the secret key of your peer and its tickets for runs that only invited people can enter. Whoever has it is
+you: keep it like a password. Two machines must not run with it at the same time, since others could not tell them
+apart.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarm.errors import BadMessage, ConfigError
+from swarm.host.program import CommandParser, default_home, guarded, start
+
+if TYPE_CHECKING:
+    from swarm.network.access.tickets import Ticket
+
+IDENTITY_VERSION = 1
+MAX_IDENTITY_BYTES = 1_000_000
+ADVICE = "Whoever has this file is you: keep it like a password. Never run two machines with it at the same time."
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: export_identity(options) if options.action == "export" else import_identity(options))
+
+
+def export_identity(options: argparse.Namespace) -> int:
+    from swarm.host.home import Home, atomic_write  # imported here, because --help must not wait for hivemind
+    from swarm.network.wire.keys import Keypair
+    from swarm.participant.access_file import ACCESS_FILE, load_access
+
+    home = Home.open(options.home, exclusive=False)
+    key = home.key_bytes()
+    peer_id = Keypair(key).peer_id
+    file = options.file.expanduser().absolute()
+    if file.exists() and not options.force:
+        raise ConfigError(f"{file} exists", do="choose another name, or replace it with --force")
+    tickets = [load_access(file.parent).ticket for file in sorted(home.path.glob(f"runs/*/{ACCESS_FILE}"))]
+    document = {
+        "swarm_identity": IDENTITY_VERSION, "peer_id": peer_id, "key": key.hex(), "last_run_id": home.last_run_id,
+        "tickets": [ticket for ticket in tickets if ticket],
+    }
+    atomic_write(file, json.dumps(document, indent=1).encode())
+    print(f"{peer_id} is saved in {file}")
+    print(ADVICE, file=sys.stderr)
+    return 0
+
+
+def import_identity(options: argparse.Namespace) -> int:
+    from swarm.host.home import Home
+    from swarm.participant.access_file import save_ticket
+
+    peer_id, key, last_run_id, tickets = read_identity(options.file)
+    with Home.open(options.home) as home:
+        if (home.path / "identity.key").exists() and not options.force and home.key_bytes() != key:
+            raise ConfigError(
+                f"{home.path} has an identity of its own", why="it would be lost",
+                do="save it with swarm identity export, then use --force; or choose another folder: --home DIR",
+            )
+        home.replace_key(key)
+        for ticket in tickets:
+            save_ticket(home, ticket)
+        if last_run_id in [ticket.run_id for ticket in tickets]:
+            home.remember_run(last_run_id)
+        print(f"{home.path} is {peer_id} now")
+    print(ADVICE, file=sys.stderr)
+    return 0
+
+
+def read_identity(file: Path) -> tuple[str, bytes, str, list[Ticket]]:
+    """(peer id, key, last run, tickets). Raises ConfigError."""
+    from swarm.network.access.tickets import decode
+    from swarm.network.wire.keys import Keypair
+
+    try:
+        with file.expanduser().open("rb") as opened:
+            document = json.loads(opened.read(MAX_IDENTITY_BYTES))
+        key, tickets = bytes.fromhex(document["key"]), [decode(word)[0] for word in document["tickets"]]
+        if document["swarm_identity"] != IDENTITY_VERSION or Keypair(key).peer_id != document["peer_id"]:
+            raise ValueError("it is of another version, or was changed")
+        return document["peer_id"], key, str(document["last_run_id"]), tickets
+    except OSError as error:
+        raise ConfigError(f"cannot read {file}", why=str(error.strerror or error), do="check the path") from None
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, BadMessage) as error:
+        why = f"{type(error).__name__}: {error}"[:200]
+        raise ConfigError(f"{file} is no saved identity", why=why, do="give a file of swarm identity export") from None
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("identity", __doc__)
+    parser.add_argument("action", choices=("export", "import"), help="save it to the file, or bring it back from there")
+    parser.add_argument("file", type=Path, metavar="FILE", help="keep it where only you can read it")
+    parser.add_argument("--force", action="store_true", help="replace the file, or the identity in the home folder")
+    parser.add_argument("--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer")
+    return parser
+
+
+if __name__ == "__main__":
+    start(main)

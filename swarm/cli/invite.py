@@ -1,0 +1,153 @@
+"""swarm invite: print the line with which a friend joins a run that is only for invited people.
+
+    swarm invite                          for one person, within a week
+    swarm invite ada                      the same, with a name for their peer
+    swarm invite --uses 20 --expires 30d  for a group
+    swarm invite --role delegate          for somebody who may invite others
+
+The line is as good as a key: send it only to the person that it is for. Your friend joins through your peer, or through
+another one that is named in the line. Only the person who started the run, and delegates, can invite.
+"""
+
+from __future__ import annotations
+
+import argparse
+import secrets
+import shlex
+import sys
+import textwrap
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.errors import BadMessage, ConfigError
+from swarm.host.installation import CHECKOUT, install_and_join
+from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.units import DURATIONS, parse_quantity
+
+MAX_DURATION_S = 3660 * 86400.0
+"""ten years"""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
+    from swarm.host.saved_run import saved_run
+    from swarm.network.access.tickets import encode
+    from swarm.network.wire.keys import Keypair
+    from swarm.network.wire.maddr import join_command
+    from swarm.participant.access_file import own_ticket
+
+    if options.name is not None and options.uses > 1:
+        raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
+    home = Home.open(options.home, exclusive=False)
+    config = saved_run(home, options.run_id)
+    if not home.join_maddrs:
+        raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
+    if config.access is None or config.access.join == "open":
+        print_line(join_command(home.join_maddrs, others=home.address_book), config, options.name)
+        print("This run is open: everybody who has the line can join, and pass it on.", file=sys.stderr)
+        return 0
+    keypair, key = Keypair(home.key_bytes()), secrets.token_bytes(32)
+    invited, until = Keypair(key).peer_id, time.time() + options.expires
+    try:
+        invitation = own_ticket(config, home, keypair.peer_id).grant(
+            keypair, options.role, invited, date=until, uses=options.uses
+        )
+    except BadMessage:
+        who = "its owner" if options.role == "delegate" else "its owner and delegates"
+        raise ConfigError(
+            f"you cannot invite {options.role}s to {config.run_id}", why=f"only {who} can",
+            do=f"ask its owner, {config.access.owner}",
+        ) from None
+    join = join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key))
+    print_line(join, config, options.name)
+    people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
+    end = time.strftime("%Y-%m-%d %H:%M", time.localtime(until))
+    print(f"For {people}, until {end}. The owner of the run withdraws it with:", file=sys.stderr)
+    print(f"swarm remove {invited}", file=sys.stderr)
+    return 0
+
+
+def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
+    """Print the join command on stdout, and what else the friend needs on stderr."""
+    from swarm.network.wire.maddr import who_can_join
+
+    if name is not None:
+        join += f" {shlex.quote(f'--name={name}')}" if name.startswith("-") else f" --name {shlex.quote(name)}"
+    reads_files = any(source.files and source.hub is None for source in config.named_sources().values())
+    data = " --data FOLDER" if reads_files and not config.share_text else ""
+    # scripts take the line apart, or add their own options, so they get it without the placeholder
+    print(join + (data if sys.stdout.isatty() else ""), flush=True)
+    notes = [who_can_join([word for word in shlex.split(join) if word.startswith("/")])]
+    if data:
+        notes.append(
+            "This run does not share its text. Your friend needs --data FOLDER at the end of the line, where FOLDER "
+            "holds their own text, or files that you send them."
+        )
+    elif config.share_text:
+        notes.append("Your friend needs no text: everyone who joins receives a copy of the run's text.")
+    for note in filter(None, notes):
+        print(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}", file=sys.stderr)
+    print(f"\n{_how_to_install(install_and_join(join + data, config))}\n", file=sys.stderr)
+
+
+def _how_to_install(command: str) -> str:
+    if command.startswith("git clone"):
+        return f"For somebody who has not installed swarm:\n\n{command}"
+    if (CHECKOUT / "scripts" / "join").is_file():
+        return (
+            f"Somebody who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
+            f"`{command.partition(' --')[0]}` with the same options installs it and joins."
+        )
+    return "Somebody who has not installed swarm first installs the same package as you did."
+
+
+def person_name(text: str) -> str:
+    if not (0 < len(text) <= 40 and text.isprintable()):
+        raise argparse.ArgumentTypeError("must be 1 to 40 visible characters")
+    return text
+
+
+def duration_s(text: str) -> float:
+    try:
+        seconds = parse_quantity(text, DURATIONS, example="7d")
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if not 60 <= seconds <= MAX_DURATION_S:
+        raise argparse.ArgumentTypeError("must be a minute to ten years")
+    return seconds
+
+
+def number_of_people(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 1000):
+        raise argparse.ArgumentTypeError("must be 1 to 1000")
+    return int(text)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("invite", __doc__)
+    parser.add_argument(
+        "name", nargs="?", type=person_name, metavar="NAME", help="what the friend's peer is called"
+    )
+    parser.add_argument(
+        "--role", choices=("member", "delegate"), default="member", help="what they may do: take part, or invite, too"
+    )
+    parser.add_argument("--uses", type=number_of_people, default=1, metavar="N", help="for how many people (1)")
+    parser.add_argument(
+        "--expires", type=duration_s, default="7d", metavar="TIME", help="until when it can be used: 12h, 7d (7d)"
+    )
+    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument(
+        "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
+    )
+    return parser
+
+
+if __name__ == "__main__":
+    start(main)

@@ -1,0 +1,42 @@
+"""swarm limits: show or change the limits of the peer on this machine while it runs.
+
+    swarm limits --max-upload 8mbit --on-battery pause
+    swarm limits --hours off
+
+`off` takes a limit away. A change also holds after a restart, unless the peer is started with another
+value than before.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+
+from swarm.host.program import CommandParser, guarded
+from swarm.session.owner_socket import ask_peer
+from swarm.session.peer_options import LIMITS_HELP
+from swarm.units import format_bytes
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    changes = {key: getattr(options, key) for key in LIMITS_HELP if getattr(options, key) is not None}
+    status = ask_peer(options.home, "limits", changes=changes)
+    for key, value in status["limits"].items():
+        shown = f"{format_bytes(value)}/s" if key == "max_upload" and value else value or "off"
+        print(f"--{key.replace('_', '-'):<17}{shown}")
+    if status["pause"]:
+        print(f"paused {status['pause']}")
+    return 0
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("limits", __doc__)
+    for key, (metavar, text) in LIMITS_HELP.items():
+        parser.add_argument(f"--{key.replace('_', '-')}", metavar=metavar, help=text)
+    parser.add_home()
+    return parser

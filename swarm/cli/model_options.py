@@ -1,0 +1,68 @@
+"""Command-line options that `swarm.evaluate` and `swarm.chat` share. No heavy imports, so that --help is fast."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarm.host.program import default_home
+
+if TYPE_CHECKING:
+    from swarm.inference.global_weights import Which
+
+BASE = "folder with the frozen model of a run with adapters (default: the one that its peer used)"
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "target", nargs="?", type=Path, metavar="TARGET",
+        help="an export, a model on the hub, a peer's home folder, or a checkpoint (~/.swarm)",
+    )
+    add_checkpoint_options(parser)
+    parser.add_argument(
+        "--initial-peers", nargs="+", metavar="MADDR", help="or peers of a live swarm: from a join line"
+    )
+    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument("--base", metavar="DIR", help=BASE)
+    parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda | cuda:N | mps (auto)")
+    parser.add_argument(
+        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
+    )
+
+
+def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
+    """--best and --newest, also of `swarm.export`."""
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument("--best", action="store_true", help="the checkpoint that did best on held-out text")
+    group.add_argument(
+        "--newest", action="store_true", help="the newest checkpoint, even if a complete run has a clearly better one"
+    )
+
+
+def chosen_checkpoint(options: argparse.Namespace) -> Which:
+    """Callers may pass options of their own making, which lack the newer ones."""
+    return "best" if getattr(options, "best", False) else "newest" if getattr(options, "newest", False) else "auto"
+
+
+def check_options(parser: argparse.ArgumentParser, options: argparse.Namespace) -> None:
+    if options.target is not None and options.initial_peers:
+        parser.error("give only one of TARGET and --initial-peers")
+    if options.target is None and not options.initial_peers:
+        options.target = default_home()
+    if options.base is not None and options.initial_peers:
+        parser.error("--base is for a home folder or a checkpoint: a live swarm has its own")
+
+
+def positive(text: str) -> int:
+    number = int(text)
+    if number < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return number
+
+
+def at_least_zero(text: str) -> float:
+    number = float(text)
+    if not 0 <= number < float("inf"):
+        raise argparse.ArgumentTypeError("must be at least 0")
+    return number

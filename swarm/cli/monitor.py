@@ -1,0 +1,181 @@
+"""swarm monitor: who is in it, who has trained how much, each fragment's newest version, speed and loss.
+
+    swarm monitor                                       the run of your peer
+    swarm monitor --initial-peers /ip4/203.0.113.7/...  any run
+
+Joins as an observer, which peers do not count and which serves nothing. Ends with Ctrl+C; for cron and scripts there
+are --once, --json and --min-peers (exit code 1 where fewer peers answer).
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import shutil
+import sys
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from swarm.host.program import CommandParser, default_home, guarded, start
+
+if TYPE_CHECKING:
+    from swarm.observer import Observer, Seen
+
+COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
+WIDTH_WITH_IDS = 128
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: watch(options))
+
+
+def watch(options: argparse.Namespace) -> int:
+    from swarm.host.home import Home
+    from swarm.host.saved_run import saved_run
+    from swarm.observer import Observer  # imports torch: --help must not wait for it
+
+    peers, run_id = options.initial_peers, options.run_id
+    if not peers:
+        home = Home.open(options.home, exclusive=False)
+        peers, run_id = [*home.join_maddrs, *home.address_book], saved_run(home, run_id).run_id
+    with Observer(peers, run_id=run_id, home=options.home, join_timeout_s=options.join_timeout_s) as observer:
+        observer.ask_everybody(at_least=max(1, options.min_peers))
+        try:
+            while True:
+                view = show(observer, options)
+                if view["peers"] < options.min_peers:
+                    print(f"{view['peers']} peers, fewer than {options.min_peers}", file=sys.stderr)
+                    return 1
+                if options.once:
+                    return 0
+                time.sleep(options.interval)
+                observer.ask_again()
+        except KeyboardInterrupt:
+            return 0  # the ordinary end of watching
+
+
+def show(observer: Observer, options: argparse.Namespace) -> dict[str, Any]:
+    seen = observer.seen()
+    view = summary(observer.run.run_id, seen, num_fragments=observer.run.fragments, credit=observer.credit())
+    if options.json:
+        print(json.dumps(view), flush=True)
+    else:
+        clear = "\x1b[H\x1b[J" if sys.stdout.isatty() and not options.once else ""
+        is_narrow = sys.stdout.isatty() and shutil.get_terminal_size().columns < WIDTH_WITH_IDS
+        lines = table(view, seen, ids=not is_narrow)
+        print(clear + "\n".join(lines) + ("" if options.once else "\n"), flush=True)
+    return view
+
+
+def summary(
+    run_id: str, seen: Sequence[Seen], *, num_fragments: int, credit: Mapping[str, int] = {}
+) -> dict[str, Any]:
+    """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
+    `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
+    have trained, also those that have left."""
+    from swarm.averaging.sync.heads import rank_heads
+    from swarm.ui.contributors import contributor_rows
+    from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
+
+    alive = [peer for peer in seen if peer.alive]
+    fragments, tokens = [], []
+    for index in range(num_fragments):
+        heads = [head for peer in alive if (head := peer.status.head(index)) is not None]
+        newest = rank_heads(heads)[0] if heads else None
+        tokens.append(newest.tokens if newest else 0)
+        fragments.append({
+            "fragment": index, "holders": len(heads), "version": newest.version if newest else None,
+            "digest": newest.digest if newest else None,
+        })
+    loss = mean_reported_loss(peer.status.loss for peer in alive)
+    return {
+        "run_id": run_id,
+        "peers": len(alive),
+        "tokens": min(tokens, default=0),
+        "tokens_per_s": round(sum(peer.status.tokens_per_s for peer in alive), 1),
+        "loss": None if loss is None else round(loss, 4),
+        "fragments": fragments,
+        "peer_list": [
+            {
+                "peer_id": peer.peer_id, **summarise_peer(peer.status), "tokens": peer.status.tokens,
+                "heard_s_ago": round(peer.heard_s_ago, 1),
+                "versions": [head.version if head else None for head in peer.status.heads],
+                "digests": [head.digest if head else None for head in peer.status.heads],
+            }
+            for peer in alive
+        ],
+        "contributors": contributor_rows(credit, {peer.peer_id: peer.status.name for peer in seen}),
+    }
+
+
+def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> list[str]:
+    """The same for people. Names are chosen by strangers, so they are made harmless. `ids`: with the peers' ids."""
+    from swarm.units import format_count, printable
+
+    loss = "?" if view["loss"] is None else f"{view['loss']:.3f}"
+    lines = [
+        f"run {view['run_id']}  peers {view['peers']}  tokens {format_count(view['tokens'])}"
+        f"  {format_count(view['tokens_per_s'])} tok/s  loss {loss}",
+        "",
+        COLUMNS.format("peer", "role", "holds", "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
+    ]
+    credit = {row["peer_id"]: row["tokens"] for row in view["contributors"]}
+    for peer in seen:
+        status = peer.status
+        role = status.role if peer.alive and not status.leaving else "leaving" if peer.alive else "silent"
+        lines.append(COLUMNS.format(
+            printable(status.name, max_chars=16), role, span(status.held(), len(view["fragments"])),
+            format_count(status.tokens), format_count(credit.get(peer.peer_id, 0)), format_count(status.tokens_per_s),
+            "-" if status.loss is None else f"{status.loss:.3f}", f"{peer.heard_s_ago:.0f} s", peer.peer_id * ids,
+        ).rstrip())
+    if not seen:
+        lines.append("nobody has answered yet")
+    lines += ["", "fragment  version  holders  at this version  digest"]
+    for fragment in view["fragments"]:
+        index, digest = fragment["fragment"], fragment["digest"]
+        if digest is None:
+            lines.append(f"{index:>8}  nobody holds it")
+            continue
+        current = sum(digest in peer["digests"][index:index + 1] for peer in view["peer_list"])
+        lines.append(f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}")
+    return lines
+
+
+def span(held: Iterable[int], num_fragments: int) -> str:
+    """Fragments that a peer holds: "all", "1-2", "3", "-" for none."""
+    known = sorted(index for index in held if index < num_fragments)
+    if not known:
+        return "-"
+    if len(known) == num_fragments:
+        return "all"
+    first, last = known[0], known[-1]
+    if last - first + 1 > len(known):  # no peer of ours does so; strangers may say anything
+        return f"{len(known)} of them"
+    return f"{first}-{last}" if last > first else f"{first}"
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("monitor", __doc__)
+    parser.add_argument(
+        "--initial-peers", nargs="+", metavar="MADDR",
+        help="peers to look through, from a join line (default: those that your peer knows)",
+    )
+    parser.add_argument(
+        "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
+    )
+    parser.add_argument("--run-id", metavar="ID", help="which run, where several share one network")
+    parser.add_argument("--once", action="store_true", help="look once, then end")
+    parser.add_argument("--json", action="store_true", help="one JSON object a look")
+    parser.add_argument("--min-peers", type=int, default=0, metavar="N", help="end with exit code 1 below N peers")
+    parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between two looks (3)")
+    parser.add_argument(
+        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
+    )
+    return parser
+
+
+if __name__ == "__main__":
+    start(main)

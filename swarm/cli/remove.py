@@ -1,0 +1,126 @@
+"""swarm remove: put somebody out of your run, or withdraw an invitation.
+
+    swarm remove kitchen                 the name that swarm monitor shows
+    swarm remove 12D3KooWDpJ7As7BWAwR... its id, or that of an invitation
+
+An id works also while the peer is away. All peers know of a removal within seconds, those that are away when they come
+back. The invitation that the peer came with is withdrawn, too. What it has contributed stays in the model. Only the
+owner of a run can do this, and only for runs with `access` in their config.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarm.errors import ConfigError, HomeError, NobodyAnswers, did_you_mean
+from swarm.host.program import CommandParser, default_home, guarded, start
+
+if TYPE_CHECKING:
+    from swarm.config import RunConfig
+    from swarm.host.home import Home
+    from swarm.network.access.membership import Membership
+    from swarm.network.wire.keys import Keypair
+    from swarm.observer import Seen
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
+    from swarm.host.saved_run import saved_run
+    from swarm.network.access.membership import Membership
+    from swarm.network.wire.keys import Keypair
+    from swarm.observer import Observer
+    from swarm.participant.access_file import load_access
+
+    home = Home.open(options.home, exclusive=False)
+    config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
+    check_owner(config, keypair.peer_id)
+    memory, addresses = load_access(home.run_folder(config.run_id)), [*home.join_maddrs, *home.address_book]
+    try:
+        if not addresses:
+            raise NobodyAnswers("this peer has met nobody")
+        with Observer(
+            addresses, run_id=config.run_id, home=options.home, join_timeout_s=options.join_timeout_s
+        ) as observer:
+            observer.ask_everybody()
+            key, members = find_peer(options.peer, observer.seen()), observer.network.membership
+            check_other(key, keypair)
+            members.enter(config, memory)
+            told = observer.network.run(observer.network.notices.remove(keypair, key))
+        print(f"{key} is out; told {told} peer{'' if told == 1 else 's'}, who tell the others")
+    except NobodyAnswers:
+        key, members = find_peer(options.peer, ()), Membership()
+        check_other(key, keypair)
+        members.enter(config, memory)
+        members.remove(keypair, key)
+        print(f"{key} is out, but nobody of the run answers now: your peer tells them when it runs")
+    keep(home, config, members)
+    return 0
+
+
+def check_owner(config: RunConfig, peer_id: str) -> None:
+    owner = config.access.owner if config.access is not None else None
+    if owner != peer_id:
+        raise ConfigError(
+            f"you cannot remove anybody from {config.run_id}",
+            why=f"its owner is {owner}" if owner else "it has no owner: there is no `access` in its config",
+            do="ask its owner" if owner else "start a run with `access: {join: open}` or `access: {join: invite}`",
+        )
+
+
+def find_peer(text: str, seen: Iterable[Seen]) -> str:
+    """The id of the peer with this id or name. Raises ConfigError where there is none, or more than one."""
+    if re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
+        return text
+    names = [(peer.status.name, peer.peer_id) for peer in seen]
+    found = [peer_id for name, peer_id in names if name == text]
+    if len(found) == 1:
+        return found[0]
+    raise ConfigError(
+        f"{len(found) or 'no'} peers here have the name {text!r}", why=", ".join(found),
+        do=" ".join(filter(None, [did_you_mean(text, [name for name, _ in names]), "give the peer's id"])),
+    )
+
+
+def check_other(key: str, keypair: Keypair) -> None:
+    if key == keypair.peer_id:
+        raise ConfigError("that is you", why="the owner of a run cannot be removed", do="stop your peer to leave")
+
+
+def keep(home: Home, config: RunConfig, members: Membership) -> None:
+    """In the home folder, for the next start of a peer that does not run now. One that runs has been told."""
+    from swarm.participant.access_file import save_access
+
+    try:
+        with home.open(home.path) as own:
+            memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
+            save_access(own.run_folder(config.run_id), memory)
+    except HomeError as error:
+        if "in use" not in error.what:
+            print(error, file=sys.stderr)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("remove", __doc__)
+    parser.add_argument("peer", metavar="PEER", help="its name or id, or the id of an invitation")
+    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument(
+        "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
+    )
+    parser.add_argument(
+        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up looking for peers after this long (20)"
+    )
+    return parser
+
+
+if __name__ == "__main__":
+    start(main)

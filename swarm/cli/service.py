@@ -1,0 +1,60 @@
+"""swarm service: let the system start your peer whenever you log in, and again if it fails.
+
+    swarm service install --hours 22:00-07:00
+    swarm service remove
+
+Join or start a run once by hand first: the service resumes it. Further options are those of swarm peer. It is a user
+unit of systemd on Linux, and a launch agent on macOS.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.host.program import CommandParser, guarded
+from swarm.host.saved_run import saved_run
+from swarm.session.peer_options import parse_peer_config, peer_command
+from swarm.session.restart import resume_config
+from swarm.session.service_files import service_of
+from swarm.ui.log_file import LOG_FILE
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    config = parse_peer_config(options.options, os.environ)
+    folder = Path(config.home).expanduser().absolute()
+    service = service_of(folder, sys.platform)
+    if options.action == "remove":
+        print(f"removed {service.file}; the home folder stays" if service.remove() else f"{folder} has no service")
+        return 0
+    if config.new_swarm or config.initial_peers:
+        raise ConfigError(
+            "a service resumes a run, and does not start or join one", why="a mistake would go unseen",
+            do="give these options to swarm peer once, end it with Ctrl+C, then install the service without them",
+        )
+    saved_run(Home.open(folder, exclusive=False), config.run_id)
+    if not service.file.exists():
+        Home.open(folder).close()  # says so if a peer runs there, beside which the service could not start
+    service.install(peer_command(dataclasses.replace(resume_config(config), home=str(folder))), Path.cwd())
+    print(f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}")
+    if sys.platform == "linux":
+        print("To let it run while you are logged out: loginctl enable-linger")
+    return 0
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("service", __doc__)
+    parser.add_argument("action", choices=("install", "remove"), help="installing again replaces the options")
+    parser.add_argument("options", nargs=argparse.REMAINDER, help="of swarm peer, such as --home DIR")
+    return parser

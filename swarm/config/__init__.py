@@ -1,0 +1,51 @@
+"""Settings: `RunConfig`, which all peers of a run share, and `PeerConfig`, which each machine chooses for itself.
+
+Only the standard library and PyYAML are imported, so that `--help` does not wait for torch.
+"""
+
+from swarm.config.access import AccessConfig
+from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
+from swarm.config.lora import LoraConfig
+from swarm.config.peer import MAX_FRAGMENTS, PeerConfig
+from swarm.config.run import (
+    CHOSEN_IF_ADAPTIVE,
+    LATER_AVERAGING,
+    LATER_TRAIN,
+    MAX_RUN_CONFIG_BYTES,
+    OMITTED_IF_EMPTY,
+    SPOKEN_FORMATS,
+    AveragingConfig,
+    ModelConfig,
+    PipelineConfig,
+    RunConfig,
+    TrainConfig,
+    canonical_json,
+    load_run,
+    run_from_dict,
+    run_from_json,
+)
+
+__all__ = [
+    "CHOSEN_IF_ADAPTIVE",
+    "LATER_AVERAGING",
+    "LATER_TRAIN",
+    "MAX_FRAGMENTS",
+    "MAX_RUN_CONFIG_BYTES",
+    "OMITTED_IF_EMPTY",
+    "SPOKEN_FORMATS",
+    "AccessConfig",
+    "AveragingConfig",
+    "DataConfig",
+    "LoraConfig",
+    "ModelConfig",
+    "PeerConfig",
+    "PhaseConfig",
+    "PipelineConfig",
+    "RunConfig",
+    "SourceConfig",
+    "TrainConfig",
+    "canonical_json",
+    "load_run",
+    "run_from_dict",
+    "run_from_json",
+]  # fmt: skip

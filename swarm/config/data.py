@@ -1,0 +1,193 @@
+"""Which text a run trains on: its sources, and the phases that mix them. Part of the run config.
+
+A run has either `data`, one plain text, or `sources`, several by name, each in its own format. `phases` set the shares
+in which sources are mixed, the objective, and the length in tokens of the whole swarm. The recipe of GPT-JT
+(https://huggingface.co/togethercomputer/GPT-JT-6B-v1) is two phases over four sources.
+
+To add a text format, see `FORMATS`. Standard library only.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from swarm.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class TextFormat:
+    """Which columns of a row hold what. The format of plain text has one column, `text_field`, and names none here."""
+
+    prompt_and_answer: tuple[tuple[str, str], ...] = ()
+    """names that data sets give to the two columns of a task; the first pair that a row has is read"""
+    definition: str = ""
+    """a column that every row must have: what the task is, in words"""
+    row_id: str = ""
+    """a column that rows may have: an id that is unique in its task"""
+
+
+TASK_COLUMNS = (("inputs_pretokenized", "targets_pretokenized"), ("inputs", "targets"))
+"""bigscience/P3 has the token ids of another model under the plain names, and its words under the long ones"""
+FORMATS = {
+    "text": TextFormat(),
+    "p3": TextFormat(TASK_COLUMNS),  # https://arxiv.org/abs/2110.08207
+    "natural-instructions": TextFormat(TASK_COLUMNS, definition="definition", row_id="id"),  # arxiv.org/abs/2204.07705
+    "cot": TextFormat(TASK_COLUMNS),
+    "chat": TextFormat(),  # its columns are in data/text/chat_rows.py
+}
+"""What `sources.NAME.format` may be. To add a format, add a line: its rows are then read from .jsonl, .jsonl.zst and
+.parquet files and from data sets on the Hugging Face hub. If it also has .json files of its own structure, add a
+function that reads them to `JSON_READERS` in data/files/task_files.py. Name the format in `SourceConfig.format` below,
+which the manual shows."""
+CAUSAL_OBJECTIVES = ("causal", "answers")
+OBJECTIVES = (*CAUSAL_OBJECTIVES, "prefix", "ul2", "ul2r")
+MAX_SHOTS = 64
+
+
+@dataclass(frozen=True)
+class DataConfig:
+    """The text of a run with a single one: exactly one of `stdlib`, `files` and `hub`."""
+
+    stdlib: bool = False
+    """Train on the Python standard library and its documentation: about 10 MB that every machine has"""
+    files: list[str] = field(default_factory=list)
+    """Files, folders or glob patterns: [texts and tables](data.md#files)"""
+    hub: str | None = None
+    """Data set on the Hugging Face hub, such as `roneneldan/TinyStories`"""
+    revision: str | None = None
+    """Branch, tag or commit of the hub data set"""
+    subset: str | None = None
+    """Subset (configuration) of the hub data set"""
+    split: str = "train"
+    """Split of the hub data set"""
+    text_field: str = "text"
+    """Column or key that holds the text"""
+    held_out_percent: float = 4.0
+    """Percent of the documents that no peer trains on, so that they can measure the model. Chosen by the hash of their
+    names"""
+    all_files: bool = False
+    """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
+    that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+
+
+@dataclass(frozen=True)
+class SourceConfig:
+    """One of the texts or sets of tasks that a run mixes: `stdlib`, `files`, `hub`, or `hub` with `files`."""
+
+    format: str = "text"
+    """What the rows or files hold: `text`; `p3` (tasks with `inputs` and `targets`); `natural-instructions` (the folder
+    of its repository, or rows with `definition`, `inputs` and `targets`); `cot` (chains of thought: rows with
+    `inputs` and `targets`, or a JSON file of subject and text); or `chat` (chats, instructions, or prompts with their
+    completions). Default: found from the columns when the run is started"""
+    stdlib: bool = False
+    """Train on the Python standard library and its documentation; only with `format: text`"""
+    files: list[str] = field(default_factory=list)
+    """Files, folders or glob patterns: [texts and tables](data.md#files), or the folder of `natural-instructions`. With
+    `hub`: files or patterns inside the data set"""
+    hub: str | None = None
+    """Data set on the Hugging Face hub, such as `roneneldan/TinyStories`"""
+    revision: str | None = None
+    """Branch, tag or commit of the hub data set"""
+    subset: str | None = None
+    """Subset (configuration) of the hub data set"""
+    split: str = "train"
+    """Split of the hub data set"""
+    text_field: str = "text"
+    """Column or key that holds the text; with `format: chat`, the messages or the answer, if its name is not a usual
+    one"""
+    prompt_field: str | None = None
+    """Column or key that holds the prompt, with `format: chat`, if its name is not a usual one. `text_field` is then
+    the answer"""
+    train_on_inputs: bool = False
+    """With `format: chat`: learn all turns, and not only the assistant's"""
+    streaming: bool = False
+    """Read the data during training and keep none of it, for data that is larger than memory"""
+    shots: int = 4
+    """Largest number of solved examples before the question in a task"""
+    held_out_percent: float = 1.0
+    """Percent of the documents or examples that no peer trains on, so that they can measure the model. Chosen by the
+    hash of their names"""
+    all_files: bool = False
+    """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
+    that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+
+
+@dataclass(frozen=True)
+class PhaseConfig:
+    """A part of the run, with an objective and a mixture of sources."""
+
+    tokens: int | None = None
+    """Length in tokens of the whole swarm, so that all peers change phase together. The last phase may leave it out and
+    then lasts until `train.total_tokens`"""
+    objective: str = "causal"
+    """What the model learns from the text: `causal`, `answers`, `prefix`, `ul2` or `ul2r`. Of chats it learns only the
+    answers, with `causal` or `answers`"""
+    mixture: dict[str, float] = field(default_factory=dict)
+    """Share of the tokens for each source, such as `{tasks: 1, text: 3}`. Default: the same for every source"""
+
+
+def check_data(data: DataConfig) -> None:
+    """Raises ConfigError that names the key."""
+    given = data.stdlib + bool(data.files) + (data.hub is not None)
+    _need(given == 1, "data needs exactly one of stdlib, files and hub")
+    _need(0 < data.held_out_percent <= 50, "data.held_out_percent must be over 0 and at most 50")
+
+
+def check_sources(sources: dict[str, SourceConfig]) -> None:
+    """Raises ConfigError that names the key."""
+    for name, source in sources.items():
+        at = f"sources.{name}"
+        fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", name) is not None
+        _need(fits, "a name in sources must be 1-40 of a-z, 0-9 and -", f"got {name[:60]!r}")
+        _need(not (source.stdlib and (source.files or source.hub)), f"{at}.stdlib excludes files and hub")
+        _need(source.stdlib or bool(source.files) or source.hub is not None, f"{at} needs stdlib, files or hub")
+        why = f"got {source.format[:60]!r}"
+        _need(source.format in FORMATS, f"{at}.format must be {one_of(FORMATS)}", why)
+        _need(not source.stdlib or source.format == "text", f"{at}.stdlib is text: its format cannot be another")
+        _need(not (source.stdlib and source.streaming), f"{at}.stdlib is 10 MB: it is not streamed")
+        _need(0 <= source.shots <= MAX_SHOTS, f"{at}.shots must be 0 to {MAX_SHOTS}")
+        _need(0 < source.held_out_percent <= 50, f"{at}.held_out_percent must be over 0 and at most 50")
+
+
+def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *, total_tokens: int) -> None:
+    """Raises ConfigError that names the key. `sources`: those of the run, by name; empty if the run has `data`."""
+    for number, phase in enumerate(phases):
+        at = f"phases[{number}]"
+        name = phase.objective.partition(":")[0]
+        _need(name in OBJECTIVES, f"{at}.objective must be {one_of(OBJECTIVES)}", f"got {phase.objective[:60]!r}")
+        unknown = [key for key in phase.mixture if key not in sources]
+        there = f"sources are: {', '.join(sources)}" if sources else "the run has `data`, which is the only source"
+        _need(not unknown, f"{at}.mixture names no source: {', '.join(map(repr, unknown))[:200]}", there)
+        shares = all(math.isfinite(share) and 0 < share <= 1e6 for share in phase.mixture.values())
+        _need(shares, f"{at}.mixture: each share must be over 0", "leave out a source that is not wanted")
+        _need(phase.tokens is None or phase.tokens > 0, f"{at}.tokens must be over 0")
+        last = number == len(phases) - 1
+        _need(last or phase.tokens is not None, f"{at}.tokens is missing", "only the last phase may leave it out")
+        chats = [key for key in phase.mixture or sources if sources[key].format == "chat"]
+        why = f"{', '.join(chats)} holds chats, whose prompts a model reads in one direction: use answers"
+        _need(not chats or name in CAUSAL_OBJECTIVES, f"{at}.objective cannot be {name}", why)
+    counts = [phase.tokens for phase in phases if phase.tokens is not None]
+    if len(counts) < len(phases):
+        _need(
+            sum(counts) < total_tokens, f"phases[{len(phases) - 1}] never begins",
+            f"those before it last {sum(counts)} tokens, train.total_tokens is {total_tokens}",
+        )
+    elif phases:
+        what = "the phases' tokens do not add up to train.total_tokens"
+        _need(sum(counts) == total_tokens, what, f"{sum(counts)} and {total_tokens}: leave the last phase's out")
+    unused = [name for name in sources if phases and not any(name in (p.mixture or sources) for p in phases)]
+    _need(not unused, f"sources.{', sources.'.join(unused)}: no phase mixes it", "leave it out, or give it a share")
+
+
+def one_of(names: Iterable[str]) -> str:
+    """"a, b or c", for messages."""
+    *others, last = names
+    return f"{', '.join(others)} or {last}" if others else last
+
+
+def _need(ok: bool, what: str, why: str = "") -> None:
+    if not ok:
+        raise ConfigError(what, why=why)

@@ -1,0 +1,39 @@
+"""Adapters for a frozen model. Part of the run config (`swarm/config/run.py`). Standard library only."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+
+from swarm.config.reader import short_repr
+from swarm.errors import ConfigError
+
+
+@dataclass(frozen=True)
+class LoraConfig:
+    """Small adapters are trained, averaged and downloaded; the model itself is a frozen base that each peer reads for
+    itself (swarm/model/lora.py)."""
+
+    rank: int = 16
+    """Rank of each adapter. More can learn more, and costs more traffic and memory"""
+    alpha: float = 32.0
+    """Scale of the adapters: their output is multiplied by `alpha` / `rank`"""
+    targets: list[str] = field(default_factory=list)
+    """Linear layers that get an adapter, by the last part of their names, such as `q_proj`. Default: all in the
+    blocks"""
+    base: str = "nf4"
+    """Format of the frozen matrices: `nf4` (4.25 bits per weight), `bf16` or `fp32`"""
+
+    def __post_init__(self) -> None:
+        _need(1 <= self.rank <= 1024, "rank must be 1 to 1024")
+        _need(0 < self.alpha <= 1e6, "alpha must be over 0 and at most a million")
+        known = self.base in ("nf4", "bf16", "fp32")
+        _need(known, "base must be one of nf4, bf16, fp32", f"got {short_repr(self.base)}")
+        named = all(re.fullmatch(r"[A-Za-z0-9_]{1,64}", name) for name in self.targets)
+        _need(named, "targets must be names of layers, such as q_proj", f"got {short_repr(self.targets)}")
+        _need(len(set(self.targets)) == len(self.targets), "targets has a name twice")
+
+
+def _need(ok: bool, what: str, why: str = "") -> None:
+    if not ok:
+        raise ConfigError(f"model.lora.{what}", why=why)

@@ -1,0 +1,456 @@
+"""`RunConfig`: the settings that all peers of a run share.
+
+People write it as YAML, and peers exchange it as canonical JSON. `run_id` is its name and the first 12 hex digits of
+the SHA-256 of that JSON, so a changed config is another run.
+
+The text below each field of a run config is its row in the table of docs/run-config.md (scripts/docs_tables.py).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import hashlib
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
+from swarm.config.data import DataConfig, PhaseConfig, SourceConfig, check_data, check_phases, check_sources
+from swarm.config.lora import LoraConfig
+from swarm.config.peer import MAX_FRAGMENTS
+from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, short_repr
+from swarm.errors import ConfigError
+from swarm.units import is_path
+
+MAX_RUN_CONFIG_BYTES = 8_000
+"""a run config travels in one DHT record, and records over 10 kB break the DHT"""
+
+SPOKEN_FORMATS = (1, 3)
+"""The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
+codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
+format 3 only in runs that require it"""
+
+
+@dataclass(frozen=True)
+class ModelConfig:
+    """Which model: `config`, or `source`, or both. With both, the weights are those of `source`, and its own config
+    need not be fetched."""
+
+    config: dict[str, Any] | None = None
+    """Hugging Face config as in `config.json`, with `model_type`. Without `source`, the weights start random, from the
+    run's `seed`"""
+    source: str | None = None
+    """Folder in Hugging Face layout, or hub id, of the weights to start from"""
+    revision: str | None = None
+    """Branch, tag or commit of the hub id"""
+    lora: LoraConfig | None = None
+    """Train small adapters on a frozen model. Default: all weights are trained"""
+
+
+@dataclass(frozen=True)
+class TrainConfig:
+    """The inner steps, which each peer makes by itself."""
+
+    sequence_length: int = 128
+    """Tokens per sequence"""
+    batch_sequences: int = 8
+    """Sequences in one inner step of one peer"""
+    optimizer: str = "adamw"
+    """Optimizer of the inner steps: `adamw`, or `muon` for the matrices in the blocks. From random weights `muon`
+    learns as much from half the tokens, but each step takes longer, which shows when a step has few tokens. Continue
+    trained weights with the optimizer that they were trained with"""
+    learning_rate: float = 1e-3
+    """Learning rate after the warm-up. It then falls on a cosine"""
+    final_learning_rate: float = 0.1
+    """Learning rate at the end of the run, as a fraction of `learning_rate`"""
+    warmup_tokens: int = 0
+    """Swarm tokens over which the learning rate rises from 0"""
+    total_tokens: int = 1_000_000
+    """Length of the run, and of the learning-rate schedule, in tokens of the whole swarm"""
+    betas: tuple[float, float] = (0.9, 0.95)
+    """Decay of AdamW's first and second moment"""
+    weight_decay: float = 0.1
+    """Weight decay of matrices and embeddings; norms and biases have none"""
+    clip_norm: float = 1.0
+    """Largest norm of each fragment's gradient; a longer one is scaled down. 0: no clipping"""
+    embedding_epsilon: float = 0.0
+    """AdamW's epsilon for the embedding and the head, as a multiple of the root mean square of their gradient. With 0,
+    each peer that has not seen a token lately makes it less likely at the full rate, so rare tokens are underrated"""
+    embedding_rate: float = 1.0
+    """Learning rate of the embedding and the head, as a multiple of `learning_rate`. It makes up for the shorter steps
+    that `embedding_epsilon` gives them"""
+    ramp_steps: int = 20
+    """Steps over which the learning rate of a new inner optimizer rises, while it estimates its second moments"""
+
+    @property
+    def embeddings_differ(self) -> bool:
+        """Whether the embedding and the head take other steps than the rest."""
+        return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
+
+
+@dataclass(frozen=True)
+class AveragingConfig:
+    """How the peers' work becomes one model: in rounds, one fragment at a time.
+
+    Defaults of the outer step are chosen in averaging/state/outer_step.py; averaging/reduce/robust.py says how
+    contributions are compared."""
+
+    mode: str = "local"
+    """`local`: each peer makes many inner steps between two rounds. `sync`: gradients are averaged at every step in
+    fp32, exactly as in one process; for small local networks"""
+    tokens_per_round: int = 80_000
+    """Tokens that the swarm trains between two rounds of a fragment; with `mode: sync`, in one step. The default suits
+    long runs: 20 inner steps of 1,024 tokens at each of four peers. Short runs from random weights learn more with
+    shorter rounds (at 1 million tokens, 48,000 ended 2.2 % above 12,000), so the demo has 32,000"""
+    max_round_s: float = 60.0
+    """Seconds after which a round opens even with fewer tokens"""
+    bits: int = 4
+    """Bits per value that rounds send: 1, 2, 3, 4, 8 or 32. Norms, biases and embeddings have more"""
+    outer_learning_rate: float | None = None
+    """Learning rate of the outer step, which applies a round's average. Default: 1, or less if the momentum is over
+    0.86. If it is too high, the loss behaves as with too much `outer_momentum`"""
+    outer_momentum: float | None = None
+    """Nesterov momentum of the outer step. Default: by the number of rounds in the run: none below 8, 0.8 for 35, 0.9
+    from 70 on, and at most 0.7 with `muon`; a run from random weights begins with less. If it is too high, the loss
+    swings with the rounds or lags from the start. If it is too low, the loss lags more the longer the rounds are"""
+    first_round_tokens: int = 0
+    """Tokens of the first round of a run from random weights; later rounds grow to `tokens_per_round`. Use it if the
+    loss lags from the start: an untrained model moves too far between two averages. 0: all rounds have the same length,
+    which suits trained weights"""
+    ramp_tokens: int = 0
+    """Swarm tokens over which rounds grow. Set it together with `first_round_tokens`"""
+    warm_steps: int = 40
+    """Inner steps after which a new peer's contributions have their full weight, since its optimizer starts without
+    moments. Use more if the loss jumps when somebody joins. 0: at once"""
+    momentum_restart: float = 0.5
+    """The outer momentum starts again when more than this share of the swarm, by weight, joins or leaves at once. Use
+    less if the loss jumps then. 1: never"""
+    robust: bool = True
+    """Compare contributions with each other, so that a few bad ones cannot spoil the average. `false`: a plain mean,
+    for people who trust each other's computers"""
+    error_feedback: float = 1.0
+    """Share of a contribution's quantisation error that is added to the next one. With 1 bit from random weights, 0.5
+    learns more, since the error is soon out of date"""
+    whiten: bool = False
+    """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
+    `outer_learning_rate`, long rounds then learn more"""
+    last_bits: int = 4
+    """The last round has at least so many bits, since no later one corrects its error. In a run of few rounds,
+    1 saves bytes that are better spent on more rounds"""
+    fine_embeddings: bool = True
+    """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
+    traffic, and `false` saves it for more rounds"""
+    adaptive: bool = False
+    """[Follow the peers that contribute](#adaptive-runs): `train` and `tokens_per_round` describe a run of one peer,
+    and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
+
+
+LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
+"""settings of `train` that were added after the first runs had begun: see `canonical_json`"""
+LATER_AVERAGING = (
+    "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
+    "last_bits", "fine_embeddings", "adaptive",
+)
+"""settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
+CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
+OMITTED_IF_EMPTY = (
+    "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
+)
+
+
+@dataclass(frozen=True)
+class PipelineConfig:
+    """How microbatches travel between peers that hold parts of the model."""
+
+    activation_bits: int = 8
+    """Bits per value of the activations that are sent: 8, 4 (half the bytes, for slow links; the loss is 1 to 3 %
+    higher in the demo's first 200,000 tokens) or 32 (exact). Gradients come back with 8, or with 32 if activations have
+    32. `mode: sync` always uses 32"""
+
+
+@dataclass(frozen=True)
+class RunConfig:
+    """What a swarm trains. All its peers agree on every byte of it."""
+
+    name: str
+    """Name of the run, which its run id begins with: 1 to 40 characters of a-z, 0-9 and -"""
+    model: ModelConfig
+    """Model to train"""
+    data: DataConfig | None = None
+    """Text to train on. A run has either `data` or `sources`"""
+    sources: dict[str, SourceConfig] = field(default_factory=dict)
+    """Several texts or sets of tasks, by name"""
+    phases: list[PhaseConfig] = field(default_factory=list)
+    """Parts of the run, one after the other, each with its objective and mixture of sources. Default: one phase of
+    plain causal text, with the same share for each source"""
+    tokenizer: str = "bytes"
+    """`bytes`, a folder, or a hub id"""
+    fragments: int = 4
+    """Number of parts that the model is cut into. Each is placed, averaged and downloaded by itself. At most one per
+    block of the model"""
+    seed: int = 0
+    """Seed of the random weights and of the order of the text"""
+    train: TrainConfig = field(default_factory=TrainConfig)
+    """Inner steps, which each peer makes by itself"""
+    averaging: AveragingConfig = field(default_factory=AveragingConfig)
+    """Rounds, in which the peers' weights are averaged"""
+    pipeline: PipelineConfig = field(default_factory=PipelineConfig)
+    """What is sent between peers that hold different parts of the model"""
+    initial_digests: list[str] = field(default_factory=list)
+    """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
+    the run"""
+    format: int = 1
+    """Oldest format that peers may speak. A new run whose file names none gets the newest, 3. From 2 on, strangers
+    cannot replace the model. 3 adds shared text, adaptive runs, `swarm run` and [more guards](trust-and-limits.md)"""
+    base_digests: list[str] = field(default_factory=list)
+    """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
+    access: AccessConfig | None = None
+    """Who may take part. Default: everybody; from format 3 on, the peer that starts the run is its owner"""
+    tokenizer_digest: str = ""
+    """Digest of the tokenizer's files, from format 2 on. Filled in by the peer that starts the run"""
+    nonce: str = ""
+    """Tells apart runs that were started from the same file, from format 2 on. Drawn by the peer that starts the run"""
+    share_text: bool = False
+    """Send the files of the peer that starts the run to all peers that join, so that they need no text of their own.
+    Needs format 3"""
+    text_digest: str = ""
+    """SHA-256 of the list of shared files and their chunks, with `share_text`. Filled in by the peer that starts the
+    run"""
+
+    def __post_init__(self) -> None:
+        _check_run(self)
+
+    @functools.cached_property
+    def run_id(self) -> str:
+        return f"{self.name}-{hashlib.sha256(canonical_json(self)).hexdigest()[:12]}"
+
+    @property
+    def lowest_format(self) -> int:
+        """No round of this run has a lower format, whatever its peers say that they speak. Peers of the first release
+        know nothing of access."""
+        return self.format if self.access is None else max(self.format, 2)
+
+    @property
+    def newest_format(self) -> int:
+        """No round of this run has a higher format. A run that admits peers of format 2 stays with it, so that such
+        peers can join later and replay its commits."""
+        return max(self.format, 2)
+
+    def trusts(self, peer_id: str) -> bool:
+        """Whether that peer's contributions count in full even if they differ from the others'. From format 3 on this
+        holds for the owner, and for all peers of a run that needs an invitation."""
+        access = self.access
+        return self.format >= 3 and access is not None and (access.join == "invite" or access.owner == peer_id)
+
+    @property
+    def is_mixture(self) -> bool:
+        """Whether several texts share a row without seeing each other. A run with `data` and without phases has one
+        continuous stream of text instead."""
+        return self.data is None or bool(self.phases)
+
+    def named_sources(self) -> dict[str, SourceConfig]:
+        """All sources by name. The text of a run with `data` has the name "data"."""
+        if self.data is None:
+            return self.sources
+        return {"data": SourceConfig(**dataclasses.asdict(self.data))}
+
+    def all_phases(self) -> list[PhaseConfig]:
+        """At least one phase, each with the share of every source in it; the shares of a phase add up to 1."""
+        names, phases = self.named_sources(), self.phases or [PhaseConfig()]
+        mixtures = [phase.mixture or dict.fromkeys(names, 1.0) for phase in phases]
+        return [
+            dataclasses.replace(phase, mixture={name: share / sum(of.values()) for name, share in of.items()})
+            for phase, of in zip(phases, mixtures, strict=True)
+        ]
+
+    def phase_at(self, swarm_tokens: int) -> int:
+        """Number of the phase that the swarm is in, from 0; after the end of the run, the last."""
+        end, last = 0, max(0, len(self.phases) - 1)
+        for number, phase in enumerate(self.phases[:last]):
+            end += phase.tokens or 0
+            if swarm_tokens < end:
+                return number
+        return last
+
+
+def canonical_json(run: RunConfig) -> bytes:
+    """The one JSON text of a run config: sorted keys, no spaces, ASCII. Its SHA-256 names the run.
+
+    Settings that were added after the first runs had begun are left out while they have their defaults, so that those
+    runs keep their names.
+    Raises ConfigError for values that JSON cannot hold; a RunConfig that was created has none.
+    """
+    try:
+        document = dataclasses.asdict(run)
+        if run.pipeline == PipelineConfig():
+            del document["pipeline"]
+        later = ("train", TrainConfig, LATER_TRAIN), ("averaging", AveragingConfig, LATER_AVERAGING)
+        for section, defaults, keys in later:
+            for key in keys:
+                if document[section][key] == getattr(defaults, key):
+                    del document[section][key]
+        if run.data is not None and not document["data"].get("all_files"):
+            document["data"].pop("all_files", None)
+        document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}
+        document["phases"] = [_non_defaults(phase) for phase in run.phases]
+        if run.format == 1:
+            del document["format"]
+        for name in OMITTED_IF_EMPTY:
+            if not document[name]:
+                del document[name]
+        if run.model.lora is None:
+            del document["model"]["lora"]
+        json.dumps(document, ensure_ascii=False).encode()  # half a surrogate pair is no text, though ASCII spells it
+        return json.dumps(document, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise ConfigError(
+            "the run config cannot be written as JSON", why=str(error)[:200],
+            do="use text, finite numbers, true, false, null, lists, and keys that are text",
+        ) from None
+
+
+def _non_defaults(part: SourceConfig | PhaseConfig) -> dict[str, Any]:
+    """The settings that differ from their defaults."""
+    return {key: value for key, value in dataclasses.asdict(part).items() if value != getattr(type(part)(), key)}
+
+
+def load_run(path: str | Path) -> RunConfig:
+    """Read a run config from YAML. Raises ConfigError naming the file and the key.
+
+    A file without `format` is read as format 1, so that it has the id of the runs that were started from it, unless it
+    has settings of format 3. The peer that starts a new run from it chooses the newest format."""
+    document = load_yaml(Path(path))
+    if isinstance(document, dict) and "format" not in document:
+        averaging = document.get("averaging")
+        if document.get("share_text") or (isinstance(averaging, dict) and averaging.get("adaptive")):
+            document = {**document, "format": SPOKEN_FORMATS[1]}
+    return run_from_dict(document, origin=str(path))
+
+
+def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
+    """Read a run config that came over the network. With `run_id`, check that it is the config of that run.
+
+    Raises ConfigError if it is too long, is not a run config, does not match `run_id`, or has a folder as the model's
+    source: a run that was started from one names its config instead.
+    """
+    if len(text) > MAX_RUN_CONFIG_BYTES:
+        raise ConfigError("a run config from the swarm is too long", why=f"{len(text)} > {MAX_RUN_CONFIG_BYTES} bytes")
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError):
+        raise ConfigError("a run config from the swarm is not JSON", do="join through another peer") from None
+    run = run_from_dict(document, origin="the swarm's run config")
+    if run_id is not None and run.run_id != run_id:
+        raise ConfigError(
+            "the run config does not match its run_id",
+            why=f"asked for {run_id}, its content hashes to {run.run_id}: it was tampered with",
+            do="join through another peer",
+        )
+    if run.model.source is not None and is_path(run.model.source):
+        raise ConfigError(
+            "the run config from the swarm names a folder in model.source",
+            why="it could be any folder of this machine", do="join another run",
+        )
+    return run
+
+
+def run_from_dict(document: Any, *, origin: str) -> RunConfig:
+    run: RunConfig = dataclass_from_dict(RunConfig, document, origin=origin, at="")
+    return run
+
+
+def _check_run(run: RunConfig) -> None:
+    def need(ok: bool, what: str, why: str = "") -> None:
+        if not ok:
+            raise ConfigError(what, why=why)
+
+    model, data, train, averaging = run.model, run.data, run.train, run.averaging
+    name_fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", run.name) is not None
+    need(name_fits, "name must be 1-40 of a-z, 0-9 and -", f"got {short_repr(run.name)}")
+    need(model.config is not None or model.source is not None, "model needs config, source, or both")
+    need(model.config is None or isinstance(model.config.get("model_type"), str), "model.config needs a model_type")
+    try:
+        need(has_text_keys(model.config), "every key in model.config must be text")
+    except RecursionError:
+        raise ConfigError("model.config is nested too deeply") from None
+    need((data is None) == bool(run.sources), "a run needs exactly one of data and sources")
+    if data is not None:
+        check_data(data)
+    check_sources(run.sources)
+    check_phases(run.phases, run.sources, total_tokens=train.total_tokens)
+    need(1 <= run.fragments <= MAX_FRAGMENTS, f"fragments must be 1 to {MAX_FRAGMENTS}")
+    need(0 <= run.seed < 2**31, "seed must be 0 to 2**31 - 1")
+    why = f"got {short_repr(run.format)}; a higher one needs a newer version of this program"
+    oldest, newest = SPOKEN_FORMATS
+    need(oldest <= run.format <= newest, f"format must be {oldest} to {newest}", why)
+    need(8 <= train.sequence_length <= 2**20, "train.sequence_length must be 8 to 2**20 tokens")
+    need(1 <= train.batch_sequences <= 2**16, "train.batch_sequences must be 1 to 65536")
+    need(0 < train.learning_rate <= 10, "train.learning_rate must be over 0 and at most 10")
+    need(0 <= train.final_learning_rate <= 1, "train.final_learning_rate is a fraction, 0 to 1")
+    need(train.warmup_tokens >= 0 and train.total_tokens > 0, "train.warmup_tokens or total_tokens is negative")
+    need(all(0 <= beta < 1 for beta in train.betas), "train.betas must be 0 to below 1")
+    need(
+        train.optimizer in ("adamw", "muon"), "train.optimizer must be adamw or muon",
+        f"got {short_repr(train.optimizer)}"
+    )
+    whole = averaging.mode == "local" and model.lora is None
+    why = "a run that averages gradients, or trains adapters, has AdamW"
+    need(train.optimizer == "adamw" or whole, "train.optimizer muon is not for this run", why)
+    need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
+    need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
+    need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
+    why = "a run that averages gradients, or trains adapters, takes no inner steps of its embeddings"
+    need(not train.embeddings_differ or whole, "train.embedding_epsilon and embedding_rate are not for this run", why)
+    need(train.weight_decay >= 0 and train.clip_norm >= 0, "train.weight_decay and clip_norm must not be negative")
+    need(
+        averaging.mode in ("local", "sync"), "averaging.mode must be local or sync", f"got {short_repr(averaging.mode)}"
+    )
+    bits = averaging.bits
+    need(bits in (1, 2, 3, 4, 8, 32), "averaging.bits must be 1, 2, 3, 4, 8 or 32", f"got {short_repr(bits)}")
+    need(averaging.mode == "local" or averaging.bits == 32, "averaging.mode sync is exact: it needs bits 32")
+    bits = run.pipeline.activation_bits
+    need(bits in (4, 8, 32), "pipeline.activation_bits must be 4, 8 or 32", f"got {short_repr(bits)}")
+    rough = averaging.mode == "sync" and bits == 4
+    need(not rough, "averaging.mode sync is exact: it cannot have pipeline.activation_bits 4")
+    need(averaging.tokens_per_round > 0, "averaging.tokens_per_round must be positive")
+    need(0.1 <= averaging.max_round_s <= 86_400, "averaging.max_round_s must be 0.1 to 86400")
+    rate, momentum = averaging.outer_learning_rate, averaging.outer_momentum
+    need(rate is None or 0 < rate <= 10, "averaging.outer_learning_rate must be over 0 and at most 10")
+    need(momentum is None or 0 <= momentum < 1, "averaging.outer_momentum must be 0 to below 1")
+    _check_policy(averaging, need)
+    need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest a fragment")
+    need(all(re.fullmatch(r"[0-9a-f]{64}", d) for d in run.initial_digests), "initial_digests must be SHA-256 in hex")
+    need(not run.base_digests or model.lora is not None, "base_digests are of runs with model.lora only")
+    need(len(run.base_digests) in (0, run.fragments), "base_digests needs one digest a fragment")
+    need(all(re.fullmatch(r"[0-9a-f]{32}", d) for d in run.base_digests), "base_digests must be 32 hex digits each")
+    need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
+    need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
+    need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", f"the format is {run.format}")
+    need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
+    need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
+    size = len(canonical_json(run))
+    room = MAX_RUN_CONFIG_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
+    why = f"{size} > {room} bytes"
+    need(size <= room, "the run config is too long for a DHT record", why)
+
+
+def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None:
+    first, full = averaging.first_round_tokens, averaging.tokens_per_round
+    need(first >= 0 and averaging.ramp_tokens >= 0, "averaging.first_round_tokens or ramp_tokens is negative")
+    why = f"got {first} and {averaging.ramp_tokens}"
+    need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)
+    need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
+    need(not first or averaging.mode == "local", "averaging.first_round_tokens is for runs with mode local")
+    need(not averaging.whiten or averaging.mode == "local", "averaging.whiten is for runs with mode local")
+    need(not averaging.adaptive or averaging.mode == "local", "averaging.adaptive is for runs with mode local")
+    fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
+    why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
+    need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
+    need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
+    need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
+    need(1 <= averaging.last_bits <= 4, "averaging.last_bits must be 1, 2, 3 or 4", f"got {averaging.last_bits}")
+    need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback is a share, 0 to 1")

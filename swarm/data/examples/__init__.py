@@ -1,0 +1,1 @@
+"""Training objectives: from samples to tokenized examples, and from examples to packed rows."""

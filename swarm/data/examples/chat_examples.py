@@ -1,0 +1,181 @@
+"""Training examples of chats: only what the assistant says is learnt, and always after its question.
+
+A chat that is longer than a row is divided between its turns, and each part repeats the system prompt. A single turn
+that is too long loses the middle of its longest messages, down to half of the row, and then the end of its answer.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+from jinja2 import TemplateError
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.base.sample import TrainingExample
+from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.examples.objectives import AnswersObjective
+from swarm.data.text.chat_rows import is_learnt
+from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.messages import Message
+from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
+from swarm.data.text.turns import Turns
+from swarm.errors import ConfigError, one_line
+
+OMISSION = " [...] "
+MIN_MESSAGE_TOKENS = 32
+_DIVIDED, _PROMPT_CUT, _ANSWER_CUT, _DROPPED = (
+    "divided between turns", "without the middle of a prompt", "without the end of an answer",
+    "with an answer left out, because its prompt alone fills a row",
+)  # fmt: skip
+_SHORT_TURN = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "a"}]
+
+
+class ChatExamples:
+    """An ExampleMaker for sources with `format: chat`."""
+
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, train_on_inputs: bool = False,
+        warn: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        """`tokenizer`: with a chat template; `length`: tokens of a row; `end`: token id that ends a text;
+        `train_on_inputs`: all turns are learnt."""
+        self._tokenizer, self._length, self._warn = tokenizer, length, warn
+        self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
+        self._train_on_inputs = train_on_inputs
+        self._warned: set[str] = set()
+
+    def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
+        """Raises ConfigError if none of these chats can be learnt. `warn` is told once of those that the template
+        refuses, and once of those that are too long."""
+        refusals: list[TemplateError] = []
+        cuts: Counter[str] = Counter()
+        num_long = num_made = 0
+        for group in groups:
+            chat, cut = json.loads(group.samples[-1].text), set[str]()
+            try:
+                examples = self._of_completion(chat, rng, cut) if "completion" in chat else self._of_chat(chat, cut)
+            except TemplateError as error:
+                refusals.append(error)
+                continue
+            cuts.update(cut)
+            num_long, num_made = num_long + bool(cut), num_made + bool(examples)
+            yield from examples
+        if refusals and len(refusals) == len(groups):
+            raise ConfigError(
+                "the tokenizer's chat template refuses these chats", why=one_line(refusals[-1]),
+                do="check their roles and order, or use a tokenizer with another template",
+            )
+        if refusals:
+            what = "chats that the tokenizer's chat template refuses are left out"
+            self._warn_once(f"{what} ({len(refusals):,} of {len(groups):,} read): {one_line(refusals[0])}", kind=what)
+        if num_long:
+            what = f"{num_long:,} of {len(groups):,} chats read are longer than sequence_length ({self._length:,})"
+            why = ", ".join(f"{count:,} {how}" for how, count in sorted(cuts.items()))
+            if not num_made:
+                raise ConfigError(what, why=why, do="raise train.sequence_length")
+            self._warn_once(f"{what}: {why}. To learn them whole, raise train.sequence_length", kind=str(sorted(cuts)))
+
+    def _warn_once(self, text: str, kind: str = "") -> None:
+        if (kind or text) not in self._warned:
+            self._warned.add(kind or text)
+            self._warn(text)
+
+    def _of_completion(self, chat: dict[str, str], rng: np.random.RandomState, cut: set[str]) -> list[TrainingExample]:
+        (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer)
+        (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
+        is_given = bool(chat["prompt"]) and not self._train_on_inputs
+        kept = max(self._length // 2, self._length - 1 - len(answer))
+        if is_given and len(prompt) > kept:
+            prompt = np.concatenate([prompt[: kept // 2], prompt[kept // 2 - kept :]])
+            cut.add(_PROMPT_CUT)
+        ids = np.concatenate([prompt, answer])
+        if is_given and len(ids) >= self._length:
+            cut.add(_ANSWER_CUT)
+            return [TrainingExample(ids[: self._length], 0, ((len(prompt), self._length),))]
+        return self._completions.examples(ids, rng, prompt=len(prompt) if is_given else 0)
+
+    def _of_chat(self, chat: dict[str, Any], cut: set[str]) -> list[TrainingExample]:
+        tools, turns = chat.get("tools"), Turns(chat["messages"])
+        examples = self._encode(chat["messages"], tools)
+        if not self._fit(examples):
+            if len(turns) > 1:
+                cut.add(_DIVIDED)
+            examples = [one for part in self._divide(turns, tools) for one in self._of_turns(turns, *part, tools, cut)]
+        if self._train_on_inputs:
+            return [example._replace(answers=((0, len(example.tokens)),)) for example in examples]
+        return examples
+
+    def _divide(self, turns: Turns, tools: Any) -> Iterator[tuple[int, int]]:
+        """Ranges of turns that are expected to fit into a row together with the turn before them."""
+        head = turns.excerpt(0, 0)
+        once, twice = (_longest(self._encode(head + _SHORT_TURN * count, tools)) for count in (1, 2))
+        shared = max(0, 2 * once - twice)
+        sizes = [max(1, _longest(self._encode(turns.excerpt(n, n + 1), tools)) - shared) for n in range(len(turns))]
+        first, used = 0, shared
+        for number, size in enumerate(sizes):
+            if number > first and used + size > self._length:
+                yield first, number
+                first, used = number, shared + sizes[number - 1]
+            used += size
+        yield first, len(turns)
+
+    def _of_turns(self, turns: Turns, first: int, last: int, tools: Any, cut: set[str]) -> list[TrainingExample]:
+        for context in (1, 0) if first else (0,):
+            examples = self._encode(turns.excerpt(first, last, context=context), tools)
+            if self._fit(examples):
+                return examples
+        if last - first == 1:
+            return self._shortened(turns.excerpt(first, last), examples, tools, cut)
+        middle = (first + last) // 2
+        return self._of_turns(turns, first, middle, tools, cut) + self._of_turns(turns, middle, last, tools, cut)
+
+    def _shortened(
+        self, messages: list[Message], examples: list[TrainingExample], tools: Any, cut: set[str]
+    ) -> list[TrainingExample]:
+        """`examples`: the one of these `messages`, which have one answer to learn."""
+        tokens, _, ((given, _), *_) = examples[-1]
+        wanted, omitted = max(self._length // 2, self._length - (len(tokens) - given)), 0
+        for _ in range(3):  # the count is not exact, since tokens merge differently around a cut
+            if given <= wanted:
+                break
+            omitted += given - wanted
+            shorter = self._without_middles(messages, omitted)
+            tokens, _, ((given, _), *_) = self._encode(shorter, tools)[-1]
+            if shorter != messages:
+                cut.add(_PROMPT_CUT)
+        if given >= self._length:
+            cut.add(_DROPPED)
+            return []
+        if len(tokens) > self._length:
+            cut.add(_ANSWER_CUT)
+        return [TrainingExample(tokens[: self._length], 0, ((given, min(len(tokens), self._length)),))]
+
+    def _without_middles(self, messages: list[Message], count: int) -> list[Message]:
+        """The messages with about `count` tokens fewer, taken from the longest ones that are not learnt."""
+        encode = self._template.tokens.encode
+        offsets = [[] if is_learnt(message) else encode(message["content"]).offsets for message in messages]
+        sizes, gap = sorted(map(len, offsets), reverse=True), len(encode(OMISSION).ids)
+        most = max((sum(sizes[:n]) - count) // n - gap for n in range(1, len(sizes) + 1))
+        half, shorter = max(MIN_MESSAGE_TOKENS, most) // 2, []
+        for message, spans in zip(messages, offsets, strict=True):
+            text = message["content"]
+            if len(spans) > 2 * half + gap:
+                text = text[: spans[half][0]].rstrip() + OMISSION + text[spans[-half][0] :].lstrip()
+            shorter.append({**message, "content": text})
+        return shorter
+
+    def _encode(self, messages: list[Message], tools: Any) -> list[TrainingExample]:
+        texts = self._template.write({"messages": messages, "tools": tools})
+        encoded = (self._template.tokens.encode_answers(*text) for text in texts)
+        return [TrainingExample(np.asarray(ids, dtype=np.int32), 0, answers) for ids, answers in encoded]
+
+    def _fit(self, examples: list[TrainingExample]) -> bool:
+        return _longest(examples) <= self._length
+
+
+def _longest(examples: list[TrainingExample]) -> int:
+    return max((len(example.tokens) for example in examples), default=0)

@@ -1,0 +1,118 @@
+"""How a task is worded for the model: solved examples, then the question, with random separators and labels.
+
+The wordings are those that GPT-JT was trained with (the loaders of https://github.com/DS3Lab/CocktailSGD). They vary,
+so that a model learns the task and not the layout. A prompt of Natural-Instructions begins with the task's definition
+two times in three, and with the list of labels every second time, if there are only a few labels.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from swarm.data.base.sample import CHAT, Sample
+
+BETWEEN_EXAMPLES = ("\n", "\n\n", "\n\n", "\n\n\n", "\n###\n", "\n---\n")
+BEFORE_ANSWER = ("\n", "\n", "\n\n", " ")
+ANSWER_WORDS = ("Output:", "Output:", "Ans:", "A:", "Answer:", "Label:", "Label:")
+INPUT_WORDS = ("Input: ", "Given: ", "Context: ", "Example: ", "Question: ", "", "", "", "", "")
+"""before a question of Natural-Instructions; the prompts of P3 have their own words"""
+DEFINITIONS, LABELS = 2 / 3, 1 / 2
+"""how often a prompt of Natural-Instructions has its definition and its list of labels"""
+MAX_LABELS = 10
+EXAMPLES_A_LABEL = 3
+"""with fewer examples for each different answer, the answers do not count as labels"""
+
+
+class SampleGroup(NamedTuple):
+    """Samples of one task: the last is the question, those before it are shown with their answers. Or one document, or
+    one chat."""
+
+    samples: tuple[Sample, ...]
+    labels: tuple[str, ...] = ()
+    """all answers of the task, sorted, if there are few"""
+
+
+def group_samples(
+    samples: Sequence[Sample], rng: np.random.RandomState, *, shots: int, room_chars: int
+) -> list[SampleGroup]:
+    """Groups in random order, with each sample in exactly one. Tasks are never mixed in a group.
+
+    `shots`: largest number of solved examples in a group; the number is drawn for each. `room_chars`: about the longest
+    group, unless a single sample is longer.
+    """
+    made: list[SampleGroup] = []
+    tasks: defaultdict[str, list[Sample]] = defaultdict(list)
+    for sample in samples:
+        if sample.prompt not in ("", CHAT):
+            tasks[sample.task].append(sample)
+        else:
+            made.append(SampleGroup((sample,)))
+    for members in tasks.values():
+        labels = labels_of(members)
+        room = room_chars - len(members[0].definition) - sum(len(label) + 4 for label in labels)
+        order = rng.permutation(len(members))
+        sizes = rng.randint(1, shots + 2, size=len(members))  # more than are needed, since one draw is faster than many
+        first = 0
+        for size in sizes:
+            if first == len(members):
+                break
+            taken, chars = [members[order[first]]], _chars(members[order[first]])
+            for index in order[first + 1 : first + size]:
+                chars += _chars(members[index])
+                if chars > room:
+                    break
+                taken.append(members[index])
+            first += len(taken)
+            made.append(SampleGroup(tuple(reversed(taken)), labels))
+    return [made[index] for index in rng.permutation(len(made))]
+
+
+def labels_of(samples: Sequence[Sample]) -> tuple[str, ...]:
+    """The answers of a task, sorted, if it has only a few different ones; otherwise none."""
+    seen: set[str] = set()
+    for sample in samples:
+        seen.add(sample.text)
+        if len(seen) > MAX_LABELS:
+            return ()
+    return tuple(sorted(seen)) if 2 <= len(seen) and len(seen) * EXAMPLES_A_LABEL <= len(samples) else ()
+
+
+def render_prompt_and_answer(group: SampleGroup, rng: np.random.RandomState) -> tuple[str, str]:
+    """(prompt, answer), or ("", text) for plain text. The answer begins with its space, since tokenizers join the
+    two."""
+    asked = group.samples[-1]
+    if not asked.prompt:
+        return "", asked.text
+    is_instruction = bool(asked.definition)
+    between, before = _one_of(BETWEEN_EXAMPLES, rng), _one_of(BEFORE_ANSWER, rng)
+    words, given = _one_of(ANSWER_WORDS, rng), _one_of(INPUT_WORDS, rng)
+    definition_drawn, labels_drawn = rng.random_sample() < DEFINITIONS, rng.random_sample() < LABELS
+    head = asked.definition if definition_drawn else ""
+    if is_instruction and group.labels and labels_drawn:
+        numbered = "".join(f"\n{number}. {label}" for number, label in enumerate(group.labels, 1))
+        head += f"\nPossible labels:{numbered}\n"
+    parts = [head.strip("\n")] if head else []
+    for sample in group.samples:
+        question = (given if is_instruction else "") + sample.prompt.rstrip()
+        lead = question if question.endswith(":") and not is_instruction else question + before + words
+        parts.append(lead if sample is asked else lead + _answer(sample.text))
+    return between.join(parts), _answer(asked.text)
+
+
+def _answer(text: str) -> str:
+    """The answer after a space, or as far indented as its first line is: code must keep that."""
+    first = text.rfind("\n", 0, len(text) - len(text.lstrip())) + 1
+    answer = text[first:].rstrip()
+    return answer if answer[:1].isspace() else " " + answer
+
+
+def _one_of(choices: Sequence[str], rng: np.random.RandomState) -> str:
+    return choices[rng.randint(len(choices))]
+
+
+def _chars(sample: Sample) -> int:
+    return len(sample.prompt) + len(sample.text) + 16  # for the words between

@@ -1,0 +1,105 @@
+"""Rows of one length from examples of any length. Examples in one row do not see each other (batch.py: segments).
+
+Several rows are open at a time, and an example goes into the one that it fills best. If none has room, the fullest row
+is closed: a causal example is cut to fill it; any other example stays whole, and the row is padded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from swarm.data.base.batch import Batch, Segment
+from swarm.data.base.sample import Ids, TrainingExample
+
+OPEN_ROWS = 16
+
+
+class PackedRow(NamedTuple):
+    tokens: Ids
+    """int32 [sequence_length]"""
+    segments: tuple[Segment, ...]
+
+
+@dataclass
+class _Open:
+    room: int
+    """tokens that are still free"""
+    examples: list[TrainingExample] = field(default_factory=list)
+
+
+class Packer:
+    """Packs examples into rows. The rows follow from the examples and their order."""
+
+    def __init__(self, sequence_length: int, pad: int, *, open_rows: int = OPEN_ROWS) -> None:
+        """`pad`: the token id that fills the rest of a row, such as end-of-text."""
+        self._length, self._pad, self._open_rows = sequence_length, pad, open_rows
+        self._open: list[_Open] = []
+        self.padded = 0
+        """tokens of padding in all rows so far"""
+
+    def add(self, example: TrainingExample) -> list[PackedRow]:
+        """The rows that are complete now, often none. Raises ValueError for an example that is longer than a row."""
+        size = len(example.tokens)
+        if not 0 < size <= self._length:
+            raise ValueError(f"an example of {size} tokens in rows of {self._length}")
+        best = min((row for row in self._open if row.room >= size), key=lambda row: row.room, default=None)
+        done: list[PackedRow] = []
+        if best is None and len(self._open) == self._open_rows:
+            fullest = min(self._open, key=lambda row: row.room)
+            room = fullest.room
+            may_cut = example.prefix == 0 and not example.answers
+            if may_cut and room > 1 and size - room > 1:  # a single token teaches nothing
+                done += self._append(fullest, TrainingExample(example.tokens[:room], 0))
+                return done + self.add(TrainingExample(example.tokens[room:], 0))
+            done.append(self._close(fullest))
+        if best is None:
+            best = _Open(self._length)
+            self._open.append(best)
+        return done + self._append(best, example)
+
+    def flush(self) -> list[PackedRow]:
+        """The open rows, padded."""
+        return [self._close(row) for row in list(self._open)]
+
+    def _append(self, row: _Open, example: TrainingExample) -> list[PackedRow]:
+        row.examples.append(example)
+        row.room -= len(example.tokens)
+        return [] if row.room else [self._close(row)]
+
+    def _close(self, row: _Open) -> PackedRow:
+        self._open = [other for other in self._open if other is not row]
+        segments = [segment for example in row.examples for segment in to_segments(example)]
+        parts = [example.tokens for example in row.examples]
+        if row.room:
+            self.padded += row.room
+            segments.append((row.room, row.room))
+            parts.append(np.full(row.room, self._pad, dtype=np.int32))
+        return PackedRow(np.concatenate(parts), tuple(segments))
+
+
+def to_segments(example: TrainingExample) -> list[Segment]:
+    """The segments of an example: one, or with `answers` one for each, with what is given before it."""
+    size = len(example.tokens)
+    if not example.answers:
+        return [(example.prefix, size)]
+    made, done = [(0, 1)], 1  # the first token of a text is never learnt
+    for first, last in (*example.answers, (size, size)):
+        if first > done:
+            made.append((done - first, last - done))
+        else:
+            made[-1] = made[-1][0], made[-1][1] + last - done
+        done = last
+    return made
+
+
+def to_batch(rows: Sequence[PackedRow]) -> Batch:
+    """A batch of these rows, at least one. If each row is one causal segment, the batch has no segments, as from plain
+    text."""
+    tokens = torch.from_numpy(np.stack([row.tokens for row in rows])).long()
+    plain = all(len(row.segments) == 1 and row.segments[0][0] <= 1 for row in rows)
+    return Batch(tokens, None if plain else tuple(row.segments for row in rows))

@@ -1,0 +1,92 @@
+"""Rows of tables as spreadsheets write them. A header names the columns."""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import Iterator
+from itertools import chain, islice
+from pathlib import Path
+
+from swarm.data.files.file_content import ending, not_utf8, open_utf8
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_rows import Pick, Row
+from swarm.data.files.limits import MAX_ROW_BYTES, too_large
+from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
+from swarm.errors import ConfigError
+
+TSV = ".tsv"
+DELIMITERS = (",", ";", "\t", "|")
+"""programs write a semicolon where the comma is the decimal point"""
+CODE_FENCE = "```"
+"""ends a table that was copied from Markdown"""
+MAX_HEADER_CHARS = 2**16
+csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
+
+
+def read_csv(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+    """Always from the beginning. Raises ConfigError for a header without the columns that `pick` wants, and the errors
+    of `open_utf8`."""
+    with io.TextIOWrapper(open_utf8(path), "utf-8", errors="surrogateescape", newline="") as text:
+        lines = _bounded_lines(text, path)
+        first = list(islice(lines, HEADER_LINES))
+        if not any(map(str.strip, first)):
+            return
+        skipped, delimiter = _find_header_line(first, path, pick)
+        rows = csv.reader(
+            chain(["\n"] * skipped, first[skipped:], lines), delimiter=delimiter, strict=True,
+            skipinitialspace=f"{delimiter} " in first[skipped],  # typed by hand, as in "question, answer"
+        )
+        header = _names(next(islice(rows, skipped, None)))
+        wanted = column_indices(header, pick, str(path))
+        number = -1
+        while True:
+            number += 1
+            try:
+                values = next(rows, None)
+            except csv.Error as error:
+                where = f"{path}, line {rows.line_num}"
+                yield where, number, ConfigError(f"{where} is not CSV", why=str(error), do="check its quotes")
+                continue
+            if values is None:
+                return
+            if not any(map(str.strip, values)) or values == [CODE_FENCE]:
+                continue
+            where = f"{path}, line {rows.line_num}"
+            if len(values) < len(header) or any(values[len(header) :]):
+                why = f"it has {len(values)} columns, and the first line names {len(header)}"
+                do = f"quote texts that hold line breaks or {delimiter!r}"
+                yield where, number, ConfigError(f"{where} does not fit the table", why=why, do=do)
+                continue
+            row = {name: values[index] for name, index in wanted.items()}
+            try:
+                "".join(row.values()).encode()
+            except UnicodeEncodeError:
+                yield where, number, not_utf8(where, UnicodeError("it has bytes of another encoding"))
+            else:
+                yield where, number, row
+
+
+def _bounded_lines(text: io.TextIOWrapper, path: Path) -> Iterator[str]:
+    while line := text.readline(MAX_ROW_BYTES + 1):
+        if len(line) > MAX_ROW_BYTES:
+            raise too_large(f"a line of {path}", MAX_ROW_BYTES, do="split its text into several rows")
+        yield line
+
+
+def _find_header_line(lines: list[str], path: Path, pick: Pick) -> tuple[int, str]:
+    """The index of the header, and the delimiter with which it has the wanted columns. Lines above it, such as a title,
+    have fewer cells. Raises the errors of `find_header`."""
+    order = sorted(DELIMITERS, key=lambda delimiter: (ending(path) == TSV and delimiter != "\t"))
+    candidates: dict[tuple[int, str], list[str]] = {}
+    widest = dict.fromkeys(order, 0)
+    for index, line in enumerate(lines):
+        for delimiter in order:
+            names = _names(next(csv.reader([line[:MAX_HEADER_CHARS]], delimiter=delimiter)))
+            if (width := sum(map(bool, names))) > widest[delimiter]:
+                candidates[index, delimiter], widest[delimiter] = names, width
+    return list(candidates)[find_header(list(candidates.values()), pick, str(path))]
+
+
+def _names(header: list[str]) -> list[str]:
+    return [name.strip().strip('"') for name in header]

@@ -1,0 +1,143 @@
+"""The content of files as programs leave them: packed, or as text in an encoding that the first bytes name."""
+
+from __future__ import annotations
+
+import codecs
+import io
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from swarm.data.files.limits import MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO, MAX_WHOLE_BYTES, too_large
+from swarm.errors import ConfigError, one_line
+from swarm.host.installation import require
+
+PACKED = {".gz": "gzip", ".zst": "zstd"}
+BLOCK = 2**16
+LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+
+
+def ending(path: Path) -> str:
+    """The type of a file by its name, in lower case, whether it is packed or not: "a.B.jsonl.ZST" -> ".jsonl"."""
+    return Path(path.stem if path.suffix.lower() in PACKED else path.name).suffix.lower()
+
+
+def open_unpacked(path: Path) -> io.BufferedReader:
+    """The content of a file. Raises OSError, and ConfigError for one that git has not fetched."""
+    stream = io.BufferedReader(_open_raw(path), BLOCK)
+    if stream.peek().startswith(LFS_POINTER):
+        stream.close()
+        raise ConfigError(f"{path} is a Git LFS pointer", why="git has not fetched its content", do="run: git lfs pull")
+    return stream
+
+
+def _open_raw(path: Path) -> Any:
+    codec = PACKED.get(path.suffix.lower())
+    if codec is None:
+        return path.open("rb", buffering=0)
+    require("pyarrow", path.name)
+    import pyarrow
+
+    limit = max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)
+    return _Unpacked(pyarrow.input_stream(path.open("rb"), compression=codec), path, limit)
+
+
+class _Blocks(io.RawIOBase):
+    """A stream of the blocks that `_next_block` makes of another one."""
+
+    def __init__(self, source: Any) -> None:
+        self._source, self._held = source, b""
+
+    def _next_block(self) -> bytes:
+        raise NotImplementedError
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        block = self._held or self._next_block()
+        size = min(len(buffer), len(block))
+        buffer[:size], self._held = block[:size], block[size:]
+        return size
+
+    def close(self) -> None:
+        self._source.close()
+        super().close()
+
+
+class _Unpacked(_Blocks):
+    def __init__(self, source: Any, path: Path, limit: int) -> None:
+        super().__init__(source)
+        self._path, self._limit, self._size = path, limit, 0
+
+    def _next_block(self) -> bytes:
+        block: bytes = self._source.read(BLOCK)
+        self._size += len(block)
+        if self._size > self._limit:
+            raise too_large(f"the unpacked content of {self._path}", self._limit, do="if that is intended, unpack it")
+        return block
+
+
+class _Utf16AsUtf8(_Blocks):
+    def _next_block(self) -> bytes:
+        text: str = self._source.read(BLOCK)
+        return text.encode()
+
+
+def read_whole(path: Path, open_file: Callable[[Path], io.BufferedReader] = open_unpacked) -> bytes:
+    """All content of a file. Raises the errors of `open_file`, and ConfigError for a file that is too large."""
+    content = bytearray()
+    with open_file(path) as stream:
+        while block := stream.read(16 * BLOCK):
+            content += block
+            if len(content) > MAX_WHOLE_BYTES:
+                raise too_large(str(path), MAX_WHOLE_BYTES, do="split it, or unpack it if it is packed")
+    return bytes(content)
+
+
+def open_utf8(path: Path) -> io.BufferedReader:
+    """The text of a file as UTF-8 without a byte-order mark. UTF-16 is read if it has one.
+
+    Raises the errors of `open_unpacked`, UnicodeDecodeError, and ConfigError for UTF-16 without a mark."""
+    stream = open_unpacked(path)
+    start = stream.peek()
+    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return io.BufferedReader(_Utf16AsUtf8(io.TextIOWrapper(stream, "utf-16", newline="")), BLOCK)
+    if start.startswith(codecs.BOM_UTF8):
+        stream.read(len(codecs.BOM_UTF8))
+    elif _looks_like_utf16(start):
+        stream.close()
+        raise ConfigError(
+            f"{path} is UTF-16 without a byte-order mark", why="every second byte is 0", do="save it as UTF-8"
+        )
+    return stream
+
+
+def begins_with(path: Path, start: bytes) -> bool:
+    """Whether the text of a file does, after white space. Raises the errors of `open_utf8`."""
+    with open_utf8(path) as stream:
+        return stream.peek().lstrip().startswith(start)
+
+
+def explain(path: Path, error: Exception) -> ConfigError:
+    """What to tell the user about an error that reading this file has raised."""
+    if isinstance(error, UnicodeDecodeError):
+        return not_utf8(str(path), error)
+    if isinstance(error, OSError) and error.errno is not None:
+        return ConfigError(f"cannot read {path}", why=error.strerror or str(error), do="check the file")
+    return ConfigError(
+        f"{path} is damaged, or not what its name says", why=one_line(error), do="download or copy it again"
+    )
+
+
+def not_utf8(where: str, error: UnicodeError) -> ConfigError:
+    why = f"byte {error.start}: {error.reason}" if isinstance(error, UnicodeDecodeError) else one_line(error)
+    return ConfigError(
+        f"{where} is not UTF-8 text", why=why,
+        do="save it as UTF-8; if it is Latin-1: iconv -f WINDOWS-1252 -t UTF-8 OLD > NEW",
+    )
+
+
+def _looks_like_utf16(start: bytes) -> bool:
+    zeros = sorted((start[0::2].count(0), start[1::2].count(0)))
+    return zeros[0] == 0 and zeros[1] > len(start) / 4

@@ -1,0 +1,181 @@
+"""Rows of JSON files: one object a line, or a list of objects, whatever the file's name says. One row is in memory at a
+time."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+import re
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from swarm.data.files.file_content import not_utf8, open_utf8
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_rows import Pick, Row
+from swarm.data.files.limits import MAX_ROW_BYTES, too_large
+from swarm.data.text.row_formats import OtherFormat
+from swarm.errors import ConfigError
+
+DO = "a file has one JSON object a line, or one list of objects"
+CHARS_AT_ONCE = 2**20
+_GAP = re.compile(r"[\s,]*(```\w*[\s,]*)?")
+_NO_ROW = re.compile(rb"\s*(\Z|#|//|```)")
+"""an empty line, a comment, or the code fence around rows that were copied from Markdown"""
+_SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
+"""the beginning of a file whose values take several lines"""
+_Values = Iterator[tuple[str, int, Any]]
+
+
+def read_json(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+    """Empty lines are numbered and left out. Raises ConfigError for a list that is damaged from some row on, and the
+    errors of `open_utf8`."""
+    picked: tuple[Sequence[str], Sequence[str]] | None = None
+
+    def pick_if_new(fields: Sequence[str], where: str) -> Sequence[str]:
+        """A row may have optional keys, such as `system`, that the one before it lacks."""
+        nonlocal picked
+        if picked is None or picked[0] != fields:
+            picked = fields, pick(fields, where)
+        return picked[1]
+
+    with open_utf8(path) as lines:
+        start = lines.peek().lstrip()
+        values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, place)
+        for where, number, value in values if place.row else _unwrap(values, path, pick_if_new, place):
+            try:
+                if isinstance(value, ConfigError):
+                    raise value
+                fields = list(value) if isinstance(value, dict) else [f"none, it is a {type(value).__name__}"]
+                pick_if_new(fields, where)
+            except ConfigError as error:
+                yield where, number, error
+            else:
+                yield where, number, value
+
+
+def _unwrap(values: _Values, path: Path, pick: Pick, place: FilePlace) -> _Values:
+    """The values, or the rows inside the first one where that is a whole table."""
+    first = list(islice(values, 1))
+    rows = _rows_inside(first[0][2], pick) if first and isinstance(first[0][2], dict) else None
+    if rows is None:
+        yield from chain(first, values)
+        return
+    others = (_rows_inside(value, pick) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
+    for number, row in enumerate(chain(rows, chain.from_iterable(others))):
+        place.row = place.offset = 0  # reading cannot resume inside a value
+        yield f"{path}, row {number}", number, row
+
+
+def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
+    """Of {"data": [row, ..]}, of {id: row}, and of pandas' default, {column: {index: value}}."""
+    columns = list(table.values())
+    are_objects = bool(columns) and all(isinstance(column, dict) and column for column in columns)
+    if are_objects and all(key.isdigit() for column in columns for key in column):
+        return [{name: column.get(index) for name, column in table.items()} for index in columns[0]]
+    if _is_row(table, pick):
+        return None
+    if isinstance(table.get("columns"), list) and isinstance(table.get("data"), list):  # pandas' orient="split"
+        names = [str(name) for name in table["columns"]]
+        return [dict(zip(names, row, strict=False)) if isinstance(row, list) else row for row in table["data"]]
+    lists = [column for column in columns if isinstance(column, list) and column and isinstance(column[0], dict)]
+    if len(lists) == 1 and _is_row(lists[0][0], pick):
+        return lists[0]
+    return columns if are_objects and _is_row(columns[0], pick) else None
+
+
+def _is_row(value: dict[str, Any], pick: Pick) -> bool:
+    try:
+        pick(list(value), "")
+    except ConfigError as error:
+        return isinstance(error, OtherFormat)
+    return True
+
+
+def _read_lines(path: Path, lines: io.BufferedReader, place: FilePlace) -> _Values:
+    place.skip_to(lines)
+    while line := lines.readline(MAX_ROW_BYTES + 1):
+        number, size, rest = place.row, len(line), line
+        while size > MAX_ROW_BYTES and not rest.endswith(b"\n") and (rest := lines.readline(CHARS_AT_ONCE)):
+            size += len(rest)
+        place.row, place.offset = number + 1, place.offset + size
+        where = f"{path}, line {number + 1}"
+        if size > MAX_ROW_BYTES:
+            yield where, number, too_large(where, MAX_ROW_BYTES, do=DO)
+        elif not _NO_ROW.match(line):
+            yield where, number, _parse_line(line, where)
+
+
+def _parse_line(line: bytes, where: str) -> Any:
+    try:
+        return json.loads(line.decode().removeprefix("\ufeff").rstrip(",\r\n"))  # joined files keep their marks
+    except UnicodeDecodeError as error:
+        return not_utf8(where, error)
+    except (ValueError, RecursionError) as error:
+        return ConfigError(f"{where} is not JSON", why=str(error), do=DO)
+
+
+def _read_list(path: Path, stream: io.BufferedReader) -> _Values:
+    """Objects in brackets, or one after the other over several lines. Those before a damage are read."""
+    text, number = _JsonText(stream), 0
+    has_brackets = text.take("[")
+    while text.next_character() not in ("", "]"):
+        where = f"{path}, row {number}"
+        yield where, number, text.next_value(where)
+        number += 1
+    if has_brackets != text.take("]") or text.next_character():
+        raise ConfigError(f"{path} does not end with its list", why=f"after row {number} comes more, or nothing", do=DO)
+
+
+class _JsonText:
+    """A window on a stream of JSON values, which grows only while a value does not fit."""
+
+    def __init__(self, stream: io.BufferedReader) -> None:
+        self._stream, self._utf8 = stream, codecs.getincrementaldecoder("utf-8")("surrogateescape")
+        self._text, self._at, self._decoder = "", 0, json.JSONDecoder()
+
+    def next_character(self) -> str:
+        """The next one after white space, commas and a code fence; empty at the end."""
+        while True:
+            gap = _GAP.match(self._text, self._at)
+            assert gap is not None
+            self._at = gap.end()
+            if self._at < len(self._text) or not self._read_more():
+                return self._text[self._at : self._at + 1]
+
+    def take(self, character: str) -> bool:
+        is_next = self.next_character() == character
+        self._at += is_next
+        return is_next
+
+    def next_value(self, where: str) -> Any:
+        """The value, or a ConfigError for one that is not UTF-8. Raises ConfigError if reading cannot go on."""
+        while True:
+            try:
+                value, end = self._decoder.raw_decode(self._text, self._at)
+            except (ValueError, RecursionError) as error:
+                is_cut = isinstance(error, json.JSONDecodeError) and (
+                    error.msg.startswith("Unterminated") or error.pos > len(self._text) - 16
+                )
+                if is_cut and len(self._text) - self._at > MAX_ROW_BYTES:
+                    raise too_large(where, MAX_ROW_BYTES, do=DO) from None
+                if not (is_cut and self._read_more()):
+                    raise ConfigError(f"{where} is not JSON", why=getattr(error, "msg", str(error)), do=DO) from None
+                continue
+            if end == len(self._text) and self._read_more():  # a number may go on
+                continue
+            source, self._at = self._text[self._at : end], end
+            try:
+                source.encode()
+            except UnicodeEncodeError:
+                return not_utf8(where, UnicodeError("it has bytes of another encoding"))
+            return value
+
+    def _read_more(self) -> bool:
+        held = len(self._text) - self._at
+        more = self._stream.read(max(CHARS_AT_ONCE, min(held, MAX_ROW_BYTES - held)))
+        if more:
+            self._text, self._at = self._text[self._at :] + self._utf8.decode(more), 0
+        return bool(more)

@@ -1,0 +1,260 @@
+"""The files of this machine that a run reads, with names that do not depend on where they are kept.
+
+Whoever starts a run has chosen its patterns, and they may lead anywhere. To everybody else the run comes from the
+network, and its text travels to other peers. There only files count that lie below a folder which the machine's owner
+has named, or the one file that he or she has named. Credentials and the like are left out (files/file_filter.py).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice, takewhile
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
+from swarm.data.files.file_patterns import EVERYTHING_BELOW, match_paths, split_pattern
+from swarm.errors import ConfigError
+from swarm.units import format_bytes, printable
+
+FROM_NETWORK = "the run comes from the network"
+MAX_PATTERNS_SHOWN = 3
+MAX_FILES = 1_000_000
+"""files and folders that one pattern may match"""
+
+
+class LocalFiles:
+    """Finds the files that the patterns of a run match, wherever they are."""
+
+    may_replace_hub = True
+    """whether `hub` may name a folder of this machine"""
+    _if_none = "check `files` in the run config"
+    _to_include = "to read them, use --all-files, or all_files: true in the run config"
+    _waived_if_empty = frozenset({Exclusion.IGNORED, Exclusion.IGNORED_ABOVE, Exclusion.OUTSIDE})
+    """A folder in which every file is ignored by git, or is a link, was named for those files."""
+
+    def __init__(self) -> None:
+        self._sizes: dict[Path, int] = {}
+
+    def problem(self) -> ConfigError | None:
+        """Why the text of the run may not be read; None: it may."""
+        return None
+
+    def find(
+        self, patterns: Sequence[str], *, all_files: bool = False, warn: Callable[[str], None] = lambda text: None
+    ) -> list[tuple[str, Path]]:
+        """(name, path) of each file that matches a pattern, once, sorted by name.
+
+        `patterns`: files, folders with all files in them and below, or glob patterns (`**` matches subfolders, `~` is
+        the user's folder). A file's name is its path from the folder, or from the fixed part of its pattern, so that
+        peers who keep the same files in different folders agree on it.
+        Credentials, dependencies, what .gitignore names and links that lead outside are left out, and `warn` is told,
+        unless the file itself is named or the run has `all_files`.
+        Raises ConfigError for a pattern that matches nothing."""
+        found: dict[Path, tuple[str, Path]] = {}
+        for pattern in patterns:
+            top, matches, excluded = self._select(pattern, all_files=all_files)
+            readable = {path: path.resolve() for path in matches}
+            if excluded and not readable:
+                raise ConfigError(
+                    f"every file that matches {pattern!r} is left out", why=describe_excluded(excluded),
+                    do=self._to_include,
+                )
+            if excluded:
+                warn(f"left out {describe_excluded(excluded)}; {self._to_include}")
+            if not readable:
+                raise ConfigError(
+                    f"no file matches {pattern!r}",
+                    why=f"looked for {printable(str(Path(*self._locate(pattern))))}", do=self._if_none,
+                )
+            real_top = top.resolve()
+            names = {path: path.relative_to(top) for path in readable}
+            # a file that links lead to as well has its own name, and not the one of a link
+            for path in sorted(readable, key=lambda path: (readable[path] != real_top / names[path], path)):
+                found.setdefault(readable[path], (names[path].as_posix(), path.absolute()))
+        files = sorted(found.values())
+        self.count(path for _, path in files)
+        return files
+
+    def find_folder(self, name: str) -> Path | None:
+        """The folder of this name; None where there is none."""
+        path = Path(*self._locate(name))
+        return path if path.is_dir() else None
+
+    def may_read(self, path: Path) -> bool:
+        """Whether this is a file that the run may read."""
+        return os.path.isfile(path)
+
+    def may_enter(self, folder: Path) -> bool:
+        """Whether files may be sought in this folder."""
+        return True
+
+    def count(self, paths: Iterable[Path]) -> None:
+        """Count these files in the summary."""
+        self._sizes |= {path.absolute(): path.stat().st_size for path in paths}
+
+    def found(self) -> dict[Path, int]:
+        """The size of each file that was found so far."""
+        return dict(self._sizes)
+
+    def summary(self) -> str:
+        """How many files were found, where, and their size; empty where there were none."""
+        if not self._sizes:
+            return ""
+        count, home = len(self._sizes), Path.home().resolve()
+        folder = Path(os.path.commonpath([path.parent for path in self._sizes]))
+        where = Path("~", folder.relative_to(home)) if folder.is_relative_to(home) else folder
+        size = format_bytes(sum(self._sizes.values()))
+        return f"{count:,} file{'' if count == 1 else 's'} in {printable(str(where))}, {size}"
+
+    def _select(self, pattern: str, *, all_files: bool) -> tuple[Path, list[Path], dict[str, Exclusion]]:
+        """(the folder from which names count, the files to read, what is left out)"""
+        folder = self._filtered_folder(pattern, all_files=all_files)
+        if folder is None:
+            return *self._match_files(pattern, self.may_enter), {}
+
+        def select(chosen: FileFilter) -> tuple[Path, list[Path], dict[str, Exclusion]]:
+            top, matches = self._match_files(pattern, lambda path: self.may_enter(path) and chosen.allows_folder(path))
+            return top, list(filter(chosen.allows_file, matches)), chosen.excluded
+
+        top, matches, excluded = select(FileFilter(folder))
+        if matches or self._waived_if_empty.isdisjoint(excluded.values()):
+            return top, matches, excluded
+        return select(FileFilter(folder, waived=self._waived_if_empty))
+
+    def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
+        """The folder below which files are filtered; None if all that match are read."""
+        root, inner = self._locate(pattern)
+        if all_files or self.may_read(Path(root, inner)):
+            return None
+        return self.find_folder(pattern) or Path(root, split_pattern(inner)[0])
+
+    def _match_files(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, list[Path]]:
+        top, matches = self._match(pattern, may_enter)
+        paths = list(islice(matches, MAX_FILES + 1))
+        if len(paths) > MAX_FILES:
+            raise ConfigError(
+                f"{pattern!r} matches more than {MAX_FILES:,} files", why="every peer lists them at each start",
+                do="name a smaller folder, or join the files into .jsonl files with one text per line",
+            )
+        return top, list(filter(self.may_read, paths))
+
+    def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
+        """(the folder from which names count, all that matches)"""
+        root, inner = self._locate(pattern)
+        path = Path(root, inner)
+        if self.may_read(path):  # checked first: names of files may have brackets and stars
+            return path.parent, [path]
+        if self.find_folder(pattern) is not None:
+            return path, match_paths(path, EVERYTHING_BELOW, may_enter)
+        fixed, rest = split_pattern(inner)
+        return Path(root, fixed), match_paths(Path(root, fixed), rest, may_enter) if rest else []
+
+    def _locate(self, pattern: str) -> tuple[str, str]:
+        """(folder, the pattern from there on)"""
+        return "", os.path.expanduser(pattern)
+
+
+class FilesBelow(LocalFiles):
+    """Finds the files that the patterns of a run match below one folder. Links that lead out of it do not count.
+
+    A pattern that leads into the folder is taken as it is. Otherwise the folder takes the place of the one that all
+    patterns of the run share: with ~/notes, `~/letters/**/*.txt` means ~/notes/**/*.txt. If the run names a single
+    file, such as chats.jsonl, and the folder has none of this name, its files with the same ending are taken."""
+
+    may_replace_hub = False
+    _if_none = "put the text there, or name another folder: --data FOLDER"
+    _to_include = "to read them, name the file or its own folder with --data"
+    _waived_if_empty = frozenset({Exclusion.IGNORED_ABOVE})
+
+    def __init__(
+        self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK, all_files: bool = False
+    ) -> None:
+        """`folder`: or the only file; None: the owner has not named any, and no file may be read. `origin`: why the
+        owner is asked. `all_files`: nothing below the folder is left out."""
+        super().__init__()
+        named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
+        self._only = named if named is not None and named.is_file() else None
+        self._folder = named if named is None or self._only is None else named.parent
+        self._origin, self._all_files = origin, all_files
+        self._patterns = [p for source in run.named_sources().values() if source.hub is None for p in source.files]
+        names_by_depth = zip(*map(_folder_names, self._patterns), strict=False)
+        self._num_shared = sum(1 for _ in takewhile(lambda names: len(set(names)) == 1, names_by_depth))
+
+    def problem(self) -> ConfigError | None:
+        if not self._patterns or (self._folder is not None and self._folder.is_dir()):
+            return None
+        if self._folder is not None:
+            return no_such_folder(self._folder)
+        shown = [printable(pattern, max_chars=100) for pattern in self._patterns[:MAX_PATTERNS_SHOWN]]
+        if len(self._patterns) > len(shown):
+            shown.append(f"{len(self._patterns) - len(shown)} more")
+        return ConfigError(
+            "this run trains on text files, and you have not said which of yours it may read",
+            why=f"it asks for {', '.join(shown)}. You decide, because {self._origin}, and peers that hold later parts "
+            "of the model can read the text",
+            do="name a folder, and nothing outside it is read: --data FOLDER. Only peers with fragment 0 read text, so "
+            "you can also hold others (--fragments A:B), or only help people to connect (--role rendezvous)",
+        )
+
+    def may_read(self, path: Path) -> bool:
+        is_named = self._only is None or path.resolve() == self._only.resolve()
+        return super().may_read(path) and is_named and self._is_inside(path)
+
+    def may_enter(self, folder: Path) -> bool:
+        return self._is_inside(folder)
+
+    def find_folder(self, name: str) -> Path | None:
+        path = super().find_folder(name)
+        return path if path is not None and self._is_inside(path) else None
+
+    def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
+        """Only the owner can turn the filter off. The run cannot, neither by `all_files` nor by naming a file."""
+        return None if self._all_files or self._only is not None else self._folder
+
+    def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
+        top, matches = super()._match(pattern, may_enter)
+        found, ending = list(islice(filter(self.may_read, matches), MAX_FILES + 1)), Path(pattern).suffix
+        if not found and self._only is not None and len(self._patterns) == 1:
+            return self._only.parent, [self._only]
+        is_one_file = len(self._patterns) == 1 and ending and not split_pattern(pattern)[1]
+        if found or self._folder is None or not is_one_file or self._leads_inside(pattern):
+            return top, found
+        return self._folder, match_paths(self._folder, f"*{ending}", may_enter)
+
+    def _leads_inside(self, pattern: str) -> bool:
+        full = os.path.abspath(os.path.expanduser(pattern))
+        return self._folder is not None and split_pattern(full)[0].is_relative_to(self._folder)
+
+    def _is_inside(self, path: Path) -> bool:
+        return self._folder is not None and path.resolve().is_relative_to(self._folder.resolve())
+
+    def _locate(self, pattern: str) -> tuple[str, str]:
+        problem = self.problem()
+        if problem is not None:
+            raise problem
+        assert self._folder is not None
+        if self._leads_inside(pattern):
+            return str(self._folder), os.path.relpath(os.path.expanduser(pattern), self._folder)
+        return str(self._folder), str(Path(*_names(pattern)[self._num_shared :]))
+
+
+def no_such_folder(folder: Path) -> ConfigError:
+    return ConfigError(
+        f"there is no folder {folder}", why="--data is the folder, or the file, with the text that the run may read",
+        do="check the path, or name another folder: --data FOLDER",
+    )
+
+
+def _names(pattern: str) -> tuple[str, ...]:
+    """The names in a pattern's path below ~, / or the current folder, which `..` does not leave."""
+    return Path(os.path.normpath("/" + pattern.removeprefix("~"))).parts[1:]
+
+
+def _folder_names(pattern: str) -> tuple[str, ...]:
+    """Those of the folder that a pattern begins with. Its last name is a file's if it has an ending, and not a version,
+    as in "tasks-2.8"."""
+    fixed, rest = split_pattern(str(Path(*_names(pattern))))
+    is_file = not rest and fixed.suffix[1:2].isalpha()
+    return (fixed.parent if is_file else fixed).parts

@@ -1,0 +1,123 @@
+"""Documents of a text file. A file is one document; a `.txt` file may have several, with a line `<|endoftext|>` between
+them, as TinyStories is published."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+
+from swarm.data.base.sample import Sample
+from swarm.data.files.file_content import ending, not_utf8, open_utf8
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.text_parts import split_text
+from swarm.errors import ConfigError
+
+TXT = ".txt"
+SEPARATOR = b"<|endoftext|>"
+ONLY = -1
+"""the row of a place in a file that is one document"""
+BYTES_AT_ONCE = 2**20
+SEPARATOR_SOUGHT_BYTES = 2**28
+LONGEST, LONGEST_PART = 2**25, 2**22
+"""a document of more bytes comes in parts of so many characters, longer than any novel. Of a stream, in which several
+are in memory, one that is longer than a part does"""
+CONVERTERS = {
+    ".odt": "pandoc", ".epub": "pandoc", ".rtf": "pandoc", ".zip": "unzip", ".doc": "libreoffice --convert-to txt",
+    ".xls": "libreoffice --convert-to csv", ".ods": "libreoffice --convert-to csv",
+}  # fmt: skip
+"""what makes text of a file of this type"""
+
+
+def read_documents(path: Path, name: str, place: FilePlace, *, is_streamed: bool) -> Iterator[Sample | ConfigError]:
+    """The documents of a file, or what is wrong with one. The only one has the name of the file, several are numbered.
+    The parts of a long one have the same name.
+
+    Line ends stay as they are, so that all systems see the same text.
+    Raises ConfigError for a file that is not text, and the errors of `open_utf8`."""
+    converter = CONVERTERS.get(ending(path))
+    if converter is not None:
+        raise ConfigError(f"{path} is not plain text", do=f"convert it, for example with {converter}")
+    with open_utf8(path) as text:
+        if b"\0" in text.peek():  # before a film is read into memory
+            raise _has_zeros(str(path))
+        place.skip_to(text)
+        held, may_separate, is_numbered = bytearray(), ending(path) == TXT, place.row > 0
+        longest = limit = LONGEST_PART if is_streamed else LONGEST
+        for line in _lines(text, may_separate=may_separate):
+            if may_separate and line.strip() == SEPARATOR:
+                place.offset += len(held) + len(line)
+                place.row += 1
+                yield _document(held.rstrip(b"\r\n"), place.row - 1, name, path)
+                held.clear()
+                limit = longest
+                continue
+            held += line
+            if len(held) > limit:
+                *parts, rest = _split(held)
+                if parts and place.row == 0 and not is_numbered:
+                    is_numbered = may_separate and _has_separator(path)
+                    place.row = 0 if is_numbered else ONLY
+                held[:], limit = rest, LONGEST_PART
+                for part in parts:
+                    place.offset += len(part)
+                    yield _document(part, place.row, name, path)
+    is_resumed, place.offset = place.offset > 0, place.offset + len(held)
+    if place.row in (0, ONLY):
+        if held or not is_resumed:
+            yield _document(held, ONLY, name, path)
+    elif held.strip():
+        yield _document(held.rstrip(b"\r\n"), place.row, name, path)
+
+
+def is_long_document(path: Path) -> bool:
+    """Whether a text file begins with a document that a stream gets in parts."""
+    try:
+        if path.stat().st_size < LONGEST:
+            return False
+        with open_utf8(path) as text:
+            return SEPARATOR not in text.read(LONGEST_PART)
+    except (OSError, UnicodeError, ConfigError):  # reading it will say so
+        return False
+
+
+def _lines(text: IO[bytes], *, may_separate: bool) -> Iterator[bytes]:
+    """Lines, but many at a time where none of them separates documents."""
+    while block := text.read(BYTES_AT_ONCE) + text.readline(BYTES_AT_ONCE):
+        yield from io.BytesIO(block) if may_separate and SEPARATOR in block else [block]
+
+
+def _has_separator(path: Path) -> bool:
+    """Near its beginning, so that training need not wait until a very long file is read to its end."""
+    with open_utf8(path) as text:
+        read = 0
+        for line in _lines(text, may_separate=True):
+            read += len(line)
+            if line.strip() == SEPARATOR or read > SEPARATOR_SOUGHT_BYTES:
+                return line.strip() == SEPARATOR
+    return False
+
+
+def _split(text: bytearray) -> list[bytes]:
+    """Parts of a text whose last character may not be complete yet."""
+    whole = text.decode("utf-8", "surrogateescape")
+    parts = split_text(whole, LONGEST_PART) if len(whole) > LONGEST_PART + 4 else [whole]
+    return [part.encode("utf-8", "surrogateescape") for part in parts]
+
+
+def _document(text: bytes | bytearray, number: int, name: str, path: Path) -> Sample | ConfigError:
+    """A document or a part of one, by its number in the file."""
+    where = str(path)
+    if number != ONLY:
+        text, name, where = text.lstrip(b"\r\n"), f"{name}#{number}", f"{path}, document {number}"
+    if 0 in text:
+        return _has_zeros(where)
+    try:
+        return Sample(name, text.decode())
+    except UnicodeDecodeError as error:
+        return not_utf8(where, error)
+
+
+def _has_zeros(where: str) -> ConfigError:
+    return ConfigError(f"{where} is not text", why="it has NUL bytes, as pictures and programs do")

@@ -1,0 +1,1 @@
+"""Data sources: files and hub data sets as shards of samples, and their held-out split."""

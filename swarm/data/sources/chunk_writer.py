@@ -1,0 +1,209 @@
+"""Reads the files of a run and writes their samples as the chunks of a shared text.
+
+Samples are shuffled over all chunks, so that each chunk is a fair sample even of a sorted file. They wait in a
+temporary file meanwhile, and memory holds 12 bytes for each. The same files and run give the same chunks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import tempfile
+from array import array
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import IO
+
+from swarm.config import RunConfig, SourceConfig
+from swarm.data.base.sample import Sample
+from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.text_parts import split_text
+from swarm.data.shared.chunk_store import (
+    MANIFEST_FILE,
+    ChunkStore,
+    encode_sample,
+    no_room_for_text,
+    write_chunk,
+    write_private,
+)
+from swarm.data.shared.manifest import (
+    MAX_CHUNK_BYTES,
+    MAX_CHUNKS,
+    MAX_FILE_DIGESTS,
+    SharedSource,
+    TextChunk,
+    TextManifest,
+    file_sources,
+)
+from swarm.data.sources.held_out_split import split_samples
+from swarm.data.sources.shards import Shard, find_shards
+from swarm.errors import ConfigError
+from swarm.units import format_bytes, printable
+
+TEXT_CHUNK_BYTES = 2**19
+"""less than a second's work for a tokenizer, and about two seconds on a line of 1 Mbit/s"""
+HELD_OUT_BYTES = 2**20
+"""of a source. A larger held-out part is sampled, and the rest of it is neither shared nor trained on"""
+PIECE_CHARS = 2**16
+"""longer documents are cut, so that they are spread over the chunks"""
+
+
+def write_shared_text(
+    run: RunConfig, folder: Path, *, files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None,
+    on_file: Callable[[str], None] = lambda name: None,
+) -> str:
+    """Write the run's files to `folder` as chunks, and return the run's `text_digest`. `on_file` gets the name of each
+    file that has given any text. Raises ConfigError and DiskFull."""
+    sources = {}
+    for name, source in file_sources(run).items():
+        shards = find_shards(source, files=files, warn=warn, patterns_together=run.data is not None)
+        found = _write_source(folder, shards, source, key=f"{run.seed}/{name}", on_file=on_file)
+        if found is None:
+            raise ConfigError(
+                f"the source {name!r} holds nothing to train on", why="every document is empty or held out",
+                do="check its files, or hold less of it out (held_out_percent)",
+            )
+        sources[name] = found
+    return _write_manifest(folder, TextManifest(sources=sources))
+
+
+def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]], shared: ChunkStore) -> str:
+    """The same for the text that a peer adds to a shared one, by source. Nothing of it is held out. Copies of shared
+    files and of held-out samples are left out, since training on those would spoil the measurements of all peers."""
+    sources = {}
+    for name, found in shards.items():
+        known = {(sample.prompt, sample.text) for sample in shared.held_out(name) or []}
+        copies = set(shared.manifest.sources[name].files)
+        with _Spool(folder) as train:
+            for shard in found:
+                if _file_digest(shard.samples()) not in copies:
+                    for sample in shard.samples():
+                        if sample.text and (sample.prompt, sample.text) not in known:
+                            train.add(sample)
+            if len(train):
+                sources[name] = SharedSource(train=train.write_chunks(f"{run.seed}/{name}"), samples=len(train))
+    return _write_manifest(folder, TextManifest(sources=sources))
+
+
+def _write_source(
+    folder: Path, shards: list[Shard], source: SourceConfig, *, key: str, on_file: Callable[[str], None]
+) -> SharedSource | None:
+    digests: dict[int, str] = {}
+
+    def reader(number: int) -> Callable[[], Iterator[Sample]]:
+        def read() -> Iterator[Sample]:
+            digest, has_text = hashlib.sha256(), False
+            for sample in shards[number].samples():
+                digest.update(_content(sample))
+                has_text |= bool(sample.text)
+                yield sample
+            if has_text:
+                digests[number] = digest.hexdigest()[:16]
+
+        return read
+
+    with _Spool(folder) as train, _Spool(folder) as held_out:
+        for found in split_samples([*map(reader, range(len(shards)))], held_out_percent=source.held_out_percent):
+            (held_out if found.is_held_out else train).add(found.sample)
+        if not len(train):
+            return None
+        for number in sorted(digests):
+            on_file(shards[number].name)
+        return SharedSource(
+            train=train.write_chunks(key), held_out=held_out.write_sample(key), samples=len(train),
+            files=sorted(set(digests.values()))[:MAX_FILE_DIGESTS],
+        )
+
+
+def _content(sample: Sample) -> bytes:
+    return f"{sample.prompt}\0{sample.text}\0".encode("utf-8", "replace")
+
+
+def _file_digest(samples: Iterable[Sample]) -> str:
+    digest = hashlib.sha256()
+    for sample in samples:
+        digest.update(_content(sample))
+    return digest.hexdigest()[:16]
+
+
+def _write_manifest(folder: Path, manifest: TextManifest) -> str:
+    if len(manifest.chunks) > MAX_CHUNKS:
+        raise _too_much_text()
+    content = manifest.model_dump_json().encode()
+    write_private(folder / MANIFEST_FILE, content)
+    return hashlib.sha256(content).hexdigest()
+
+
+def _too_much_text() -> ConfigError:
+    return ConfigError(
+        "there is too much text to share", why=f"the limit is {format_bytes(MAX_CHUNKS * TEXT_CHUNK_BYTES)}",
+        do="share a part of it, or put it on the Hugging Face hub and name the data set in the run file",
+    )
+
+
+class _Spool:
+    """Samples in a temporary file, to be written as chunks in another order. A context manager."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._ends = folder, array("Q", [0])
+        self._file: IO[bytes]
+
+    def __enter__(self) -> _Spool:
+        try:
+            self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._file = tempfile.TemporaryFile(dir=self._folder, buffering=0)
+        except OSError as error:
+            raise no_room_for_text(self._folder, error) from None
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+
+    def __len__(self) -> int:
+        return len(self._ends) - 1
+
+    def add(self, sample: Sample) -> None:
+        for piece in [sample.text] if sample.prompt else split_text(sample.text, PIECE_CHARS):
+            # Names and tasks are file names. Training needs only to tell tasks apart.
+            task = hashlib.sha256(sample.task.encode("utf-8", "replace")).hexdigest()[:8] if sample.task else ""
+            line = encode_sample(sample._replace(name="", text=piece, task=task))
+            if len(line) > MAX_CHUNK_BYTES - HELD_OUT_BYTES:
+                raise ConfigError(
+                    f"{printable(sample.name)} is too long to share", why=f"it has {format_bytes(len(line))}",
+                    do="divide it into several rows, or leave it out",
+                )
+            try:
+                written = 0
+                while written < len(line):
+                    written += self._file.write(line[written:])
+            except OSError as error:
+                raise no_room_for_text(self._folder, error) from None
+            self._ends.append(self._ends[-1] + len(line))
+
+    def write_chunks(self, key: str) -> list[TextChunk]:
+        """All samples in a random order, in chunks of about equal size."""
+        count = math.ceil(self._ends[-1] / TEXT_CHUNK_BYTES)
+        if count > MAX_CHUNKS:
+            raise _too_much_text()
+        chunks, content, target = [], bytearray(), self._ends[-1] / count
+        for index in shuffled_numbers(len(self), seeded_rng(key, "chunks")):
+            content += self._line(int(index))
+            if len(content) >= target:
+                chunks.append(write_chunk(self._folder, bytes(content)))
+                content.clear()
+        return [*chunks, write_chunk(self._folder, bytes(content))] if content else chunks
+
+    def write_sample(self, key: str) -> TextChunk | None:
+        """One chunk with as many samples as fit, drawn at random and kept in their order. None if there are none."""
+        chosen, size = [], 0
+        for index in map(int, shuffled_numbers(len(self), seeded_rng(key, "held out"))):
+            if size >= HELD_OUT_BYTES:
+                break
+            chosen.append(index)
+            size += self._ends[index + 1] - self._ends[index]
+        return write_chunk(self._folder, b"".join(map(self._line, sorted(chosen)))) if chosen else None
+
+    def _line(self, index: int) -> bytes:
+        return os.pread(self._file.fileno(), self._ends[index + 1] - self._ends[index], self._ends[index])

@@ -1,0 +1,93 @@
+"""The samples of one file of this machine, read by its type: rows of tables and JSON, documents of text, or tasks."""
+
+from __future__ import annotations
+
+import contextlib
+import csv
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from swarm.config import SourceConfig
+from swarm.data.base.sample import Sample
+from swarm.data.files.csv_rows import read_csv
+from swarm.data.files.file_content import begins_with, ending, explain
+from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_rows import Pick, Row, read_tables
+from swarm.data.files.json_rows import read_json
+from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
+from swarm.data.files.task_files import JSON_READERS
+from swarm.data.files.text_documents import read_documents
+from swarm.data.text.cell_values import Note, ignore_note
+from swarm.data.text.row_formats import Columns, find_columns, to_sample
+from swarm.errors import ConfigError
+
+JSON, JSON_LINES = ".json", ".jsonl"
+ROW_READERS: dict[str, Callable[[Path, Pick, FilePlace], Iterator[Row]]] = {
+    JSON_LINES: read_json, ".ndjson": read_json, JSON: read_json, ".csv": read_csv, ".tsv": read_csv,
+    ".parquet": read_tables, ".arrow": read_tables, ".xlsx": read_workbook,
+}  # fmt: skip
+"""type of file -> how its rows are read; each may be packed. Any other file is text"""
+
+
+def read_samples(
+    path: Path, name: str, source: SourceConfig, place: FilePlace | None = None, note: Note = ignore_note
+) -> Iterator[Sample | ConfigError]:
+    """Each sample of a file from `place` on, or what is wrong with it. `name`: the file's, from which its samples are
+    named. `note` is told of each part of a row that is not learnt.
+
+    Raises ConfigError for a file that cannot be read, or not to its end."""
+    place = place or FilePlace()
+    try:
+        kind = ending(path)
+        if not kind and begins_with(path, b'{"'):
+            kind = JSON_LINES
+        if kind == JSON and source.format in JSON_READERS and _is_own_structure(path, source):
+            yield from JSON_READERS[source.format](path)
+        elif kind in ROW_READERS:
+            yield from _read_rows(ROW_READERS[kind], path, name, source, place, note)
+        elif source.format == "text" and kind in EXTRACTORS:
+            yield Sample(name, extract_text(path))
+        elif source.format == "text":
+            yield from read_documents(path, name, place, is_streamed=source.streaming)
+        else:
+            raise ConfigError(
+                f"{path} has no rows", why=f"the format {source.format} needs them, and {kind or 'this'} is text",
+                do=f"name files of these types: {', '.join(ROW_READERS)}",
+            )
+    except (OSError, UnicodeError, csv.Error) as error:
+        raise explain(path, error) from None
+
+
+def _is_own_structure(path: Path, source: SourceConfig) -> bool:
+    """Whether a .json file has the structure of its format (task_files.py), and not rows."""
+    if begins_with(path, b"["):
+        return False
+    if source.format == "cot":
+        with contextlib.suppress(ConfigError):
+            rows = _read_rows(read_json, path, path.name, source, FilePlace(), ignore_note)
+            return not isinstance(next(rows, None), Sample)
+    return True
+
+
+def _read_rows(
+    read: Callable[[Path, Pick, FilePlace], Iterator[Row]], path: Path, name: str, source: SourceConfig,
+    place: FilePlace, note: Note,
+) -> Iterator[Sample | ConfigError]:
+    columns: Columns | None = None
+
+    def pick(fields: Sequence[str], where: str) -> list[str]:
+        nonlocal columns
+        columns = find_columns(
+            source.format, fields, where, text_field=source.text_field, prompt_field=source.prompt_field
+        )
+        return columns.names()
+
+    for where, number, row in read(path, pick, place):
+        if isinstance(row, ConfigError):
+            yield row
+            continue
+        assert columns is not None
+        try:
+            yield to_sample(columns, row, where, name=f"{name}#{number}", task=name, note=note)
+        except ConfigError as error:
+            yield error

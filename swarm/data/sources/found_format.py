@@ -1,0 +1,95 @@
+"""The format of sources whose run file does not say it, found from the columns of their rows.
+
+It is written into the run config before the run starts, so that all peers agree on it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from pathlib import Path
+
+from swarm.config import RunConfig, SourceConfig
+from swarm.data.base.sample import Sample
+from swarm.data.files.file_content import ending
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.file_samples import ROW_READERS, read_samples
+from swarm.data.sources.shards import find_paths, find_shards
+from swarm.data.text.row_formats import MissingColumn, OtherFormat
+from swarm.errors import ConfigError, SwarmError
+
+FILES_PROBED, ROWS_PROBED = 32, 20
+_ABOUT_THE_DATA = re.compile(r"(readme|licen[cs]e|notice|changelog|citation|dataset_infos?)([._-].*)?|chat\.html", re.I)
+_Reading = tuple[str, str]
+"""(format, text_field)"""
+
+
+def with_found_formats(run: RunConfig) -> RunConfig:
+    """The run with the format of each source, and with the column of its text if only one can hold it. `data` that
+    holds no text becomes a source. Files that are missing or wrong are no error here: who reads them will say it."""
+    found = {name: _with_found_format(source) for name, source in run.named_sources().items()}
+    if found == run.named_sources():
+        return run
+    first = next(iter(found.values()))
+    if run.data is not None and first.format == "text":
+        return replace(run, data=replace(run.data, text_field=first.text_field))
+    return replace(run, data=None, sources=found)
+
+
+def _with_found_format(source: SourceConfig) -> SourceConfig:
+    if source.format != "text" or source.stdlib:
+        return source
+    try:
+        if source.hub is None:
+            reading = _reading_of_most([path for _, path in find_paths(source, LocalFiles())], source)
+        else:  # only the beginning is fetched
+            shards = find_shards(replace(source, streaming=True))
+            reading = _reading_of(shards[0].samples, source) if shards else None
+    except OtherFormat as other:
+        reading = other.format_name, source.text_field
+    except (SwarmError, OSError):
+        return source
+    return source if reading is None else replace(source, format=reading[0], text_field=reading[1])
+
+
+def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:
+    """The reading that suits the most bytes of the largest files. Files that describe a data set have no say."""
+    sizes = {path: path.stat().st_size for path in paths if not _ABOUT_THE_DATA.fullmatch(path.name)}
+    votes: Counter[_Reading | None] = Counter()
+    tables = [path for path in sizes if ending(path) in ("", *ROW_READERS)]
+    for path in sorted(tables, key=sizes.__getitem__, reverse=True)[:FILES_PROBED]:
+        read = partial(read_samples, path, path.name, replace(source, streaming=True))
+        votes[_reading_of(read, source)] += sizes[path]
+    del votes[None]
+    if votes.keys() - {("text", source.text_field)}:
+        documents = sizes.keys() - {*tables}
+        votes["text", source.text_field] += sum(sizes[path] for path in documents if _is_text(path))
+    return max(votes, key=votes.__getitem__, default=None)
+
+
+def _is_text(path: Path) -> bool:
+    """Pictures beside a table have no say either."""
+    with path.open("rb") as file:
+        return b"\0" not in file.read(1024)
+
+
+def _reading_of(read: Callable[[], Iterator[Sample | ConfigError]], source: SourceConfig) -> _Reading | None:
+    """By the first row that can be read in some way; None if there is none."""
+    problems = []
+    try:
+        for item in islice(read(), ROWS_PROBED):
+            if isinstance(item, Sample):
+                return "text", source.text_field
+            if isinstance(item, OtherFormat):
+                raise item
+            problems.append(item)
+    except OtherFormat as other:
+        return other.format_name, source.text_field
+    except ConfigError as error:
+        problems.append(error)
+    columns = [error.only_candidate for error in problems if isinstance(error, MissingColumn)]
+    return ("text", columns[0]) if columns and columns[0] and source.text_field == "text" else None

@@ -1,0 +1,146 @@
+"""Data sets of the Hugging Face hub, row by row: downloaded, or streamed.
+
+`datasets` 4 and later does not run loading scripts. Data sets that have one are read from the parquet files that the
+hub makes of them (revision refs/convert/parquet). `REPLACED` has advice for the data sets that GPT-JT was trained on.
+
+The library also loads folders, addresses and formats by name ("json", with any files). A data set's card may name any
+files, too. A stranger could so read what is on this machine, and what only this machine can reach.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from datasets import DatasetBuilder, IterableDataset, config, load_dataset_builder
+from datasets.exceptions import DatasetGenerationError, DatasetNotFoundError
+from datasets.packaged_modules import _PACKAGED_DATASETS_MODULES
+from datasets.packaged_modules.parquet.parquet import ParquetConfig
+
+from swarm.config import SourceConfig
+from swarm.data.text.row_formats import find_columns, is_scored_task
+from swarm.errors import ConfigError, one_line
+from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
+from swarm.units import printable
+
+PARQUET = "refs/convert/parquet"
+PILE = "hub: EleutherAI/the_pile_deduplicated (parquet), or monology/pile-uncopyrighted (jsonl.zst)"
+REPLACED = {
+    "the_pile": PILE,
+    "eleutherai/the_pile": PILE,
+    "eleutherai/pile": PILE,
+    "bigscience/p3": f"revision: {PARQUET}, with files: ['*/train/*.parquet'] for all of its tasks, or one subset",
+    "muennighoff/p3": "its split train is one zip of 16.5 GB, which cannot be streamed: unpack it and name `files`",
+    "muennighoff/natural-instructions": f"it loads as it is; or revision: {PARQUET}",
+    "allenai/natural-instructions": "it is a repository of GitHub: clone it and name its folder in `files`",
+    "kaist-ai/cot-collection": f"revision: {PARQUET}",
+    "open-orca/flan": "its chains of thought: files: [cot_fsopt_data/*, cot_zsopt_data/*], format: cot",
+    "ought/raft": f"revision: {PARQUET} and a subset",
+}
+"""hub id in lower case -> what to write in the run file"""
+
+
+def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[str, Any]] | Any]:
+    """The rows of a data set, in parts that can be iterated more than once: one part if it is downloaded, one for each
+    of its files if it is streamed, or if one of them is damaged. The order is the same on every machine.
+
+    A subset of the revision `PARQUET` is a folder with a folder for each split. The library finds only one of them by
+    itself, which is called default.
+
+    Raises ConfigError if there is no such data set, subset or split, if it has a loading script, or if it names files
+    that are not on the hub; NetworkError if the hub cannot be reached.
+    """
+    hub, subset = str(source.hub), source.subset
+    files: list[str] | dict[str, str] | None = source.files or None
+    if source.revision == PARQUET and subset is not None and not files:
+        files = converted_files(subset, source.split)
+        subset = None
+    try:
+        builder = load_dataset_builder(
+            hub, subset, revision=source.revision, data_files=files,
+            cache_dir=None if cache is None else str(cache),
+        )
+        if not _is_local(hub):
+            _check_files(hub, builder)
+        if source.streaming:
+            if isinstance(builder.config, ParquetConfig):
+                _read_wanted_columns(builder, source)
+            found = builder.as_streaming_dataset(split=source.split)
+        else:
+            try:
+                builder.download_and_prepare()
+                found = builder.as_dataset(split=source.split)
+            except DatasetGenerationError:  # one file is damaged: the others can be read by themselves
+                found = builder.as_streaming_dataset(split=source.split)
+    except (DatasetNotFoundError, ValueError, RuntimeError, NotImplementedError) as error:
+        raise _refused(source, error) from None
+    except (OSError, EOFError) as error:
+        answer = find_hub_answer(error) or HubAnswer(one_line(error), "check the internet connection", may_pass=True)
+        raise answer.error(f"cannot load the data set {hub!r} from the hub") from None
+    if isinstance(found, IterableDataset):
+        return [found.shard(num_shards=found.num_shards, index=index) for index in range(found.num_shards)]
+    return [found]
+
+
+def converted_files(subset: str, split: str) -> dict[str, str]:
+    """The files of a subset in the revision `PARQUET`, as the library wants them. `split` may name some of its rows, as
+    "train[:10%]" does."""
+    name = split.partition("[")[0]
+    return {name: f"{subset}/{name}/*.parquet"}
+
+
+def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
+    """Leave out the other columns, which may differ from file to file, as in P3. The library would end the stream."""
+    if source.format == "p3":
+        for files in builder.config.data_files.values():
+            files[:] = [name for name in files if not is_scored_task(name)] or files
+    fields = builder.as_streaming_dataset(split=source.split).column_names or []
+    builder.config.columns = find_columns(
+        source.format, fields, f"data set {source.hub}", text_field=source.text_field, prompt_field=source.prompt_field
+    ).names()
+
+
+def check_leads_to_hub(source: SourceConfig) -> None:
+    """Raises ConfigError if a source with `hub` would read something else than a data set of the hub."""
+    outside = [name for name in source.files if name.startswith(("/", "~")) or "::" in name or "://" in name]
+    if _is_local(str(source.hub)) or outside:
+        raise ConfigError(
+            f"the data set {printable(str(source.hub))!r} of this run is not on the hub",
+            why=f"it leads to {printable(outside[0]) if outside else 'files of this machine'}, and the run comes from "
+            "the network",
+            do="join another run; if the hub has a data set of this name, start the peer in a folder without one",
+        )
+
+
+def _is_local(hub: str) -> bool:
+    """Whether the library would take this name for a format or a folder instead of a data set on the hub."""
+    return hub in _PACKAGED_DATASETS_MODULES or os.path.exists(hub)
+
+
+def _check_files(hub: str, builder: DatasetBuilder) -> None:
+    """Raises ConfigError if the card of a data set names files that are not on the hub."""
+    for names in (builder.config.data_files or {}).values():
+        for name in names:
+            if "::" in name or not name.startswith(("hf://", f"{config.HF_ENDPOINT}/")):
+                raise ConfigError(
+                    f"the data set {hub!r} names files that are not on the hub", why=f"it asks for {printable(name)}",
+                    do="use another data set",
+                )
+
+
+def _refused(source: SourceConfig, error: Exception) -> ConfigError:
+    if "zstd not supported" in str(error):
+        return ConfigError(
+            f"the data set {source.hub!r} is packed with zstandard", why="`datasets` needs a package to unpack it",
+            do="pip install zstandard",
+        )
+    advice = REPLACED.get(str(source.hub).lower())
+    general = "check hub, subset, split and revision; for data sets with a loading script try revision: " + PARQUET
+    if isinstance(error, DatasetNotFoundError):
+        general = f"check hub and revision; if it is gated or private, {LOG_IN}"
+    return ConfigError(
+        f"cannot load the data set {source.hub!r} from the hub", why=one_line(error),
+        do=f"{general}. For this one: {advice}" if advice else general,
+    )

@@ -1,0 +1,197 @@
+"""What a source leaves out: bad rows, such as a line that was cut short, and files that cannot be read.
+
+One among millions must not end the training. Which rows are bad follows from the files alone, so positions in them
+(sample_reader.py) stay exact. A source that is not streamed is read whole at the start, when the user can correct it:
+there it is an error if many rows are bad.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from swarm.data.base.sample import Sample
+from swarm.data.text.cell_values import Note
+from swarm.data.text.row_formats import OtherFormat
+from swarm.errors import ConfigError
+
+MAX_BAD_FRACTION = 0.1
+"""of the rows of a source that is not streamed"""
+ROWS_TRIED = 100
+"""a file that begins with so many bad rows is the wrong file"""
+MAX_SHOWN = 3
+"""names of files, and different reasons, in a warning"""
+MAX_REMARKS = 10
+"""different remarks on the rows of one source"""
+
+
+class Tally(NamedTuple):
+    """The rows of one file. A text file has one for each document."""
+
+    good: int
+    bad: int
+    error: ConfigError | None
+    """what is wrong with the first bad row, or with the file"""
+    is_cut: bool = False
+    """the file cannot be read to its end"""
+
+    @property
+    def is_left_out(self) -> bool:
+        return self.error is not None and not self.good
+
+    @property
+    def num_problems(self) -> int:
+        return 1 if self.is_left_out else self.bad + self.is_cut
+
+
+class LeftOut:
+    """Leaves out what is bad in the files of one source, and counts it. Safe from any thread."""
+
+    def __init__(
+        self, names: Sequence[str], *, is_streamed: bool, warn: Callable[[str], None], max_tried: int | None = None
+    ) -> None:
+        """`names`: of all files. `warn` gets one message when all are read, but of a streamed source one at the first
+        problem, and then seldom. `max_tried`: if so many files are bad and none is good, the others are not tried."""
+        self._names, self._is_streamed, self._warn = names, is_streamed, warn
+        self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
+        self._lock = threading.Lock()
+        self._tallies: dict[int, Tally] = {}
+        self._ended: set[int] = set()
+        self._failed: set[int] = set()
+        """the files that were left out when they were last read"""
+        self._has_good = False
+        self._num_problems = 0
+        self._warn_at = 1
+        self._remarks: dict[int, Counter[str]] = {}
+        self._reported: set[str] = set()
+
+    def keep_good(
+        self, file: int, read: Callable[[Note], Iterable[Sample | ConfigError]], *, passed: int = 0
+    ) -> Iterator[Sample]:
+        """The samples that `read(note)` finds in the file with this index in `names`. It gives or raises a ConfigError
+        for what is bad. `passed`: number of good samples before the place from which it reads.
+
+        Raises ConfigError if no file is good, or if too many rows of a source that is not streamed are bad."""
+        good, bad = passed, 0
+        error: ConfigError | None = None
+        is_cut, count_at = False, 1
+        remarks: Counter[str] = Counter()
+
+        def note(remark: str) -> None:
+            if remark in remarks:
+                remarks[remark] += 1
+            elif len(remarks) < MAX_REMARKS:
+                remarks[remark] = 1
+                if self._is_streamed:
+                    self._report({remark: remark})
+
+        try:
+            for sample in read(note):
+                if isinstance(sample, Sample):
+                    good += 1
+                    self._has_good = True
+                    yield sample
+                    continue
+                bad += 1
+                error = error or sample
+                if good and bad >= count_at:
+                    count_at = 10 * bad
+                    self._count(file, Tally(good, bad, error))
+                    self._warn_if_new()
+                elif not good and bad == ROWS_TRIED:
+                    break
+        except ConfigError as problem:
+            error, is_cut = error or problem, True
+        self._count(file, Tally(good, bad, error, is_cut), has_ended=True)
+        self._check()
+        self._warn_if_new()
+        self._count_remarks(file, remarks)
+
+    def _count_remarks(self, file: int, remarks: Counter[str]) -> None:
+        """Reports the remarks on all files, with their counts, when the last one has been read."""
+        with self._lock:
+            is_new, self._remarks[file] = file not in self._remarks, remarks
+            if not is_new or len(self._remarks) < len(self._names):
+                return
+            total: Counter[str] = Counter()
+            for counted in self._remarks.values():
+                total.update(counted)
+            _, rows = self._count_rows()
+        self._report({
+            remark: remark if count == rows else f"{remark} ({count:,} times in {rows:,} rows)"
+            for remark, count in total.items()
+        })  # fmt: skip
+
+    def _report(self, texts: dict[str, str]) -> None:
+        """`texts`: remark -> warning. Each is given once."""
+        with self._lock:
+            new = [remark for remark in texts if remark not in self._reported][: MAX_REMARKS - len(self._reported)]
+            self._reported.update(new)
+        for remark in new:
+            self._warn(texts[remark])
+
+    def _count(self, file: int, tally: Tally, *, has_ended: bool = False) -> None:
+        with self._lock:
+            before = self._tallies.get(file)
+            self._tallies[file] = tally
+            self._num_problems += tally.num_problems - (before.num_problems if before else 0)
+            if has_ended:
+                self._ended.add(file)
+                (self._failed.add if tally.is_left_out else self._failed.discard)(file)
+
+    def _check(self) -> None:
+        with self._lock:
+            is_hopeless = len(self._failed) >= self._max_tried and not self._has_good
+            if self._failed and (is_hopeless or len(self._failed) == len(self._names)):
+                error = self._errors()[0]
+                if len(self._names) == 1 or isinstance(error, OtherFormat):
+                    raise error
+                what = f"none of {len(self._failed)} files can be read"
+                raise ConfigError(what, why=f"the first: {error.summary}", do=error.do)
+            if self._is_streamed or not self._has_read_all():
+                return
+            bad, rows = self._count_rows()
+            if bad > MAX_BAD_FRACTION * rows:
+                error = next(tally.error for tally in self._tallies.values() if tally.error and tally.good)
+                raise ConfigError(f"{bad:,} of {rows:,} rows are bad", why=f"the first: {error.summary}", do=error.do)
+
+    def _warn_if_new(self) -> None:
+        with self._lock:
+            if self._num_problems < self._warn_at or not (self._is_streamed or self._has_read_all()):
+                return
+            self._warn_at = 10 * self._num_problems
+            text = self._summary()
+        self._warn(text)
+
+    # -- with the lock held -----------------------------------------------------------------------------------------
+
+    def _has_read_all(self) -> bool:
+        return len(self._ended) == len(self._names)
+
+    def _count_rows(self) -> tuple[int, int]:
+        """(bad, all) rows of the files that are not left out."""
+        read = [tally for tally in self._tallies.values() if tally.good]
+        return sum(tally.bad for tally in read), sum(tally.bad + tally.good for tally in read)
+
+    def _errors(self) -> list[ConfigError]:
+        return [tally.error for tally in self._tallies.values() if tally.error is not None]
+
+    def _summary(self) -> str:
+        """Such as "left out 3 of 33 files (a.png, b.png, c.pdf): a.png is not text; c.pdf is not plain text"."""
+        parts = []
+        left = [self._names[file] for file, tally in self._tallies.items() if tally.is_left_out]
+        if left:
+            shown = ", ".join(left[:MAX_SHOWN]) + (", ..." if len(left) > MAX_SHOWN else "")
+            parts.append(f"{len(left):,} of {len(self._names):,} files ({shown})")
+        num_cut = sum(1 for tally in self._tallies.values() if tally.is_cut and tally.good)
+        if num_cut:
+            parts.append(f"the rest of {num_cut:,} damaged file{'' if num_cut == 1 else 's'}")
+        bad, rows = self._count_rows()
+        if bad:
+            parts.append(f"{bad:,} of {rows:,} rows")
+        by_advice: dict[str, str] = {}
+        for error in self._errors():
+            by_advice.setdefault(error.do, f"{error.summary}: {error.do}" if error.do else error.summary)
+        return f"left out {' and '.join(parts)}: {'; '.join(list(by_advice.values())[:MAX_SHOWN])}"

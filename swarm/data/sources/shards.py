@@ -1,0 +1,139 @@
+"""A source as shards: one for each file, task, or file of a streamed data set on the hub, each with its samples.
+
+The order of the shards and of the samples in them is the same on every machine. Nothing is read until a shard's samples
+are asked for.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from swarm.config import SourceConfig
+from swarm.data.base.sample import Sample
+from swarm.data.files.file_content import ending
+from swarm.data.files.file_offsets import FilePlace, KnownPlaces
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.saved_datasets import keep_data_files
+from swarm.data.files.stdlib import standard_library
+from swarm.data.files.task_files import task_paths
+from swarm.data.files.text_cache import TextCache, stamp_of
+from swarm.data.files.text_documents import is_long_document
+from swarm.data.sources.file_samples import ROW_READERS, read_samples
+from swarm.data.sources.left_out import LeftOut
+from swarm.data.text.cell_values import Note
+from swarm.data.text.row_formats import is_scored_task
+from swarm.errors import ConfigError
+from swarm.host.installation import require
+
+FIRST_ROWS, FIRST_PARTS = 4_096, 16
+"""the row at which reading of a streamed shard begins is drawn below this, so that peers that begin with the same shard
+read different parts of it. The second is for one long document, whose rows have megabytes"""
+_TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
+
+
+class Shard(NamedTuple):
+    name: str
+    samples: Callable[[], Iterator[Sample]]
+    """reads from the first sample on, each time it is called, and leaves out what is bad. Raises ConfigError if nothing
+    in the whole source is good, and NetworkError for content that cannot be reached"""
+    stamp: str = ""
+    """changes with the content; empty: nobody knows"""
+    samples_near: Callable[[int], tuple[int, Iterator[Sample]]] | None = None
+    """`samples_near(n)` gives (number, the samples after so many): at most n, and as near as one can begin to read.
+    None: from the first sample only"""
+    first_rows: int = FIRST_ROWS
+
+
+class ShardFile(NamedTuple):
+    """A file, or a part of a data set of the hub."""
+
+    name: str
+    stamp: str
+    read: Callable[[FilePlace, Note], Iterator[Sample | ConfigError]]
+    first_rows: int = FIRST_ROWS
+
+
+def find_shards(
+    source: SourceConfig, *, cache: Path | None = None, warn: Callable[[str], None] = lambda text: None,
+    patterns_together: bool = False, files: LocalFiles | None = None,
+) -> list[Shard]:
+    """`cache`: folder for what is downloaded from the hub; `warn` gets a message about what is left out; `files`: those
+    of this machine that may be read (default: all).
+
+    Files are sorted within each pattern of `source.files`, or with `patterns_together` over all patterns. One that
+    matches again is read once, but without `patterns_together` only if the patterns give it the same name.
+    Raises ConfigError if there are no such files or data set; NetworkError if the hub cannot be reached."""
+    if source.stdlib:
+        return [Shard("stdlib", lambda: (Sample(name, text) for name, text in standard_library()))]
+    files = files or LocalFiles()
+    if source.hub is not None:
+        require("datasets", f"the data set {source.hub}")
+        from swarm.data.sources import hub, hub_samples
+
+        if not files.may_replace_hub:
+            hub.check_leads_to_hub(source)
+        parts = hub_samples.find_parts(source, cache)
+        found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
+        max_tried: int | None = hub_samples.MAX_TRIED
+    else:
+        found = [
+            ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
+            for name, path in find_paths(source, files, warn, patterns_together=patterns_together)
+        ]
+        max_tried = None
+    left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
+    store = None
+    if source.streaming and source.hub is None and cache is not None:
+        store = TextCache(cache, settings=[asdict(source)], content=[file.stamp for file in found])
+    places = KnownPlaces(store)
+
+    def samples_near(index: int, count: int) -> tuple[int, Iterator[Sample]]:
+        passed, place = places.last_before(index, count)
+        samples = left_out.keep_good(index, partial(found[index].read, place), passed=passed)
+        return passed, places.watch(index, samples, place, passed)
+
+    def all_samples(index: int) -> Iterator[Sample]:
+        return samples_near(index, 0)[1]
+
+    return [
+        Shard(file.name, partial(all_samples, index), file.stamp, partial(samples_near, index), file.first_rows)
+        for index, file in enumerate(found)
+    ]
+
+
+def _from_beginning(
+    read: Callable[[Note], Iterator[Sample | ConfigError]], place: FilePlace, note: Note
+) -> Iterator[Sample | ConfigError]:
+    return read(note)
+
+
+def find_paths(
+    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None, *,
+    patterns_together: bool = False,
+) -> list[tuple[str, Path]]:
+    """(name, path) of the files of a source on this machine. The arguments are those of `find_shards`."""
+    found: list[tuple[str, Path]] = []
+    for patterns in [source.files] if patterns_together else [[pattern] for pattern in source.files]:
+        folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
+        if folder is not None:
+            tasks = task_paths(folder, files.may_read)
+            files.count(tasks)
+            found += [(path.stem, path) for path in tasks]
+        else:
+            matches = keep_data_files(files.find(patterns, all_files=source.all_files, warn=warn), source.split)
+            found += [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
+    tables = [name for name, path in found if ending(path) in ROW_READERS]
+    tests = [name for name in tables if _TEST_SPLIT.search(name)]
+    if tests and any("train" in name for name in tables):
+        warn(f"{tests[0]} is trained on as well: to keep it for testing, name only the training files")
+    return list(dict.fromkeys(found))
+
+
+def _first_rows(path: Path, source: SourceConfig) -> int:
+    is_text = source.streaming and ending(path) not in ("", *ROW_READERS)
+    return FIRST_PARTS if is_text and is_long_document(path) else FIRST_ROWS

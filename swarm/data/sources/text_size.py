@@ -1,0 +1,61 @@
+"""How much text a run has on this machine."""
+
+from __future__ import annotations
+
+import json
+from typing import NamedTuple
+
+from jinja2 import TemplateError
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import RunConfig
+from swarm.data.base.sample import CHAT
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.shards import find_shards
+from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.tokenizer import tokenise_texts
+
+SAMPLE_CHARS = 1_000_000
+"""characters that are tokenised; the other text is taken to have as many tokens for each character"""
+
+
+class TextSize(NamedTuple):
+    documents: int
+    """or examples of tasks"""
+    tokens: int
+    longest: int
+    """tokens of the longest text"""
+
+
+def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> TextSize:
+    """Of all sources of the run that are on this machine. Raises ConfigError for text that cannot be read."""
+    documents = chars = longest = sample_chars = sample_tokens = 0
+    template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
+    for source in run.named_sources().values():
+        if source.hub is not None:
+            continue
+        for shard in find_shards(source, files=files, patterns_together=run.data is not None):
+            for sample in shard.samples():
+                text = sample.prompt + sample.text
+                documents += bool(text)
+                chars += len(text)
+                longest = max(longest, len(text))
+                if sample_chars < SAMPLE_CHARS:
+                    part = text if sample.prompt == CHAT else text[:SAMPLE_CHARS]
+                    written = _written_chat(sample.text, template) if sample.prompt == CHAT else part
+                    measured = written[:SAMPLE_CHARS]
+                    sample_chars += len(part) * len(measured) // max(1, len(written))
+                    sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text
+    tokens_per_char = sample_tokens / max(1, sample_chars)
+    return TextSize(documents, round(chars * tokens_per_char), round(longest * tokens_per_char))
+
+
+def _written_chat(text: str, template: ChatTemplate | None) -> str:
+    """The chat as the model sees it; as it is, where it is empty or the template refuses it."""
+    try:
+        chat = json.loads(text)
+        if "completion" in chat:
+            return str(chat["prompt"] + chat["completion"])
+        return text if template is None else "".join(written.text for written in template.write(chat))
+    except (ValueError, KeyError, TemplateError):
+        return text

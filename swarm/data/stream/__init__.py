@@ -1,0 +1,1 @@
+"""Streams of batches, in an order that can be resumed from a checkpoint."""

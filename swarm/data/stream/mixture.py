@@ -1,0 +1,272 @@
+"""The text of a peer that trains on several sources: rows of each, by its share of the tokens.
+
+Each row holds text of one source. The next row comes from the source that is furthest behind its share, so the shares
+are always exact to a row or two. Padding does not count.
+
+The order of the rows follows from the run's seed, the peer's name, and the state: a position in each source and the
+tokens drawn from it. A checkpoint keeps only this state. Peers read in unrelated orders, so they need not agree on who
+reads what.
+
+If a source stalls, training goes on with the others. When the source is back, it makes up for the missing tokens, while
+the others keep half of their share. Training waits only if all sources stall. Each phase (config_data.py) begins at its
+number of swarm tokens, with positions of its own.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Container, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import PhaseConfig, RunConfig
+from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextClosed
+from swarm.data.examples.row_packing import PackedRow, to_batch
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.stream.prefetcher import ChunkSource, Pause, Prefetcher, RowCursor, reason
+from swarm.data.stream.row_source import RowSource, SampleSource
+from swarm.data.stream.sample_reader import ChunkCursor
+from swarm.data.text.chat_template import PLAIN
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.errors import ConfigError, StateError
+
+PREPARE = 0.9
+"""part of a phase after which the sources of the next one are opened"""
+CATCH_UP_ROWS = 16
+"""a source that is more rows behind has been stalled: the others keep half of their share while it catches up"""
+STALL_CHECK_S = 1.0
+
+
+@dataclass
+class PhaseProgress:
+    """What has been drawn from each source in one phase."""
+
+    cursors: dict[str, RowCursor]
+    tokens: dict[str, int]
+    rows: int = 0
+    """drawn from all sources together"""
+
+
+@dataclass
+class ActivePhase:
+    """The current phase, or the next one when it is about to begin."""
+
+    shares: Mapping[str, float]
+    progress: PhaseProgress
+    prefetchers: dict[str, Prefetcher] = field(default_factory=dict)
+    stalled: set[str] = field(default_factory=set)
+    """sources whose stall has been reported"""
+
+    def behind(self, name: str) -> float:
+        """Tokens that this source is short of its share."""
+        return self.shares[name] * sum(self.progress.tokens.values()) - self.progress.tokens[name]
+
+    def choose(self, *, row_tokens: int) -> Prefetcher | None:
+        """The source of the next row; None if all stall."""
+        available = [name for name in self.shares if not self.prefetchers[name].is_stalled()]
+        available.sort(key=lambda name: (-self.behind(name), name))
+        if len(available) > 1 and self.behind(available[0]) > CATCH_UP_ROWS * row_tokens:
+            every = max(2, round(2 / (1 - self.shares[available[0]])))
+            if self.progress.rows % every == 0:
+                return self.prefetchers[available[1]]
+        return self.prefetchers[available[0]] if available else None
+
+
+class Mixture:
+    """A TextStream. Only one thread may draw batches; `close` and `state` may be called from any."""
+
+    may_wait = True
+
+    def __init__(
+        self, phases: list[PhaseConfig], sources: Callable[[int, str], ChunkSource], *, sequence_length: int,
+        swarm_tokens: Callable[[], int], phase_at: Callable[[int], int],
+        warn: Callable[[str], None] = lambda text: None, clock: Callable[[], float] = time.monotonic,
+        pause: Pause = threading.Event.wait,
+    ) -> None:
+        """`sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the
+        phase. `open_mixture` makes one for a run."""
+        self._phases, self._sources, self._length = phases, sources, sequence_length
+        self._swarm_tokens, self._phase_at = swarm_tokens, phase_at
+        self._warn, self._clock, self._pause = warn, clock, pause
+        self._changed = threading.Condition()
+        self._progress: dict[int, PhaseProgress] = {}
+        self._active: dict[int, ActivePhase] = {}
+        self._closed = False
+
+    def start(self) -> None:
+        """Open the sources of the current phase, and wait until each has rows or has failed.
+
+        Raises ConfigError for a source that does not fit the run config. Other failures count as stalls, which
+        `next_batch` reports."""
+        with self._changed:
+            phase = self._activate(self._phase_at(self._swarm_tokens()))
+            prefetchers = phase.prefetchers.values()
+            while not all(prefetcher.has_row() or prefetcher.is_stalled() for prefetcher in prefetchers):
+                self._changed.wait(STALL_CHECK_S)
+        for prefetcher in prefetchers:
+            if isinstance(prefetcher.error, ConfigError):
+                self.close()
+                raise prefetcher.error
+
+    def next_batch(self, num_sequences: int) -> Batch:
+        tokens = self._swarm_tokens()
+        number = self._phase_at(tokens)
+        with self._changed:
+            phase = self._activate(number)
+            self._change_phases(number, tokens)
+            return to_batch([self._draw(phase) for _ in range(num_sequences)])
+
+    def state(self) -> dict[str, Any]:
+        with self._changed:
+            return {"phases": {
+                str(number): {
+                    "places": {name: [*cursor.chunk, cursor.rows_taken] for name, cursor in progress.cursors.items()},
+                    "tokens": dict(progress.tokens), "rows": progress.rows,
+                }
+                for number, progress in self._progress.items()
+            }}
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        """Can be called before `start` and after it; rows that are ready are then dropped."""
+        try:
+            found = {int(number): self._progress_from(int(number), saved) for number, saved in state["phases"].items()}
+        except (KeyError, TypeError, ValueError, AttributeError, IndexError) as error:
+            raise StateError(
+                "the position in the data is not valid", why=f"{type(error).__name__}: {error}"[:200],
+                do="delete the checkpoint to start from the beginning",
+            ) from None
+        with self._changed:
+            self._stop_prefetchers()
+            self._progress = found
+
+    def close(self) -> None:
+        with self._changed:
+            self._closed = True
+            self._stop_prefetchers()
+            self._changed.notify_all()
+
+    # -- with the lock held -----------------------------------------------------------------------------------------
+
+    def _draw(self, phase: ActivePhase) -> PackedRow:
+        while True:
+            if self._closed:
+                raise TextClosed
+            self._report(phase)
+            prefetcher = phase.choose(row_tokens=self._length)
+            if prefetcher is not None and prefetcher.has_row():
+                break
+            self._changed.wait(STALL_CHECK_S)
+        row = prefetcher.next_row()
+        progress = phase.progress
+        progress.cursors[prefetcher.name] = prefetcher.cursor
+        progress.rows += 1
+        progress.tokens[prefetcher.name] += sum(size for prefix, size in row.segments if prefix < size)
+        return row
+
+    def _report(self, phase: ActivePhase) -> None:
+        for name, prefetcher in phase.prefetchers.items():
+            if name in phase.stalled and prefetcher.has_row():
+                phase.stalled.remove(name)
+                self._warn(f"the source {name!r} is back: it makes up for its missing tokens now")
+            elif name not in phase.stalled and prefetcher.is_stalled():
+                phase.stalled.add(name)
+                why = reason(prefetcher.error) if prefetcher.error is not None else "it does not answer"
+                others = "training goes on with the others, and its share waits for it"
+                all_stall = len(phase.stalled) == len(phase.prefetchers)
+                text = "training waits, since no other source has text" if all_stall else others
+                self._warn(f"the source {name!r} has stalled, {text}; it is tried again: {why}")
+
+    def _activate(self, number: int) -> ActivePhase:
+        phase = self._active.get(number)
+        if phase is None:
+            if self._closed:
+                raise TextClosed
+            shares = self._phases[number].mixture
+            if number not in self._progress:
+                self._progress[number] = PhaseProgress(dict.fromkeys(shares, RowCursor()), dict.fromkeys(shares, 0))
+            phase = self._active[number] = ActivePhase(shares, self._progress[number])
+            for name in shares:
+                phase.prefetchers[name] = Prefetcher(
+                    self._sources(number, name), phase.progress.cursors[name], clock=self._clock,
+                    changed=self._changed, pause=self._pause,
+                )
+            for prefetcher in phase.prefetchers.values():
+                prefetcher.start()
+        return phase
+
+    def _change_phases(self, number: int, tokens: int) -> None:
+        """Close phases that are over, and open the next one before it begins."""
+        for old in [other for other in self._active if other < number]:
+            for prefetcher in self._active.pop(old).prefetchers.values():
+                prefetcher.stop()
+        if number + 1 < len(self._phases):
+            end = sum(phase.tokens or 0 for phase in self._phases[: number + 1])
+            if end - tokens <= (1 - PREPARE) * (self._phases[number].tokens or 0):
+                self._activate(number + 1)
+
+    def _stop_prefetchers(self) -> None:
+        for phase in self._active.values():
+            for prefetcher in phase.prefetchers.values():
+                prefetcher.stop()
+        self._active = {}
+
+    def _progress_from(self, number: int, saved: dict[str, Any]) -> PhaseProgress:
+        names = self._phases[number].mixture.keys() if number >= 0 else set()
+        numbers = {name: [*map(_count, place)] for name, place in saved["places"].items()}
+        tokens = {name: _count(count) for name, count in saved["tokens"].items()}
+        if not names == numbers.keys() == tokens.keys() or not all(len(found) == 4 for found in numbers.values()):
+            raise ValueError(f"phase {number} mixes other sources")
+        cursors = {name: RowCursor(ChunkCursor(*found[:3]), found[3]) for name, found in numbers.items()}
+        return PhaseProgress(cursors, tokens, _count(saved["rows"]))
+
+
+def _count(value: object) -> int:
+    if type(value) is not int or value < 0:
+        raise ValueError(f"{value!r} is not a count")
+    return value
+
+
+def _without(phase: PhaseConfig, names: Container[str]) -> PhaseConfig:
+    shares = {name: share for name, share in phase.mixture.items() if name not in names}
+    if shares == phase.mixture:
+        return phase
+    return replace(phase, mixture={name: share / sum(shares.values()) for name, share in shares.items()})
+
+
+def open_mixture(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, reader: str,
+    swarm_tokens: Callable[[], int], warn: Callable[[str], None] = lambda text: None, cache: Path | None = None,
+    files: LocalFiles | None = None, without: Container[str] = (),
+) -> Mixture:
+    """The mixture of a run for one peer. Call `load_state`, if there is a state, and then `start`.
+
+    `vocabulary`: rows of the model's embedding; `reader`: the peer's name, so that each peer reads in an order of its
+    own; `cache`: folder for downloads from the hub; `files`: those of this machine that may be read (default: all);
+    `without`: names of sources that are read elsewhere.
+    Raises ConfigError for missing files, wrong columns, or an objective that needs a larger vocabulary.
+    """
+    phases, special = [_without(phase, without) for phase in run.all_phases()], SpecialTokens.of(tokenizer, vocabulary)
+    samples = {
+        name: SampleSource(name, source, cache=cache, warn=warn, files=files)
+        for name, source in run.named_sources().items() if name not in without
+    }
+    if PLAIN in str(tokenizer.chat_template) and any(source.format == "chat" for source in run.sources.values()):
+        warn("the tokenizer has no chat template: chats are written as User: and Assistant:, and so is the export's")
+    for found in samples.values():
+        if found.source.hub is None:
+            found.check_first_sample()  # also of later phases, so that a mistake shows at the start
+    sources = {
+        (number, name): RowSource(
+            samples[name], phase.objective, run, tokenizer, special, key=f"{run.seed}/{reader}/{name}/{number}"
+        )
+        for number, phase in enumerate(phases) for name in phase.mixture
+    }
+    return Mixture(
+        phases, lambda number, name: sources[number, name], sequence_length=run.train.sequence_length,
+        swarm_tokens=swarm_tokens, phase_at=run.phase_at, warn=warn,
+    )

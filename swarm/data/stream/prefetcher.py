@@ -1,0 +1,168 @@
+"""A thread that keeps rows of one source ready, and tries again if the source fails.
+
+A source is read in chunks. The next chunk is made while the current one is used, so training does not wait for a source
+that is faster than it. A source that raises an error is asked again after 1 s, 2 s, 4 s, ... up to 5 minutes. One that
+hangs counts as stalled after `CHUNK_TIMEOUT_S`, until it has rows.
+
+Python must not end while such a thread is inside pyarrow, as it is when it streams from the hub: the program would end
+with "Fatal Python error". So it first waits a little for these threads.
+"""
+
+from __future__ import annotations
+
+import atexit
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from swarm.data.examples.row_packing import PackedRow
+from swarm.data.stream.sample_reader import ChunkCursor
+from swarm.errors import ConfigError, SwarmError, one_line
+
+BACKOFF_S, MAX_BACKOFF_S = 1.0, 300.0
+CHUNK_TIMEOUT_S = 20.0
+FIRST_CHUNK_TIMEOUT_S = 300.0
+"""for the first chunk, for which the source is found, downloaded and opened"""
+EMPTY_PASSES = 2
+"""passes without a row after which a source counts as empty. One is not enough: it may be the rest of a pass that was
+begun late"""
+
+END_S = 5.0
+"""that the end of the program waits for the chunks that are being read"""
+
+Pause = Callable[[threading.Event, float], object]
+"""waits for the event, at most for the given seconds"""
+
+
+class RowCursor(NamedTuple):
+    """A position in a source."""
+
+    chunk: ChunkCursor = ChunkCursor()
+    rows_taken: int = 0
+    """rows of that chunk that have been used"""
+
+
+class ChunkSource(Protocol):
+    """What a prefetcher reads, such as row_source.py's RowSource."""
+
+    name: str
+
+    def read_chunk(self, cursor: ChunkCursor) -> tuple[list[PackedRow], ChunkCursor]:
+        """The rows of the chunk at `cursor`, and the cursor after it."""
+
+
+class Prefetcher:
+    """`next_row` and `cursor` are for the training thread only."""
+
+    def __init__(
+        self, source: ChunkSource, cursor: RowCursor, *, clock: Callable[[], float], changed: threading.Condition,
+        pause: Pause = threading.Event.wait,
+    ) -> None:
+        """`changed` is notified when there are rows, and when the source fails. Its lock guards all prefetchers of a
+        mixture."""
+        self.name = source.name
+        self.cursor = cursor
+        """after the last row that was taken"""
+        self.error: Exception | None = None
+        """what the last try to read the source raised; None if it succeeded"""
+        self._source, self._clock, self._changed, self._pause = source, clock, changed, pause
+        self._rows: list[PackedRow] = []
+        self._after = cursor.chunk
+        self._ready: tuple[list[PackedRow], ChunkCursor, ChunkCursor] | None = None
+        """(rows, cursor of their chunk, cursor of the chunk after it), until the training thread takes them"""
+        self._since = clock()
+        """when the thread began to read its current chunk"""
+        self._had_rows = False
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._feed, args=(cursor.chunk,), name=f"text-{self.name}", daemon=True)
+
+    def start(self) -> None:
+        _started.add(self)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """End the thread after the chunk that it is reading. One that hangs ends with the program."""
+        with self._changed:
+            self._stop.set()
+            self._changed.notify_all()
+
+    def join(self, timeout_s: float) -> None:
+        """Wait until the thread has ended, after `stop`."""
+        self._thread.join(timeout_s)
+
+    # -- with the lock held -----------------------------------------------------------------------------------------
+
+    def has_row(self) -> bool:
+        return self.cursor.rows_taken < len(self._rows) or self._ready is not None
+
+    def is_stalled(self) -> bool:
+        """There is no row, and the source has failed or taken too long."""
+        return not self.has_row() and (self.error is not None or self.patience_s() <= 0)
+
+    def patience_s(self) -> float:
+        """Seconds left until a source without rows counts as stalled."""
+        return self._since + (CHUNK_TIMEOUT_S if self._had_rows else FIRST_CHUNK_TIMEOUT_S) - self._clock()
+
+    def next_row(self) -> PackedRow:
+        """The next row; there must be one."""
+        if self.cursor.rows_taken >= len(self._rows):
+            assert self._ready is not None
+            self._rows, cursor, self._after = self._ready
+            # after a restart, the first chunk may have been used in part already
+            taken = self.cursor.rows_taken if cursor == self.cursor.chunk else 0
+            self._ready, self.cursor = None, RowCursor(cursor, min(taken, len(self._rows) - 1))
+            self._since = self._clock()
+            self._changed.notify_all()
+        row = self._rows[self.cursor.rows_taken]
+        self.cursor = RowCursor(self.cursor.chunk, self.cursor.rows_taken + 1)
+        if self.cursor.rows_taken == len(self._rows):
+            self.cursor, self._rows = RowCursor(self._after), []
+        return row
+
+    # -- on its thread ----------------------------------------------------------------------------------------------
+
+    def _feed(self, cursor: ChunkCursor) -> None:
+        wait_s = BACKOFF_S
+        empty_since = cursor.pass_number
+        while not self._stop.is_set():
+            try:
+                rows, after = self._source.read_chunk(cursor)
+                if not rows and after.pass_number - empty_since >= EMPTY_PASSES:
+                    raise ConfigError(
+                        f"the source {self.name!r} holds nothing to train on", why="there is no row in a whole pass",
+                        do=f"check sources.{self.name}, or hold less of it out (held_out_percent)",
+                    )
+            except Exception as error:  # no error of a library may end the source for good
+                with self._changed:
+                    self.error = error
+                    self._changed.notify_all()
+                self._pause(self._stop, wait_s)
+                wait_s = min(MAX_BACKOFF_S, 2 * wait_s)
+                continue
+            wait_s = BACKOFF_S
+            if rows:
+                empty_since = after.pass_number
+                with self._changed:
+                    self._changed.wait_for(lambda: self._ready is None or self._stop.is_set())
+                    self._ready, self.error, self._had_rows = (rows, cursor, after), None, True
+                    self._changed.notify_all()
+            cursor = after
+
+
+_started: weakref.WeakSet[Prefetcher] = weakref.WeakSet()
+
+
+@atexit.register
+def _end_threads() -> None:
+    over = time.monotonic() + END_S
+    for prefetcher in (found := list(_started)):
+        prefetcher.stop()
+    for prefetcher in found:
+        prefetcher.join(max(0.0, over - time.monotonic()))
+
+
+def reason(error: Exception) -> str:
+    """Why a source has no rows, on one line."""
+    return error.summary if isinstance(error, SwarmError) else f"{type(error).__name__}: {one_line(error)}"

@@ -1,0 +1,66 @@
+"""Samples of a run's text as the model sees them, with what is learnt marked."""
+
+from __future__ import annotations
+
+import os
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.base.batch import Batch, Segment
+from swarm.units import format_bytes, printable
+
+SAMPLE_LINES = 6
+"""of each part that is shown; what is between them is left out"""
+MAX_FILES_LISTED = 200
+
+
+def format_files(sizes: Mapping[Path, int]) -> Iterator[str]:
+    """One line for each file, with its size and its path below the folder that all share."""
+    top = os.path.commonpath([path.parent for path in sizes]) if sizes else ""
+    for path in sorted(sizes)[:MAX_FILES_LISTED]:
+        yield f"  {format_bytes(sizes[path]):>8}  {printable(str(path.relative_to(top)))}"
+    if len(sizes) > MAX_FILES_LISTED:
+        yield f"  and {len(sizes) - MAX_FILES_LISTED:,} more files"
+
+
+def format_samples(batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: int) -> Iterator[str]:
+    """Lines with the first text of each row."""
+    for row in range(len(batch)):
+        segments = [(0, batch.tokens.shape[1])] if batch.segments is None else batch.segments[row]
+        parts = parts_of_first(segments)
+        yield f"sample {row + 1}, {sum(length for _, length in parts)} tokens"
+        first = 0
+        for is_learnt, length in parts:
+            text = tokenizer.decode(batch.tokens[row, first : first + length].tolist())
+            yield from _marked(f"  {'learnt' if is_learnt else 'given':<6} | ", str(text), width)
+            first += length
+        yield ""
+
+
+def parts_of_first(segments: Sequence[Segment]) -> list[tuple[bool, int]]:
+    """(whether it is learnt, length in tokens) of each part of a row's first text. A segment with a negative prefix
+    goes on with the text before it."""
+    parts: list[tuple[bool, int]] = []
+    for number, (prefix, length) in enumerate(segments):
+        if number and prefix >= 0:
+            break
+        given = length if length == 1 else abs(prefix)  # nothing is before a first token, from which to predict it
+        for is_learnt, size in ((False, given), (True, length - given)):
+            if parts and size and parts[-1][0] == is_learnt:
+                parts[-1] = is_learnt, parts[-1][1] + size
+            elif size:
+                parts.append((is_learnt, size))
+    return parts
+
+
+def _marked(margin: str, text: str, width: int) -> Iterator[str]:
+    lines = [
+        part for line in text.removesuffix("\n").split("\n")
+        for part in textwrap.wrap(printable(line, max_chars=10**6), width - len(margin)) or [""]
+    ]
+    if len(lines) > SAMPLE_LINES:
+        lines[SAMPLE_LINES - 2 : -1] = [f"... {len(lines) - SAMPLE_LINES + 1} more lines ..."]
+    yield from (f"{margin}{line}".rstrip() for line in lines)

@@ -1,0 +1,188 @@
+"""Rows of one source under one objective: samples are worded, tokenised, made into training examples, and packed.
+
+Each chunk of samples (sample_reader.py) is packed by itself, and its rows follow from its cursor alone. So a position
+in the data is a cursor and the number of rows taken of its chunk, and a checkpoint needs no half-packed rows.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import RunConfig, SourceConfig
+from swarm.data.base.sample import Sample, TrainingExample
+from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.examples.example_maker import make_example_maker
+from swarm.data.examples.row_packing import PackedRow, Packer
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.text_cache import TextCache
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.held_out_split import split_samples
+from swarm.data.sources.sample_file import SampleFile
+from swarm.data.sources.shards import Shard, find_shards
+from swarm.data.stream.copied_text import COPY_ENDING, OpeningReader, TextCopy
+from swarm.data.stream.sample_reader import (
+    ChunkCursor,
+    ReadSettings,
+    SampleReader,
+    ShuffledReader,
+    StreamingReader,
+)
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.tokenizer import is_byte_tokenizer
+from swarm.errors import ConfigError
+
+CHUNK_TOKENS = 2**18
+"""about the length of a chunk: less than a second's work, and enough text in random order that a batch has many
+documents"""
+CHARS_IN_MEMORY = 2**25
+"""of a source of plain text that is not streamed; a longer one is copied to a file, and read from there"""
+OPEN_TASKS, TASK_ROWS = 16, 512
+"""of a streamed set of tasks: files that are read at a time, and rows of each in one pass"""
+CHARS_A_TOKEN = 3
+"""fewest characters per token of any tokenizer but our own "bytes" one"""
+
+
+class SampleSource:
+    """The samples of one source, shared by all phases. Safe from any thread."""
+
+    def __init__(
+        self, name: str, source: SourceConfig, *, cache: Path | None = None,
+        warn: Callable[[str], None] = lambda text: None, files: LocalFiles | None = None,
+    ) -> None:
+        """`files`: those of this machine that may be read (default: all)."""
+        self.name, self.source = name, source
+        self._cache, self._files = cache, files
+        self.warn = lambda text: warn(f"the source {name!r}: {text}")
+        self._lock = threading.Lock()
+        self._shards: list[Shard] | None = None
+        self._train: list[Sample] | SampleFile | TextCopy | None = None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the source is a part of the run's shared text, and so not read from files."""
+        return isinstance(self._files, SharedFiles) and self._files.is_shared(self.name)
+
+    def shards(self) -> list[Shard]:
+        """Raises ConfigError and NetworkError. The next call then tries again."""
+        with self._lock:
+            return self._found()
+
+    def check_first_sample(self) -> None:
+        """Raises ConfigError if no sample fits the source's format, and the errors of `shards`."""
+        any(next(shard.samples(), None) for shard in self.shards())
+
+    def train(self) -> list[Sample] | SampleFile | TextCopy:
+        """What is trained on, of a source that is not streamed. Long text is in a file of the cache.
+
+        Raises the errors of `shards`, and ConfigError if there is nothing to train on."""
+        with self._lock:
+            if self._train is None or (isinstance(self._train, TextCopy) and self._train.has_failed()):
+                self._train = self._read()
+                if not len(self._train):
+                    raise ConfigError(
+                        f"the source {self.name!r} holds nothing to train on",
+                        why="every document is empty or held out",
+                        do=f"check sources.{self.name}, or hold less of it out (held_out_percent)",
+                    )
+            return self._train
+
+    def held_out(self) -> Iterator[Sample]:
+        """What is held out of a source that is shared or not streamed. Raises the errors of `shards`."""
+        if isinstance(self._files, SharedFiles) and self.is_shared:
+            return self._files.held_out(self.name)
+        return self._side(is_held_out=True)
+
+    def open_reader(self, key: str, settings: ReadSettings) -> SampleReader:
+        if self.source.streaming:
+            return StreamingReader(self.shards(), key=key, settings=settings)
+        text = self.train()
+        if isinstance(text, TextCopy):
+            return OpeningReader(text, key=key, settings=settings)
+        return ShuffledReader(text, key=key, settings=settings)
+
+    def _found(self) -> list[Shard]:
+        if self._shards is None:
+            self._shards = find_shards(self.source, cache=self._cache, files=self._files, warn=self.warn)
+        return self._shards
+
+    def _read(self) -> list[Sample] | SampleFile | TextCopy:
+        shards = self._found()
+        if self._cache is None or self.source.format != "text":
+            return list(self._side(is_held_out=False))
+        settings = [self.name, dataclasses.asdict(self.source)]
+        store = TextCache(self._cache, settings=settings, content=[shard.stamp for shard in shards])
+        if store.path(COPY_ENDING).exists():
+            return SampleFile(store.path(COPY_ENDING))
+        samples, first, chars = self._side(is_held_out=False), list[Sample](), 0
+        for sample in samples:
+            first.append(sample)
+            chars += len(sample.text)
+            if chars > CHARS_IN_MEMORY:
+                return TextCopy.start(first, samples, store)
+        return first
+
+    def _side(self, *, is_held_out: bool) -> Iterator[Sample]:
+        shards = [shard.samples for shard in self._found()]
+        for found in split_samples(shards, held_out_percent=self.source.held_out_percent):
+            if found.is_held_out == is_held_out:
+                yield found.sample
+
+
+class RowSource:
+    """The packed rows of one source in one phase."""
+
+    def __init__(
+        self, samples: SampleSource, objective: str, run: RunConfig, tokenizer: PreTrainedTokenizerBase,
+        special: SpecialTokens, *,
+        key: str,
+    ) -> None:
+        """`key`: the random order of the rows follows from it. Raises ConfigError for an objective that the run's
+        sequence length or vocabulary does not allow."""
+        length = run.train.sequence_length
+        self.name = samples.name
+        self._samples, self._key = samples, key
+        self._length, self._pad = length, special.end
+        self._examples = make_example_maker(
+            samples.source.format, objective, tokenizer, special, length=length, warn=samples.warn,
+            train_on_inputs=samples.source.train_on_inputs,
+        )
+        self._settings = make_read_settings(run, samples.source, tokenizer)
+        self._reader: SampleReader | None = None
+
+    def read_chunk(self, cursor: ChunkCursor) -> tuple[list[PackedRow], ChunkCursor]:
+        """The rows of the chunk at `cursor`, and the cursor after it. Raises ConfigError, NetworkError and OSError if
+        they cannot be read. The next call then tries again."""
+        if self._reader is None:
+            self._reader = self._samples.open_reader(self._key, self._settings)
+        try:
+            found, after = self._reader.read(cursor)
+        except Exception:
+            self._reader = None
+            raise
+        rng = seeded_rng(self._key, "rows", *cursor)
+        rows = pack_rows(self._examples.make(found, rng), length=self._length, pad=self._pad)
+        return [rows[index] for index in rng.permutation(len(rows))], after
+
+
+def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrainedTokenizerBase) -> ReadSettings:
+    """How to read a source for rows of the run's sequence length."""
+    chars = 1 if is_byte_tokenizer(tokenizer) else CHARS_A_TOKEN
+    settings = ReadSettings(
+        chunk_chars=CHUNK_TOKENS * chars, room_chars=run.train.sequence_length * chars, shots=source.shots,
+        held_out_percent=source.held_out_percent,
+    )
+    if source.format == "text":
+        return settings
+    return dataclasses.replace(settings, open_shards=OPEN_TASKS, window_rows=TASK_ROWS)
+
+
+def pack_rows(examples: Iterable[TrainingExample], *, length: int, pad: int) -> list[PackedRow]:
+    """Rows of `length` tokens; `pad` fills the rest of a row."""
+    packer = Packer(length, pad)
+    rows = [row for example in examples for row in packer.add(example)]
+    return rows + packer.flush()

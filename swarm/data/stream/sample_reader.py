@@ -1,0 +1,174 @@
+"""The order in which one peer reads the samples of one source, in chunks.
+
+A cursor says where a chunk begins. What the chunk holds follows from the cursor, the key (run, peer, source, phase)
+and the files alone. So a checkpoint needs to keep only the cursor, and peers, whose keys differ, read different data
+without coordination.
+
+ShuffledReader    samples that can be read in any order, in a new random one for each pass
+StreamingReader   a few shards at a time, in a random order for each pass. Each shard is read from a random row to its
+                  end, then from its beginning to that row. Samples are shuffled within a chunk only, so a sorted file
+                  stays roughly sorted
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from swarm.data.base.sample import Sample
+from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
+from swarm.data.examples.few_shot import SampleGroup, group_samples
+from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.sources.sample_file import SampleFile
+from swarm.data.sources.shards import FIRST_ROWS, Shard
+
+
+class ChunkCursor(NamedTuple):
+    pass_number: int = 0
+    """how often the source has been read to its end"""
+    shard: int = 0
+    """streamed: the first of the open shards, in the order of the pass"""
+    row: int = 0
+    """shuffled: number of groups of this pass that were read; streamed: number of rows read of each open shard"""
+
+
+class SampleReader(Protocol):
+    def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
+        """The chunk at `cursor`, and the cursor after it. A chunk can be empty at the end of a pass."""
+
+
+@dataclass(frozen=True)
+class ReadSettings:
+    """How a source is cut into chunks and groups. A group is a text, or a question after solved examples."""
+
+    chunk_chars: int
+    """a chunk ends with the group that reaches this length"""
+    room_chars: int
+    """longest group, in characters: about the length of a row"""
+    shots: int
+    """largest number of solved examples in a group"""
+    held_out_percent: float
+    open_shards: int = 4
+    """streamed: number of shards that are read at a time, one row of each in turn"""
+    window_rows: int = 2**62
+    """streamed: rows of a shard that one pass reads, if there are more shards than `open_shards`. The shards of a task
+    set are tasks: it is better to go on to other tasks, and to read other rows in the next pass, than to stay with a
+    few"""
+
+
+class ShuffledTexts:
+    """What `group_samples` makes of plain text, which need not be read for it."""
+
+    def __init__(self, samples: SampleFile, rng: np.random.RandomState) -> None:
+        self._samples, self._order = samples, shuffled_numbers(len(samples), rng)
+
+    def __len__(self) -> int:
+        return len(self._order)
+
+    def __getitem__(self, index: int, /) -> SampleGroup:
+        return SampleGroup((self._samples[int(self._order[index])],))
+
+
+class ShuffledReader:
+    """Reads samples that are in memory, or plain text in a file."""
+
+    def __init__(self, samples: list[Sample] | SampleFile, *, key: str, settings: ReadSettings) -> None:
+        """`samples`: without those that are held out."""
+        self._samples, self._key, self._settings = samples, key, settings
+        self._pass = -1
+        self._groups: list[SampleGroup] | ShuffledTexts = []
+
+    def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
+        if cursor.pass_number != self._pass:
+            settings, rng = self._settings, seeded_rng(self._key, cursor.pass_number)
+            self._groups = (
+                ShuffledTexts(self._samples, rng) if isinstance(self._samples, SampleFile) else
+                group_samples(self._samples, rng, shots=settings.shots, room_chars=settings.room_chars)
+            )
+            self._pass = cursor.pass_number
+        found: list[SampleGroup] = []
+        end, chars = cursor.row, 0
+        while end < len(self._groups) and chars < self._settings.chunk_chars:
+            found.append(self._groups[end])
+            chars += group_chars(found[-1])
+            end += 1
+        is_over = end >= len(self._groups)
+        return found, ChunkCursor(cursor.pass_number + 1) if is_over else ChunkCursor(cursor.pass_number, 0, end)
+
+
+class StreamingReader:
+    """Reads shards that are larger than memory, or that come from the hub."""
+
+    def __init__(self, shards: Sequence[Shard], *, key: str, settings: ReadSettings) -> None:
+        self._shards, self._key, self._settings = shards, key, settings
+        self._at: ChunkCursor | None = None
+        """the position that the open shards have reached; None: they must be opened again"""
+        self._open: list[Iterator[Sample]] = []
+
+    def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
+        """Raises the errors of the shards. The next call opens them again."""
+        settings = self._settings
+        if cursor != self._at:
+            self._open = self._opened(cursor)
+        self._at = None  # until the chunk is complete
+        samples: list[Sample] = []
+        row, chars = cursor.row, 0
+        end = settings.window_rows if len(self._shards) > settings.open_shards else cursor.row + 2**62
+        while self._open and chars < settings.chunk_chars and row < end:
+            row += 1
+            for shard in list(self._open):
+                sample = next(shard, None)
+                if sample is None:
+                    self._open.remove(shard)
+                elif sample.text and not is_held_out(sample.name, held_out_percent=settings.held_out_percent):
+                    samples.append(sample)
+                    chars += len(sample.prompt) + len(sample.text)
+        if self._open and row < end:
+            after = ChunkCursor(cursor.pass_number, cursor.shard, row)
+            self._at = after
+        elif cursor.shard + settings.open_shards < len(self._shards):
+            after = ChunkCursor(cursor.pass_number, cursor.shard + settings.open_shards)
+        else:
+            after = ChunkCursor(cursor.pass_number + 1)
+        rng = seeded_rng(self._key, *cursor)
+        return group_samples(samples, rng, shots=settings.shots, room_chars=settings.room_chars), after
+
+    def _opened(self, cursor: ChunkCursor) -> list[Iterator[Sample]]:
+        rng = seeded_rng(self._key, cursor.pass_number)
+        order, starts = rng.permutation(len(self._shards)), rng.randint(FIRST_ROWS, size=len(self._shards))
+        chosen = order[cursor.shard : cursor.shard + self._settings.open_shards]
+        drawn = [(self._shards[index], int(starts[index])) for index in chosen]
+        return [_rotated(shard, start % shard.first_rows, cursor.row) for shard, start in drawn]
+
+
+def group_chars(group: SampleGroup) -> int:
+    return sum(len(sample.prompt) + len(sample.text) for sample in group.samples)
+
+
+def _rotated(shard: Shard, start: int, done: int) -> Iterator[Sample]:
+    """The samples of a shard from number `start` to the end and then from the beginning to `start`, without the first
+    `done` of them. In a shard with fewer samples, `start` counts on from its beginning (modulo its length)."""
+    position = start + done
+    passed, samples = _skip(shard, position)
+    if passed < position:  # the end was reached, so `passed` is the length
+        if not passed:
+            return
+        start %= passed
+        position = start + done
+        if position >= passed:
+            position -= passed
+            yield from islice(_skip(shard, position)[1], max(0, start - position))
+            return
+        _, samples = _skip(shard, position)
+    yield from samples
+    yield from islice(shard.samples(), start)
+
+
+def _skip(shard: Shard, count: int) -> tuple[int, Iterator[Sample]]:
+    """(how many samples were skipped, the others): `count`, unless there are fewer."""
+    passed, samples = (0, shard.samples()) if shard.samples_near is None else shard.samples_near(count)
+    return passed + sum(1 for _ in islice(samples, count - passed)), samples

@@ -1,0 +1,203 @@
+"""The batches of a peer in a run with shared text.
+
+A row comes from one of three places:
+
+- a shared source, whose passes the peers divide among each other (split_reader.py);
+- the run's other sources, such as data sets on the hub, which each peer reads in an order of its own (mixture.py);
+- the peer's own text, which is read about as often during the run as the shared one, and in at most half of the rows.
+
+The swarm is an argument, so a simulation uses the same code as a peer.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.examples.row_packing import PackedRow, to_batch
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.pass_split import ReadingReport, Slots
+from swarm.data.stream.chunk_rows import ChunkRows
+from swarm.data.stream.split_reader import SplitReader
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.errors import StateError
+
+ROW_CLAIM_S = 4.0
+"""A peer claims as many rows as it has read in this time: a report takes up to 2 s to reach another peer, and that
+peer's answer as long"""
+FEWEST_OWN_PASSES, MOST_OWN_PASSES = 1.0, 4.0
+"""over a peer's own text. A model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
+
+ReadingReports = Mapping[str, ReadingReport]
+"""of one peer, by "PHASE/SOURCE" """
+_OTHER_SOURCES = ""
+"""stands for all sources that are not shared; no source has this name"""
+
+
+class TextRows:
+    """The rows of all sources in a chunk store, in all phases. Simulated peers can share one, and then tokenise each
+    pass once."""
+
+    def __init__(
+        self, run: RunConfig, store: ChunkStore, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int,
+        warn: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        """`vocabulary`: rows of the model's embedding. Raises ConfigError for an objective that does not fit it."""
+        special = SpecialTokens.of(tokenizer, vocabulary)
+        self.run = run
+        self.by_key = {
+            _key(number, name): ChunkRows(run, store, tokenizer, special, name=name, phase=number, warn=warn)
+            for number, phase in enumerate(run.all_phases()) for name in phase.mixture if name in store.manifest.sources
+        }
+
+
+class SharedStream:
+    """A TextStream. Only one thread may draw batches; the other methods are safe from any."""
+
+    may_wait = True
+
+    def __init__(
+        self, shared: TextRows, *, reader: str, others: Callable[[], Mapping[str, ReadingReports]] = dict,
+        swarm_tokens: Callable[[], int] = lambda: 0, own: TextRows | None = None, unshared: TextStream | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """`reader`: this peer's id; `others()`: the newest `reports()` of each other living peer that reads the text,
+        by id, and empty ones for peers that are about to; `swarm_tokens()`: the run's progress; `own`: the text that
+        this peer adds; `unshared`: the run's other sources."""
+        self._run, self._shared, self._own, self._unshared = shared.run, shared, own, unshared
+        self._reader, self._others, self._swarm_tokens, self._clock = reader, others, swarm_tokens, clock
+        self._phases = self._run.all_phases()
+        self._is_closed = False
+        self._lock = threading.Lock()
+        """guards the counters, and is never held while rows are made"""
+        self._recent: deque[tuple[float, int]] = deque()
+        """(time, rows) of the batches of the last `ROW_CLAIM_S`, and of the last one in any case"""
+        self._restart({}, {}, {}, {})
+
+    def next_batch(self, num_sequences: int) -> Batch:
+        if self._is_closed:
+            raise TextClosed
+        tokens = self._swarm_tokens()
+        self._learn()
+        with self._lock:
+            now = self._clock()
+            self._recent.append((now, num_sequences))
+            while self._recent[0][0] < now - ROW_CLAIM_S:
+                self._recent.popleft()
+        return to_batch([self._next_row(self._run.phase_at(tokens), tokens) for _ in range(num_sequences)])
+
+    def start(self) -> None:
+        """Wait until each shared source of the current phase has a row. Raises ConfigError and TextClosed."""
+        self._learn()
+        for reader in self._current_readers().values():
+            reader.open_chunk()
+
+    def reports(self) -> dict[str, ReadingReport]:
+        """What this peer tells the others. It also takes note of their reports, since a peer may leave between two
+        batches of a slow one."""
+        self._learn()
+        with self._lock:
+            rows = sum(count for _, count in self._recent)
+        return {key: reader.report(rows_ahead=rows) for key, reader in self._current_readers().items()}
+
+    def state(self) -> dict[str, Any]:
+        with self._lock:
+            counts = {"tokens": dict(self._tokens), "own_rows": dict(self._own_rows)}
+        return {
+            "shared": {key: reader.split.read_ranges() for key, reader in self._readers.items()},
+            "own": {key: reader.split.read_ranges() for key, reader in self._own_readers.items()},
+            "unshared": self._unshared.state() if self._unshared is not None else {}, **counts,
+        }
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        try:
+            shared, own = (
+                {key: [(int(first), int(end)) for first, end in read] for key, read in state[part].items()}
+                for part in ("shared", "own")
+            )
+            tokens, own_rows = ({key: int(n) for key, n in state[part].items()} for part in ("tokens", "own_rows"))
+            unshared = state["unshared"]
+        except (KeyError, TypeError, ValueError, AttributeError) as error:
+            raise StateError(
+                "the position in the shared text is not valid", why=f"{type(error).__name__}: {error}"[:200],
+                do="delete the checkpoint to start from the beginning",
+            ) from None
+        if self._unshared is not None:
+            self._unshared.load_state(unshared)
+        self._restart(shared, own, tokens, own_rows)
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._unshared is not None:
+            self._unshared.close()
+
+    def _restart(
+        self, shared: Mapping[str, list[Slots]], own: Mapping[str, list[Slots]], tokens: Mapping[str, int],
+        own_rows: Mapping[str, int],
+    ) -> None:
+        def readers(text: TextRows | None, read: Mapping[str, list[Slots]]) -> dict[str, SplitReader]:
+            return {
+                key: SplitReader(rows, reader=self._reader, read=read.get(key, ()), is_closed=lambda: self._is_closed)
+                for key, rows in (text.by_key if text is not None else {}).items()
+            }
+
+        self._readers, self._own_readers = readers(self._shared, shared), readers(self._own, own)
+        self._tokens, self._own_rows = Counter(tokens), Counter(own_rows)
+        """by "PHASE/SOURCE": tokens without padding that were drawn, and rows of the peer's own text among them"""
+        self._own_budgets: dict[str, float] = {}
+        self._last_was_own: dict[str, bool] = {}
+
+    def _current_readers(self) -> dict[str, SplitReader]:
+        prefix = _key(self._run.phase_at(self._swarm_tokens()), "")
+        return {key: reader for key, reader in self._readers.items() if key.startswith(prefix)}
+
+    def _learn(self) -> None:
+        others = self._others()
+        for key, reader in self._current_readers().items():
+            reader.split.learn({peer_id: reports.get(key, ReadingReport()) for peer_id, reports in others.items()})
+
+    def _next_row(self, phase: int, swarm_tokens: int) -> PackedRow:
+        """From the source that is furthest behind its share of the tokens."""
+        shares: dict[str, float] = {}
+        for name, share in self._phases[phase].mixture.items():
+            key = _key(phase, name if _key(phase, name) in self._readers else _OTHER_SOURCES)
+            shares[key] = shares.get(key, 0.0) + share
+        key = min(shares, key=lambda key: self._tokens[key] / shares[key])
+        is_own = self._last_was_own[key] = self._is_own_due(key, phase, swarm_tokens, share=shares[key])
+        if key in self._readers:
+            row = (self._own_readers if is_own else self._readers)[key].next_row()
+        else:
+            assert self._unshared is not None
+            batch = self._unshared.next_batch(1)
+            segments = batch.segments[0] if batch.segments else ((0, batch.numel()),)
+            row = PackedRow(batch.tokens[0].int().numpy(), segments)
+        with self._lock:
+            self._tokens[key] += sum(size for prefix, size in row.segments if prefix < size)
+            self._own_rows[key] += is_own
+        return row
+
+    def _is_own_due(self, key: str, phase: int, swarm_tokens: int, *, share: float) -> bool:
+        """The peer's own rows are spread over the phase by the swarm's progress, whatever this peer's speed is."""
+        if key not in self._own_readers or self._last_was_own.get(key):
+            return False
+        start = sum(earlier.tokens or 0 for earlier in self._phases[:phase])
+        length = self._phases[phase].tokens or self._run.train.total_tokens - start
+        if key not in self._own_budgets:
+            passes = share * length / (self._readers[key].open_chunk() * self._run.train.sequence_length)
+            passes = min(MOST_OWN_PASSES, max(FEWEST_OWN_PASSES, passes))
+            self._own_budgets[key] = passes * self._own_readers[key].open_chunk()
+        # the swarm's count moves only with rounds, so the round under way counts already
+        progress = min(1.0, (swarm_tokens - start + self._run.averaging.tokens_per_round) / length)
+        return self._own_rows[key] < progress * self._own_budgets[key]
+
+
+def _key(phase: int, source: str) -> str:
+    return f"{phase}/{source}"

@@ -1,0 +1,174 @@
+"""Chats as text, by the tokenizer's own chat template: a model learns them as it is asked later.
+
+Every answer follows exactly the prompt that the template writes for it at inference, and ends with a stop token.
+text/template_traits.py finds out what a template keeps, and text/template_fitting.py rewrites the rest.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.text.cell_values import Note, ignore_note
+from swarm.data.text.chat_rows import is_learnt
+from swarm.data.text.chat_tokens import BREAK, ChatTokens, Spans
+from swarm.data.text.messages import REASONING, Message
+from swarm.data.text.template_fitting import fit_chat, think_block
+from swarm.data.text.template_traits import THINKING_OPTIONS, TemplateTraits, with_reasoning
+from swarm.data.text.turns import Turns
+from swarm.errors import ConfigError
+
+PLAIN = (
+    "{% for message in messages %}{{ message.role | capitalize }}: {{ message.content }}"
+    "{{ eos_token if message.role == 'assistant' else '\\n' }}{% endfor %}"
+    "{% if add_generation_prompt %}Assistant:{% endif %}"
+)
+"""for tokenizers without a chat template"""
+TURNS_AT_ONCE = 32
+"""Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
+_MARK = "\ufdd1"
+_OPEN_THOUGHT = re.compile(r"<([\w:]*think\w*)>\s*\Z")
+_END_OF_CALL = r"<\|(call\||eom_id\||eom\||tool_response)>"
+_HEADER_CHARS = 20
+
+
+class ChatText(NamedTuple):
+    text: str
+    """to be tokenised by `ChatTemplate.tokens`, since control tokens inside messages are escaped"""
+    answers: Spans
+    """the parts [first, last) of it, in characters, that the assistant says, with what ends its turn"""
+
+
+class ChatTemplate:
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
+        """`tokenizer`: with a chat template. `note` is told of each change that the user should know of."""
+        self._tokenizer, self._note, self._traits = tokenizer, note, TemplateTraits(tokenizer)
+        self.tokens = ChatTokens(tokenizer, lambda: self._traits.two_turns)
+
+    def write(self, chat: dict[str, Any]) -> list[ChatText]:
+        """The whole chat as one text. There are several where the template writes earlier turns in another way once
+        others follow, as some do with reasoning: each answer then stands after what its prompt will be.
+
+        Raises TemplateError for a chat that the template refuses, and ConfigError if it can write none."""
+        escaped = self.tokens.escape(chat)
+        if escaped != chat:
+            self._note("control tokens inside messages are learnt as ordinary text")
+        messages, tools = fit_chat(escaped["messages"], escaped.get("tools"), self._traits, self._note)
+        turns = Turns(messages)
+        if len(turns) <= TURNS_AT_ONCE:
+            return self._write(messages, tools)
+        blocks = [
+            text for first in range(0, len(turns), TURNS_AT_ONCE)
+            for text in self._write(turns.excerpt(first, min(first + TURNS_AT_ONCE, len(turns)), context=2), tools)
+        ]
+        return self._joined(blocks, messages, tools) or blocks
+
+    def question_ids(self, messages: list[Message]) -> list[int]:
+        """Token ids of the chat up to where the assistant begins to speak. Raises the errors of `write`."""
+        fitted, _ = fit_chat(self.tokens.escape(messages), None, self._traits, self._note)
+        return self.tokens.encode(self._traits.render(fitted, is_question=True)).ids
+
+    def end_of_turn(self) -> int | None:
+        """The special token that ends what the assistant says; None if the template has none there, or takes no plain
+        question and answer."""
+        try:
+            ids = self.tokens.encode(self._traits.after_answer).ids
+        except ConfigError:
+            return None
+        added = self._tokenizer.added_tokens_decoder
+        return next((token for token in ids if token in added and added[token].content.strip()), None)
+
+    @cached_property
+    def _stop(self) -> re.Pattern[str]:
+        """Matches the tokens at which generation ends. A tool call may have its own."""
+        added, end = self._tokenizer.added_tokens_decoder, self.end_of_turn()
+        stops = [str(self._tokenizer.eos_token), *([] if end is None else [added[end].content])]
+        return re.compile("|".join([*map(re.escape, stops), _END_OF_CALL]))
+
+    def _write(self, messages: list[Message], tools: Any) -> list[ChatText]:
+        found: list[ChatText] = []
+        for index, message in enumerate(messages):
+            if index == 0 or not is_learnt(message):  # nobody has asked for a greeting
+                continue
+            asked, answer = self._prompt_and_answer(messages[:index], message, tools)
+            text = asked + answer
+            span = len(asked), len(text)
+            if found and asked.startswith(found[-1].text):
+                found[-1] = ChatText(text, (*found[-1].answers, span))
+            else:
+                found.append(ChatText(text, (span,)))
+        return found
+
+    def _prompt_and_answer(self, before: list[Message], message: Message, tools: Any) -> tuple[str, str]:
+        reasoning = message.get(REASONING, "")
+        options = self._traits.reasoning_options if reasoning else {}
+        if options is None:  # the template would drop it
+            message, options = with_reasoning(message, ""), THINKING_OPTIONS
+        else:
+            reasoning = ""
+
+        def render(*last: Message) -> str:
+            text = self._traits.render([*before, *last], tools, is_question=not last, **options)
+            return text.replace("\\ufdd0", BREAK)  # as JSON in ASCII spells it
+
+        asked, text = render(), render(message)
+        thought = _OPEN_THOUGHT.search(asked[-40:])
+        if text.startswith(asked) and not reasoning and (not thought or f"</{thought[1]}>" in text[len(asked) :]):
+            answer = text[len(asked) :]
+        else:
+            answer = _answer_in(text, render({**message, "content": _MARK + message["content"]}), asked, message)
+            if thought:
+                own_end = re.search(rf"</{thought[1]}>\s*\Z", text[: len(text) - len(answer)][-40:])
+                end = own_end[0] if own_end else f"\n</{thought[1]}>\n\n"
+                answer = (reasoning or message.get(REASONING, "")) + end + answer
+            elif reasoning:
+                answer = think_block(reasoning) + answer
+        return asked, self._stopped(answer, asked)
+
+    def _stopped(self, answer: str, asked: str) -> str:
+        """The answer with a stop token, and without the header of a further answer that some templates always add."""
+        stops = list(self._stop.finditer(answer))
+        if not stops:
+            self._note("the chat template ends answers without a stop token: the end-of-text token is added")
+            return answer + str(self._tokenizer.eos_token)
+        rest = answer[stops[-1].end() :]
+        return answer[: stops[-1].end()] if rest.strip() and asked.endswith(rest) else answer
+
+    def _joined(self, blocks: list[ChatText], messages: list[Message], tools: Any) -> list[ChatText]:
+        """The whole chat with the answers of its blocks; empty if the template does not write them the same there."""
+        learnt = [index for index, message in enumerate(messages) if index and is_learnt(message)]
+        if not learnt:
+            return []
+        whole = "".join(self._prompt_and_answer(messages[: learnt[-1]], messages[learnt[-1]], tools))
+        answers: list[tuple[int, int]] = []
+        for text, spans in blocks:
+            begin = max(0, spans[0][0] - _HEADER_CHARS)
+            at = whole.find(text[begin:], max(0, answers[-1][1] - _HEADER_CHARS) if answers else 0)
+            if at < 0:
+                return []
+            answers += [(first - begin + at, last - begin + at) for first, last in spans]
+        return [ChatText(whole, tuple(answers))]
+
+
+def plain_template(*, start: bool) -> str:
+    """The template for a tokenizer that has none. `start`: texts begin with its start token."""
+    return "{{ bos_token }}" + PLAIN if start else PLAIN
+
+
+def _answer_in(text: str, marked: str, asked: str, message: Message) -> str:
+    """The end of `text` that is its last `message`, without the header. `marked`: the same text with `_MARK` before the
+    content."""
+    _, mark, rest = marked.rpartition(_MARK)
+    if mark and all(call["function"]["name"] in rest for call in message.get("tool_calls", ())):
+        return rest[len(rest) - _shared_length(rest[::-1], text[::-1]) :]
+    shared = _shared_length(asked, text)  # calls stand before the content, or in its place
+    tag = re.search(r"<[^<>\s]*\Z", text[:shared])
+    return text[tag.start() if tag and shared < len(asked) else shared :]
+
+
+def _shared_length(one: str, other: str) -> int:
+    return len(os.path.commonprefix([one, other]))  # noqa: RUF071 - characters, not folders

@@ -1,0 +1,226 @@
+"""Rows of data sets as samples, by the columns that their format names: `FORMATS` in swarm/config/data.py, which is
+also the place to add a format."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from swarm.config.data import FORMATS, TASK_COLUMNS, one_of
+from swarm.data.base.sample import CHAT, Sample
+from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalise_key, parse_verdict
+from swarm.data.text.chat_columns import ChatColumns, find_chat_columns, find_field
+from swarm.data.text.chat_rows import to_chat
+from swarm.data.text.messages import REASONING
+from swarm.errors import ConfigError
+
+TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
+"""the first that a row has says which task the row belongs to"""
+UNRANKED_PAIRS = (("response_a", "response_b"), ("response_0", "response_1"))
+MAX_FIELDS_SHOWN = 20
+_METADATA = re.compile(
+    r"(.*_)?(id|idx|index|uuid|url|date|time|timestamp|at|meta|metadata)|n|no|nr|#|unnamed:.*|none,.*|__.*|"
+)
+"""names of columns that hold neither a text nor an answer"""
+SCORED = "_score_eval"
+
+
+def is_scored_task(path: str) -> bool:
+    """Whether this file of P3 belongs to a task that lists every choice, right and wrong ones, to measure a model. The
+    right ones are in the task of the same name without `SCORED`, too."""
+    return any(part.partition(".")[0].endswith(SCORED) for part in path.split("/"))
+
+
+@dataclass(frozen=True)
+class Columns:
+    """The column that holds each part of a sample; "" for a part that no column holds."""
+
+    text: str
+    prompt: str = ""
+    task: str = ""
+    definition: str = ""
+    row_id: str = ""
+    is_correct: str = ""
+    """false in rows of P3 that hold a wrong answer"""
+    chat: ChatColumns | None = None
+    is_task: bool = False
+    """the question and answer of `chat` are read as a task"""
+    remark: str = field(default="", compare=False)
+    """names the columns that are ignored"""
+
+    def names(self) -> list[str]:
+        if self.chat is not None:
+            return [*self.chat.names(), *filter(None, [self.task])]
+        parts = (self.text, self.prompt, self.task, self.definition, self.row_id, self.is_correct)
+        return [name for name in parts if name]
+
+
+class OtherFormat(ConfigError):
+    """The rows are of another format than the run says: `format_name`."""
+
+    def __init__(self, what: str, format_name: str, *, why: str) -> None:
+        super().__init__(what, why=why, do=f"use `sources` in the run config, with format: {format_name}")
+        self.format_name = format_name
+
+
+class MissingColumn(ConfigError):
+    """The rows lack a column that their format needs."""
+
+    def __init__(self, what: str, fields: Sequence[str], *, why: str, do: str) -> None:
+        super().__init__(what, why=why, do=do)
+        candidates = _without_metadata(fields)
+        is_name = len(candidates) == 1 and re.fullmatch(r"\w{1,40}", candidates[0]) is not None
+        self.only_candidate = candidates[0] if is_name else ""
+        """the only column that can hold text, if there is one"""
+
+
+def find_columns(
+    format_name: str, fields: Sequence[str], where: str, *, text_field: str, prompt_field: str | None = None
+) -> Columns:
+    """The columns to read of rows that have these `fields`. `where` names the file or row in errors.
+
+    Raises ConfigError, which lists the fields, if the format needs one that is not there."""
+    columns = _find_columns(format_name, fields, where, text_field, prompt_field)
+    used = columns.names()
+    ignored = [name for name in fields if name not in used and f"{name}_pretokenized" not in used]
+    return replace(columns, remark=_describe_ignored(ignored, columns, fields)) if ignored else columns
+
+
+def _describe_ignored(ignored: Sequence[str], columns: Columns, fields: Sequence[str]) -> str:
+    names = _listed([repr(name) for name in ignored])
+    remark = f"the column {names} is ignored" if len(ignored) == 1 else f"the columns {names} are ignored"
+    candidates = _without_metadata(ignored)
+    if columns.chat is not None or columns.prompt or not candidates:
+        return remark
+    if find_chat_columns(fields, text_field="text", prompt_field=None) is not None:
+        return f"{remark}: to learn the rows as chats, use --chat (format: chat)"
+    options = f"--prompt-field {shlex.quote(columns.text)} --text-field {shlex.quote(candidates[0][:60])}"
+    return f"{remark}: to learn {candidates[0][:60]!r} as the answer to {columns.text!r}, use {options}"
+
+
+def _without_metadata(fields: Sequence[str]) -> list[str]:
+    return [name for name in fields if not _METADATA.fullmatch(normalise_key(name))]
+
+
+def _listed(names: Sequence[str]) -> str:
+    shown = ", ".join(str(name)[:60] for name in names[:MAX_FIELDS_SHOWN])
+    return f"{shown}, ..." if len(names) > MAX_FIELDS_SHOWN else shown or "none"
+
+
+def _find_columns(
+    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None
+) -> Columns:
+    wanted = FORMATS[format_name]
+    if format_name == "text" and prompt_field is None and (text := find_field(text_field, fields)):
+        return Columns(text)
+    chat = find_chat_columns(fields, text_field=text_field, prompt_field=prompt_field)
+    if not wanted.prompt_and_answer:
+        if chat is not None and format_name == "chat":
+            return Columns("", chat=chat)
+        raise _no_columns(format_name, fields, where, text_field, prompt_field, is_chat=chat is not None)
+    pairs = ([find_field(name, fields) for name in pair] for pair in wanted.prompt_and_answer)
+    pair, definition = next(filter(all, pairs), None), wanted.definition and find_field(wanted.definition, fields)
+    task = next(filter(None, (find_field(name, fields) for name in TASK_NAME_COLUMNS)), "")
+    if pair is None and format_name == "cot" and chat is not None and chat.prompt:
+        return Columns("", task=task, chat=replace(chat, system="", history="", tools=""), is_task=True)
+    if pair is None or (wanted.definition and not definition):
+        needed = " and ".join(wanted.prompt_and_answer[-1])
+        needed = f"{wanted.definition}, {needed}" if wanted.definition else needed
+        raise ConfigError(
+            f"{where}: these are not rows of format {format_name}",
+            why=f"they need {needed}; the columns found are: {_listed(fields)}",
+            do=f"choose the format that they have ({one_of(FORMATS)}), or rename the columns",
+        )
+    prompt, answer = pair
+    row_id, is_correct = (name if name in fields else "" for name in (wanted.row_id, "is_correct"))
+    return Columns(answer, prompt, task, definition, row_id, is_correct)
+
+
+def _no_columns(
+    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None, *, is_chat: bool
+) -> ConfigError:
+    """The error for rows without the columns of a text or chat."""
+    found = f"the fields are: {_listed(fields)}"
+    if is_chat:
+        return OtherFormat(f"{where}: no text, but chats or instructions", "chat", why=found)
+    keys = {*map(normalise_key, fields)}
+    if any({*pair} <= keys for pair in TASK_COLUMNS) and prompt_field is None:
+        name = "natural-instructions" if "definition" in keys else "p3"
+        return OtherFormat(f"{where}: no text, but tasks", name, why=found)
+    pair = "question and answer with --prompt-field and --text-field (in a run config: prompt_field, text_field)"
+    if prompt_field is None and any({*names} <= keys for names in UNRANKED_PAIRS):
+        return ConfigError(
+            f"{where}: these are preference pairs", why=f"no column is called chosen; {found}",
+            do="put the better answer of each row into a column `chosen`",
+        )
+    if format_name == "chat" and prompt_field is None and text_field == "text":
+        why = f"they need messages, or a prompt and an answer; {found}"
+        return ConfigError(f"{where}: these are no chats", why=why, do=f"name the columns of {pair}")
+    missing = prompt_field if prompt_field is not None and find_field(text_field, fields) else text_field
+    do = f"name the column of the text with --text-field, or those of {pair}"
+    return MissingColumn(f"{where}: no field {missing!r}", fields, why=found, do=do)
+
+
+def to_sample(
+    columns: Columns, row: dict[str, Any], where: str, *, name: str, task: str, note: Note = ignore_note
+) -> Sample:
+    """`name` and `task` are used if no column says them. Without a right answer the sample's text is empty. `note` is
+    told what is not learnt. Raises ConfigError for a value that is not text."""
+    if columns.remark:
+        note(columns.remark)
+    if columns.chat is not None:
+        chat = to_chat(columns.chat, row, where, note)
+        if not columns.is_task:
+            return Sample(name, chat, CHAT)
+        return _as_task(chat, name, clean_text(cell_text(row.get(columns.task)), where, columns.task) or task)
+    if columns.is_correct and parse_verdict(row.get(columns.is_correct)) is False:
+        note(f"answers that {columns.is_correct!r} marks as bad are left out")
+        return Sample(name, "")
+    if not columns.prompt:
+        value = row.get(columns.text)
+        if isinstance(value, list) and value and all(isinstance(item, dict) for item in value):
+            why = f"{columns.text!r} is a list of messages"
+            raise OtherFormat(f"{where}: no text, but a chat", "chat", why=why)
+        return Sample(name, clean_text(value, where, columns.text))
+
+    def get(column: str) -> str:
+        value = row.get(column)
+        if isinstance(value, list):  # several right answers: the first
+            value = value[0] if value else None
+        return clean_text(cell_text(value) if isinstance(value, (int, float)) else value, where, column)
+
+    definition = get(columns.definition) if columns.definition else ""
+    task = get(columns.task) if columns.task else task
+    if columns.row_id and row.get(columns.row_id):
+        name = f"{task}/{row[columns.row_id]}"  # the id alone is unique in its task at most
+    return Sample(name, get(columns.text), get(columns.prompt), task, definition)
+
+
+def _as_task(chat_json: str, name: str, task: str) -> Sample:
+    """A question whose answer is its chain of thought, followed by the result."""
+    if not chat_json:
+        return Sample(name, "")
+    chat = json.loads(chat_json)
+    if "completion" in chat:
+        return Sample(name, chat["completion"], chat["prompt"], task)
+    *asked, said = chat["messages"]
+    answer = "\n".join(filter(None, [said.get(REASONING), said["content"]]))
+    return Sample(name, answer, "\n".join(message["content"] for message in asked), task)
+
+
+def clean_text(value: object, where: str, column: str) -> str:
+    """A field's value as text that can be stored as UTF-8. null is an empty text: data sets have many.
+
+    Raises ConfigError for anything else that is not a string."""
+    if value is None:
+        return ""
+    if isinstance(value, str):
+        return value.encode("utf-8", "replace").decode()  # JSON can spell half a surrogate pair, from a cut emoji
+    raise ConfigError(
+        f"{where}: {column!r} is not text", why=f"it is a {type(value).__name__}",
+        do="name a column of strings with --text-field (text_field)",
+    )

@@ -1,0 +1,205 @@
+"""The run's tokenizer: our own "bytes", or any Hugging Face one.
+
+"bytes" maps byte b of the UTF-8 text to token b, and has one more token, 256, for the end of a document. It needs no
+file and no download, fits every language, keeps the embeddings of small models small, and makes the loss per token that
+per byte. It is made from parts of the `tokenizers` library, so an exported model works with plain `AutoTokenizer`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
+
+from swarm.config import RunConfig
+from swarm.data.base.sample import Ids
+from swarm.data.text.chat_template import plain_template
+from swarm.data.text.chat_tokens import EncodedText, encode_continuation
+from swarm.data.text.tokenizer_files import has_tokenizer_of, tokenizer_folder
+from swarm.errors import ConfigError, one_line
+from swarm.host.hub_answer import HubAnswer, find_hub_answer
+from swarm.units import is_path, printable
+
+BYTES = "bytes"
+EOS = "<eos>"
+EOS_ID = 256
+PROBE = "Hello, world 12"
+
+
+def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None = None) -> PreTrainedTokenizerBase:
+    """The tokenizer of `run.tokenizer`: "bytes", a folder, or a hub id (its newest revision).
+
+    It always has an end-of-text token. `rows`: rows of the embedding of the model that it is for.
+    `base`: the folder where this machine has the run's frozen model. Its tokenizer is taken where the run names a
+    folder that only the machine has on which the run was started.
+
+    Raises ConfigError if there is no such folder or hub id, if it has no tokenizer or the tokenizer no end-of-text
+    token, or if there are more tokens than rows; NetworkError if the hub cannot be asked.
+    """
+    tokenizer = byte_tokenizer() if run.tokenizer == BYTES else _load(run, base)
+    has_chats = any(source.format == "chat" for source in run.sources.values())
+    if has_chats and not tokenizer.chat_template:
+        tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))
+    # added tokens, such as padding, do not count: many models have no row for them, and text does not need them
+    needed = max(tokenizer.vocab_size, int(tokenizer.eos_token_id) + 1)
+    if rows is not None and rows < needed:
+        raise ConfigError(
+            "the model's vocabulary is smaller than the tokenizer's",
+            why=f"vocab_size is {rows}, the tokenizer {run.tokenizer!r} has {needed} tokens",
+            do=f"set vocab_size to {needed} or more in model.config, or use the model's own tokenizer",
+        )
+    if rows is not None and rows < len(tokenizer):
+        _spell_out_tokens(tokenizer, rows, template=str(tokenizer.chat_template) if has_chats else "")
+    return tokenizer
+
+
+def _spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str) -> None:
+    """Take out the added tokens that have none of the `rows` of the embedding, so that a text with their names is text.
+    Raises ConfigError if the chat `template` needs one."""
+    core = json.loads(tokenizer.backend_tokenizer.to_str())
+    beyond = [token["content"] for token in core["added_tokens"] if token["id"] >= rows]
+    needed = [name for name in beyond if name in template]
+    if needed:
+        raise ConfigError(
+            f"the model's vocabulary has no {needed[0]}, which the chat template needs",
+            why=f"vocab_size is {rows}, the tokenizer has {len(tokenizer)} tokens",
+            do=f"set vocab_size to {len(tokenizer)} or more in model.config, or use another tokenizer",
+        )
+    core["added_tokens"] = [token for token in core["added_tokens"] if token["id"] < rows]
+    tokenizer._tokenizer = Tokenizer.from_str(json.dumps(core))
+
+
+def tokenizer_source(run: RunConfig, base: str | None) -> str:
+    """The folder or hub id from which this machine loads the run's tokenizer. Raises ConfigError."""
+    if not is_path(run.tokenizer):
+        return run.tokenizer
+    named = Path(run.tokenizer).expanduser()
+    folder = tokenizer_folder(run, base) or (named if named.is_dir() or base is None else Path(base).expanduser())
+    if not folder.is_dir():
+        raise ConfigError(
+            f"this machine has no tokenizer folder {printable(str(folder))}",
+            why="the run names a folder, and each peer that reads text needs the same files there",
+            do="copy them from the person who started the run, or check `tokenizer` in your own run file",
+        )
+    return str(folder)
+
+
+def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
+    source = tokenizer_source(run, base)
+    try:
+        # trust_remote_code=False also keeps transformers from asking on the terminal whether to run somebody's code
+        tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
+        do = 'check `tokenizer` in the run config: "bytes", a folder with tokenizer.json, or a hub id (internet)'
+        answer = find_hub_answer(error) or HubAnswer(one_line(error), do, may_pass=False)
+        raise answer.error(f"cannot load the tokenizer {run.tokenizer!r}") from None
+    if not isinstance(tokenizer, PreTrainedTokenizerBase) or tokenizer.eos_token_id is None:
+        raise ConfigError(
+            f"the tokenizer {run.tokenizer!r} has no end-of-text token",
+            why="it separates the documents, which are joined end to end",
+            do="set eos_token in its tokenizer_config.json, or use another tokenizer",
+        )
+    words = tokenizer.get_vocab().keys() - {*tokenizer.all_special_tokens}
+    if not words or not tokenizer.encode(PROBE, add_special_tokens=False):
+        raise ConfigError(
+            f"the tokenizer {run.tokenizer!r} makes nothing of a text",
+            why="its files are missing, or the hub did not send them",
+            do="check that the folder has a tokenizer.json; with a hub id, try again later",
+        )
+    if not has_tokenizer_of(run, source):
+        raise ConfigError(
+            f"the tokenizer of {printable(source)} is not the one that this run began with",
+            why="its files have another digest than the run config names, so tokens could mean something else",
+            do="put the original files back, or get them from other peers: --base swarm" if is_path(source)
+            else "it has changed on the hub: export the model at a peer that still has it, and start a new run",
+        )
+    return tokenizer
+
+
+def byte_tokenizer() -> PreTrainedTokenizerFast:
+    """Token b is byte b (0-255), 256 is "<eos>". `decode(encode(x)) == x` for every text, "<eos>" in it included."""
+    vocabulary = {character: byte for byte, character in enumerate(_byte_characters())} | {EOS: EOS_ID}
+    # Byte-level BPE without a single merge. use_regex=False: the text must not be cut into words first
+    core = Tokenizer(models.BPE(vocab=vocabulary, merges=[]))
+    core.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+    core.decoder = decoders.ByteLevel()
+    return PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
+        tokenizer_object=core,
+        eos_token=EOS,
+        split_special_tokens=True,  # "<eos>" written in a text is five bytes, not the end of it
+        clean_up_tokenization_spaces=False,  # else decode() turns "do n't" into "don't"
+    )
+
+
+def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Whether token ids are the bytes themselves, so that text can be turned into ids without the tokenizer.
+
+    Also true for a byte tokenizer that was exported and loaded again.
+    """
+    return len(tokenizer) == EOS_ID + 1 and tokenizer.eos_token == EOS and tokenizer.eos_token_id == EOS_ID
+
+
+def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True) -> list[Ids]:
+    """Token ids of each text, int32, without an end-of-text token. `starts`: each is the beginning of a text, so that
+    it gets the start token."""
+    if is_byte_tokenizer(tokenizer):  # 100 times faster than asking it
+        return [np.frombuffer(text.encode("utf-8"), dtype=np.uint8).astype(np.int32) for text in texts]
+    if not texts:
+        return []
+    ids = tokenizer(list(texts), add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
+    before = start_ids(tokenizer) if starts else []
+    return [np.asarray([*before, *document], dtype=np.int32) for document in ids]
+
+
+def tokenise_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedTokenizerBase) -> list[Ids]:
+    """Token ids of the answer of each (prompt, answer). They follow those of the prompt, which is tokenised by itself
+    as at inference, without anything in between."""
+    answers = tokenise_texts([answer for _, answer in pairs], tokenizer, starts=False)
+    if not _adds_space(tokenizer):
+        return answers
+
+    def encode(text: str) -> EncodedText:
+        return EncodedText(tokenizer.encode(text, add_special_tokens=False, verbose=False), [])
+
+    return [
+        np.asarray(encode_continuation(answer, encode).ids, dtype=np.int32) if prompt else alone
+        for (prompt, answer), alone in zip(pairs, answers, strict=True)
+    ]
+
+
+def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Whether each text gets a space in front, as with the tokenizers of Llama 2 and Mistral."""
+    return "".join(tokenizer.tokenize("a")).startswith(("\u2581", "\u0120"))
+
+
+def start_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
+    """The start token, if the tokenizer puts one before each text by itself, as those of Llama and Gemma do. Texts
+    begin with it in training, too, since whoever uses the model gets it."""
+    return [token for token in tokenizer.encode("")[:1] if token == tokenizer.bos_token_id]
+
+
+def text_bytes(tokenizer: PreTrainedTokenizerBase, ids: list[int]) -> int:
+    """Bytes of text that these tokens stand for. Each token of a byte tokenizer counts as one, also the end of a
+    text."""
+    if is_byte_tokenizer(tokenizer):
+        return len(ids)
+    text = tokenizer.decode(ids, skip_special_tokens=True)
+    assert isinstance(text, str)
+    return len(text.encode())
+
+
+def _byte_characters() -> list[str]:
+    """The printable character that stands for each byte in byte-level BPE (GPT-2's table, fixed in `tokenizers`)."""
+    printable = {*range(0x21, 0x7E + 1), *range(0xA1, 0xAC + 1), *range(0xAE, 0xFF + 1)}
+    characters, others = [], 0
+    for byte in range(256):
+        if byte in printable:
+            characters.append(chr(byte))
+        else:
+            characters.append(chr(256 + others))
+            others += 1
+    return characters

@@ -1,0 +1,135 @@
+"""Loss on the held-out text of a run, which no peer trains on, for each source and objective."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.held_out_split import find_documents, split_documents
+from swarm.data.stream import held_out_data as held_out_data
+from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, tokenise_parts
+from swarm.data.text.tokenizer import text_bytes
+from swarm.errors import ConfigError
+from swarm.inference.generation import InferenceModel
+from swarm.inference.prompt_format import CAUSAL
+from swarm.model.compute.segment_attention import IGNORED, targets_of
+from swarm.model.loss import mean_loss, perplexity
+
+DEFAULT_ROWS_PER_SOURCE = 256
+"""they are spread over the text; if fewer are wanted, the first of them are taken"""
+Batches = Mapping[tuple[str, str], Batch]
+"""(source, objective) -> its held-out rows"""
+
+
+@dataclass(frozen=True)
+class Loss:
+    """The loss on one source under one objective. Targets are the tokens that are predicted."""
+
+    source: str
+    objective: str
+    nats_per_token: float
+    nats_per_byte: float
+    """over the bytes of text that the targets stand for"""
+    targets: int
+    sequences: int
+
+
+def held_out_report(
+    run: RunConfig, model: InferenceModel, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int,
+    objectives: Sequence[str] = (), sequences: int = DEFAULT_ROWS_PER_SOURCE, files: LocalFiles | None = None,
+    on_progress: Callable[[str, int, int], None] = lambda what, done, total: None,
+) -> dict[str, Any]:
+    """The loss over all of it, and that of each source and objective, as plain data. Raises ConfigError."""
+    batches = make_held_out_batches(
+        run, tokenizer, vocabulary=vocabulary, objectives=objectives, sequences=sequences, files=files
+    )
+    found = losses(model, tokenizer, batches, on_progress=on_progress)
+    return {**overall(found), "held_out": [dataclasses.asdict(loss) for loss in found]}
+
+
+def make_held_out_batches(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, objectives: Sequence[str] = (),
+    sequences: int = DEFAULT_ROWS_PER_SOURCE, files: LocalFiles | None = None,
+) -> Batches:
+    """Held-out rows, cut and packed as in training, and the same on all machines that have the same text.
+
+    `objectives`: default: those of the run's phases; `files`: those of this machine that may be read (default: all).
+    Raises ConfigError if the text is not on this machine."""
+    if run.data is None or run.phases or objectives:
+        wanted = objectives or list(dict.fromkeys(phase.objective for phase in run.all_phases()))
+        return {
+            (source, objective): batch for objective in wanted for source, batch in held_out_data.held_out_rows(
+                run, tokenizer, vocabulary=vocabulary, objective=objective, sequences=sequences, files=files
+            ).items()
+        }
+    tokens, count = held_out_tokens(run, tokenizer, files=files), max(DEFAULT_ROWS_PER_SOURCE, sequences)
+    rows = held_out_windows(tokens, sequence_length=run.train.sequence_length, num_sequences_max=count)
+    return {("data", CAUSAL): rows.slice_rows(slice(sequences))}
+
+
+def held_out_tokens(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, files: LocalFiles | None, cache: Path | None = None,
+    max_chars: float = math.inf,
+) -> torch.Tensor:
+    """The held-out documents of a run with `data`, end to end. Reading stops after `max_chars` of them. Raises
+    ConfigError."""
+    def parts() -> Iterator[tuple[str, bool]]:
+        chars = 0
+        for text in split_documents(find_documents(run.data, cache=cache, files=files), run.data):
+            if text.is_held_out:
+                yield text.sample.text, text.is_first
+                chars += len(text.sample.text)
+                if chars >= max_chars:
+                    return
+
+    return join_tokens(tokenise_parts(parts(), tokenizer))
+
+
+def losses(
+    model: InferenceModel, tokenizer: PreTrainedTokenizerBase, batches: Batches, *,
+    on_progress: Callable[[str, int, int], None] = lambda what, done, total: None,
+) -> list[Loss]:
+    """The loss on each source under each objective. `on_progress(what, sequences done, all sequences)`."""
+    found = []
+    for (source, objective), batch in batches.items():
+        if not batch.num_targets:
+            raise ConfigError(
+                f"nothing of {source} can be predicted under {objective}", why="its rows are padding or prompts only",
+                do="hold more of it out",
+            )
+
+        def tell(done: int, total: int, what: str = f"{source}, {objective}") -> None:
+            on_progress(what, done, total)
+
+        loss, targets = model.loss(batch, on_progress=tell)
+        num_bytes = target_bytes(batch, tokenizer)
+        found.append(Loss(source, objective, loss, loss * targets / max(1, num_bytes), targets, len(batch)))
+    return found
+
+
+def target_bytes(batch: Batch, tokenizer: PreTrainedTokenizerBase) -> int:
+    """Bytes of text that the targets stand for."""
+    targets = targets_of(batch.tokens, batch.segments)[:, 1:]
+    return sum(text_bytes(tokenizer, row[row != IGNORED].tolist()) for row in targets)
+
+
+def overall(found: Iterable[Loss]) -> dict[str, float | int]:
+    """The loss on all sources together, as the mean over their tokens."""
+    parts = list(found)
+    loss = mean_loss((part.nats_per_token, part.targets) for part in parts)
+    num_bytes = sum(part.nats_per_token * part.targets / part.nats_per_byte for part in parts if part.nats_per_byte)
+    tokens = sum(part.targets for part in parts)
+    return {
+        "nats_per_token": loss, "nats_per_byte": loss * tokens / max(1.0, num_bytes), "perplexity": perplexity(loss),
+        "sequences": sum(part.sequences for part in parts), "tokens": tokens,
+    }

@@ -1,0 +1,317 @@
+"""Measures the swarm's model while a peer trains, keeps the checkpoint that did best, and warns of overfitting.
+
+A lower training loss can be a worse model, as when a small text is memorised. So the global weights, which an export
+has, are measured on held-out text: at the start, after each tenth of the run, and in between as a small share of the
+time allows. This happens on a thread of its own, in a model that shares all other tensors with the one that trains.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import math
+import threading
+import time
+from collections import deque
+from pathlib import Path
+from typing import NamedTuple
+
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import fragment_layout
+from swarm.config import RunConfig
+from swarm.errors import HomeError, SwarmError, one_line
+from swarm.evaluation.validation_set import ValidationSet
+from swarm.events import Check, Event, Round, Validation, Warning
+from swarm.host.memory import FP32_BYTES, MemoryPlan
+from swarm.model.fragments import fragments_of
+from swarm.model.model_builder import CausalModel
+from swarm.model.skeleton import build_skeleton, share_tensors
+from swarm.participant.participant import Participant
+from swarm.participant.run_choice import noted_folder
+from swarm.train.holding.planner import HoldingPlan
+from swarm.train.loop.trainer import lower_thread_priority
+from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, load_newest, write_checkpoint
+from swarm.train.storage.validation_record import (
+    ValidationRecord,
+    extend_curve,
+    is_better,
+    is_clearly_better,
+    read_validations,
+    write_validations,
+)
+from swarm.units import format_count
+
+MILESTONES = 10
+"""equal parts of a run, after each of which the model is measured"""
+EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
+"""for measurements between two milestones"""
+SAMPLE_TIME_SHARE, SAMPLES_S = 0.015, 3.0
+"""for samples between the first and the last measurement; after which no further sample of a measurement begins"""
+GUEST_TIME_SHARE = 0.1
+"""a peer that has joined others skips milestones while measuring has taken more of its time"""
+BEST_BYTES_PER_S = 50e3
+"""limits how often a measurement between two milestones writes a best checkpoint: 4.3 GB a day"""
+MAX_WAITING_BYTES = 1_000_000_000
+BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
+"""after training: for milestones that still wait, and for the final weights; when closing: for the thread"""
+OVERFITTING = "overfitting"
+
+log = logging.getLogger(__name__)
+
+
+class _Abandoned(Exception):
+    """The peer ends."""
+
+
+class _Snapshot(NamedTuple):
+    states: list[GlobalState]
+    time: float
+    """seconds since 1970"""
+
+    @property
+    def tokens(self) -> int:
+        return min((state.tokens for state in self.states), default=0)
+
+
+class Validator:
+    """From the start of a peer's training to `close`. Does nothing at a peer that cannot measure the model."""
+
+    def __init__(self, participant: Participant) -> None:
+        self._peer = participant
+        self._wake, self._is_closed = threading.Event(), False
+        self._finished_at: float | None = None
+        self._began = self._written_at = time.monotonic()
+        self._busy_s = self._sampling_s = 0.0
+        self._is_overfitting = False
+        self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
+        plan = participant.plan
+        if participant.config.no_validation or plan is None or plan.fragment_span != (0, participant.run.fragments):
+            return
+        # Metal crashes when two threads compute (pytorch issue 197805)
+        if any(tensor.is_mps for tensor in participant.tensors(0).values()):
+            self._say_not_measured("Apple's GPU cannot do that beside the training")
+            return
+        self._room = self._snapshots_that_fit(plan, plan.memory_plan)
+        self._borrows_memory = not self._room
+        """a plan gives what memory is left to microbatches of other peers, which often never come"""
+        if self._borrows_memory:
+            alone = dataclasses.replace(plan.planner, main_bytes=0, gpu_bytes=0)
+            self._room = self._snapshots_that_fit(plan, alone.plan_span(plan.fragment_span, "", least=0).memory_plan)
+        if not self._room:
+            self._say_not_measured("there is no memory for a second copy of the trained weights")
+            return
+        self._is_starter = participant.config.new_swarm or noted_folder(participant.entry.folder) == "/"
+        first = self._snapshot()  # before the text is read, so that a new run is measured at its very start
+        self._milestone = self._milestone_of(first)
+        self._waiting: deque[_Snapshot | None] = deque([first], maxlen=max(2, self._room - 1))
+        """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
+        participant.bus.listen(self._on_event)
+        self._thread.start()
+
+    def finish(self) -> None:
+        """Training is over: measure once more, and wait for it."""
+        self._finished_at = time.monotonic()
+        self._wake.set()
+        if self._thread.is_alive():
+            self._thread.join(LAST_VALIDATION_S)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._wake.set()
+        if self._thread.is_alive():
+            self._thread.join(ABANDON_S)
+
+    def _snapshots_that_fit(self, plan: HoldingPlan, taken: MemoryPlan) -> int:
+        """A state stays in memory until it is measured, while rounds make newer ones."""
+        limits, size = plan.memory_plan, _state_bytes(self._snapshot().states)
+        logits = 2 * FP32_BYTES * self._peer.run.train.sequence_length * plan.planner.sizes[-1].logits
+        free = limits.main_limit_bytes - taken.main_bytes - logits
+        if free < size or (taken.gpu_bytes and taken.gpu_bytes + size + logits > limits.gpu_limit_bytes):
+            return 0
+        return max(1, min(MILESTONES + 1, int(min(free, MAX_WAITING_BYTES) // size)))
+
+    def _has_memory_now(self) -> bool:
+        """Only peers with a part of the model send microbatches."""
+        statuses, whole = self._peer.alive_statuses.values(), self._peer.run.fragments
+        return not self._borrows_memory or not any(0 < len(status.held()) < whole for status in statuses)
+
+    def _say_not_measured(self, reason: str) -> None:
+        self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
+
+    def _snapshot(self) -> _Snapshot:
+        assert self._peer.averager is not None
+        return _Snapshot(self._peer.averager.states(), round(time.time(), 1))
+
+    def _milestone_of(self, snapshot: _Snapshot) -> int:
+        return MILESTONES * snapshot.tokens // self._peer.run.train.total_tokens
+
+    def _on_event(self, event: Event) -> None:
+        """Notes the weights at a milestone as soon as its round is applied. The last one is left to `finish`."""
+        if not isinstance(event, Round) or self._is_closed or not self._thread.is_alive():
+            return
+        snapshot = self._snapshot()
+        before, self._milestone = self._milestone, self._milestone_of(snapshot)
+        if not before < self._milestone < MILESTONES:
+            return
+        if self._is_starter or len(self._peer.alive_statuses) <= 1 or self._may_spend(self._busy_s, GUEST_TIME_SHARE):
+            self._waiting.append(snapshot if self._room > 2 and self._has_memory_now() else None)
+            self._wake.set()
+
+    def _may_spend(self, spent_s: float, share: float) -> bool:
+        return spent_s <= share * (time.monotonic() - self._began)
+
+    def _run(self) -> None:
+        lower_thread_priority()
+        try:
+            with contextlib.suppress(_Abandoned):
+                self._measure_forever()
+        except Exception as error:  # training matters more
+            log.info("validation has ended", exc_info=True)
+            reason = error.summary if isinstance(error, SwarmError) else one_line(error)
+            if not self._is_closed:
+                self._say_not_measured(reason)
+        finally:
+            self._waiting.clear()
+
+    def _measure_forever(self) -> None:
+        peer, entry = self._peer, self._peer.entry
+        held_out = ValidationSet(peer.run, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache")
+        self._measure_best_again(held_out)
+        measured, pause_s, is_last = list[str](), SHORTEST_PAUSE_S, False
+        while not is_last:
+            snapshot, is_extra, is_last = self._next(pause_s)
+            began, digests = time.monotonic(), [state.digest for state in snapshot.states]
+            if digests != measured and (is_last or self._has_memory_now()):
+                with_samples = is_last or self._may_spend(self._sampling_s - SAMPLES_S, SAMPLE_TIME_SHARE)
+                result = self._measure(held_out, snapshot, with_samples=with_samples)
+                allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)
+                may_write = not is_extra or _state_bytes(snapshot.states) <= allowed_bytes
+                self._record(result, snapshot.states if may_write else None)
+                measured = digests if may_write else []
+                self._busy_s += time.monotonic() - began
+                pause_s = max(SHORTEST_PAUSE_S, (time.monotonic() - began) / EXTRA_TIME_SHARE)
+            del snapshot
+
+    def _next(self, pause_s: float) -> tuple[_Snapshot, bool, bool]:
+        """Waits for the next weights to measure: (they, whether only the pause is over, whether they are the last)."""
+        deadline = time.monotonic() + pause_s
+        while True:
+            self._wake.clear()
+            self._check_open()
+            now, finished_at = time.monotonic(), self._finished_at
+            if self._waiting and (finished_at is None or now < finished_at + BACKLOG_S):
+                return self._waiting.popleft() or self._snapshot(), False, False
+            if finished_at is not None or now >= deadline:
+                return self._snapshot(), finished_at is None, finished_at is not None
+            self._wake.wait(deadline - now)
+
+    def _measure(self, held_out: ValidationSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
+        model = self._model(snapshot.states)
+        result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._check_open)
+        began = time.monotonic()
+        samples = held_out.samples(model, between=self._check_open, seconds=SAMPLES_S) if with_samples else []
+        self._sampling_s += time.monotonic() - began if with_samples else 0.0
+        return dataclasses.replace(result, samples=samples, weights_time=snapshot.time)
+
+    def _measure_best_again(self, held_out: ValidationSet) -> None:
+        """Results on different texts cannot be compared. So if the text has changed, the record begins anew with the
+        best checkpoint, which stays until a later one does better on the new text."""
+        folder, record = self._peer.entry.folder, read_validations(self._peer.entry.folder)
+        if record is not None and record.held_out == held_out.digest:
+            return
+        states = self._snapshot().states
+        saved = load_newest(
+            folder / BEST_FOLDER, numels={state.fragment: state.weights.numel() for state in states},
+            num_fragments=len(states), num_buffers=len(states[0].buffers),
+        )
+        del states
+        if saved is not None:
+            result = self._measure(held_out, _Snapshot(saved.states, 0.0), with_samples=False)
+            with contextlib.suppress(HomeError):  # the next result reports a full disk
+                write_validations(folder, ValidationRecord(held_out.digest, result, result, result, (result,)))
+            self._peer.bus.emit(result)
+
+    def _record(self, result: Validation, states: list[GlobalState] | None) -> None:
+        emit = self._peer.bus.emit
+        try:
+            record = keep_if_best(self._peer.entry.folder, result, states, run=self._peer.run)
+        except HomeError as error:
+            record = None
+            emit(Warning(f"the best checkpoint was not written: {error.summary}"))
+        emit(result)
+        if record is None:
+            return
+        if record.best is result:
+            self._written_at = time.monotonic()
+        if is_overfitting(record) != self._is_overfitting:
+            self._is_overfitting = not self._is_overfitting
+            recovered = Warning("the model is no longer worse on held-out text than before", OVERFITTING, is_over=True)
+            emit(overfitting_warning(record) if self._is_overfitting else recovered)
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise _Abandoned
+
+    def _model(self, states: list[GlobalState]) -> CausalModel:
+        model = build_skeleton(self._peer.run)
+        for fragment, state in zip(fragments_of(self._peer.run, model), states, strict=True):
+            tensors = self._peer.tensors(fragment.index)
+            trained = {name: view.to(tensors[name]) for name, view in fragment_layout(fragment).views(state.weights)}
+            share_tensors(model, {**tensors, **trained})
+        return model
+
+
+def _state_bytes(states: list[GlobalState]) -> int:
+    return sum(state.weights.nbytes * (1 + len(state.buffers)) for state in states)
+
+
+def keep_if_best(
+    folder: Path, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
+) -> ValidationRecord | None:
+    """Note a result in a run's folder, with its `states` if it is the best so far. Without `states` it is only noted.
+    Returns the new record, or None for a loss that is not finite. Raises HomeError.
+
+    The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach."""
+    if not math.isfinite(result.loss):
+        return None
+    record = read_validations(folder)
+    if record is None or record.held_out != result.held_out:
+        best, curve = None, extend_curve((), result)
+    else:
+        best, curve = record.best, extend_curve(record.curve, result)
+    if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
+        if states is not None and result.swarm_tokens:
+            write_checkpoint(folder / BEST_FOLDER, Checkpoint(states), num_fragments=len(states), keep=1)
+        best = result
+    record = ValidationRecord(result.held_out, curve[0], best, result, curve)
+    write_validations(folder, record)
+    return record
+
+
+def _stays_best(best: Validation, result: Validation, run: RunConfig) -> bool:
+    competes = best.swarm_tokens > 0 and run.phase_at(best.swarm_tokens - 1) >= run.phase_at(result.swarm_tokens - 1)
+    return competes and is_better(best, result)
+
+
+def is_overfitting(record: ValidationRecord) -> bool:
+    """Whether the last two results are both clearly worse than the best one. A single one may be chance."""
+    best, last = record.best, record.curve[-2:]
+    is_worse = [one.swarm_tokens > best.swarm_tokens and is_clearly_better(best, one) for one in last]
+    return best.swarm_tokens > 0 and is_worse == [True, True]
+
+
+def overfitting_warning(record: ValidationRecord) -> Warning:
+    first, best, newest = record.first, record.best, record.newest
+    if not first.swarm_tokens and is_clearly_better(first, best):
+        return Warning(
+            f"the model is getting worse on held-out text (loss {first.loss:.3f} at the start, now {newest.loss:.3f})."
+            " The learning rate is probably too high, or the text too small",
+            OVERFITTING,
+        )
+    return Warning(
+        f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens (loss"
+        f" {best.loss:.3f}, now {newest.loss:.3f}). That checkpoint is kept, so you can stop here and export it with"
+        " --best",
+        OVERFITTING,
+    )

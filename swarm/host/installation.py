@@ -1,0 +1,60 @@
+"""How this program is installed: what an optional package is added with, and how a friend gets the same program."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.metadata
+import importlib.util
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from swarm.errors import ConfigError
+
+if TYPE_CHECKING:
+    from swarm.config import RunConfig
+
+CHECKOUT = Path(__file__).resolve().parents[2]
+NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
+"""types of files that a light installation cannot read"""
+
+
+def require(package: str, purpose: str) -> None:
+    """Raises ConfigError where an optional package is not installed. `purpose`: what needs it."""
+    if importlib.util.find_spec(package) is None:
+        raise ConfigError(
+            f"{purpose} needs the package {package}", why="a light installation leaves it out",
+            do=shlex.join([sys.executable, "-m", "pip", "install", package]),
+        )
+
+
+def install_and_join(join: str, run: RunConfig) -> str:
+    """The join command for a machine without this program. Where it is not known from where this copy came, the command
+    is for the folder of a copy."""
+    reads_tables = any(
+        source.hub is not None or any(name.endswith(NEED_EXTRAS) for name in source.files)
+        for source in run.named_sources().values()
+    )
+    command = join.replace("python -m swarm.peer", "scripts/join all" if reads_tables else "scripts/join", 1)
+    url = shareable_url(_origin())
+    return f"git clone {url} my-swarm; my-swarm/{command}" if url else command
+
+
+def shareable_url(remote: str) -> str:
+    """A git remote as others can clone it, without name or password. Empty for one on this machine."""
+    match = re.fullmatch(r"(?:https://(?:[^/]*@)?([\w.:-]+)/|(?:ssh://)?git@([\w.-]+)[:/])([\w./~-]+)", remote.strip())
+    return f"https://{match[1] or match[2]}/{match[3]}" if match else ""
+
+
+def _origin() -> str:
+    with contextlib.suppress(OSError, ValueError, subprocess.TimeoutExpired, importlib.metadata.PackageNotFoundError):
+        if (CHECKOUT / ".git").exists():
+            command = ["git", "-C", str(CHECKOUT), "config", "remote.origin.url"]
+            return subprocess.run(command, capture_output=True, text=True, timeout=5, check=False).stdout
+        noted = json.loads(importlib.metadata.distribution("swarm-train").read_text("direct_url.json") or "{}")
+        return str(noted["url"]) if "vcs_info" in noted else ""
+    return ""

@@ -1,0 +1,135 @@
+"""How the commands read their options, start and end: quiet libraries, errors as people read them, no traceback after
+Ctrl+C. Nothing heavy is imported: --help must not wait for torch."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import os
+import shlex
+import shutil
+import signal
+import sys
+import warnings
+from collections.abc import Callable, Collection, Iterable, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+from swarm.errors import SwarmError, did_you_mean
+from swarm.host.pasted import plain_addresses, plain_arguments
+
+PRIVATE = {
+    "HF_HUB_DISABLE_TELEMETRY": "1",  # versions of the libraries, with each request
+    "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # the name of each data set that is opened
+    "DISABLE_SAFETENSORS_CONVERSION": "1",  # transformers asks the hub to convert models that have only a .bin
+}
+"""what keeps libraries from telling the hub more than which files it should send"""
+
+
+class HelpFormatter(argparse.HelpFormatter):
+    """Wraps a description to the terminal's width, except for indented paragraphs: those are examples."""
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        wrap = super()._fill_text
+        paragraphs = text.strip().split("\n\n")
+        return "\n\n".join(one if one.startswith(" ") else wrap(one, width, indent) for one in paragraphs)
+
+
+class CommandParser(argparse.ArgumentParser):
+    """The options of one command. An option with a typo is answered with the one that was meant."""
+
+    def __init__(self, command: str, description: str | None) -> None:
+        super().__init__(prog=command_name(command), description=description, formatter_class=HelpFormatter)
+        self._typed: Sequence[str] = ()
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        self._typed = plain_arguments(sys.argv[1:] if args is None else args)
+        options, unknown = super().parse_known_args(self._typed, namespace)
+        if getattr(options, "initial_peers", None):
+            options.initial_peers = plain_addresses(options.initial_peers)
+        return options, unknown
+
+    def add_home(self) -> None:
+        """The option of commands that are about the user's own peer."""
+        self.add_argument(
+            "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of the peer (~/.swarm)"
+        )
+
+    def error(self, message: str) -> NoReturn:
+        super().error("; ".join([message, *typos(self._typed, self._option_string_actions)]))
+
+
+def command_name(command: str) -> str:
+    """`python -m swarm.chat` where it was started like that, else `swarm chat`."""
+    started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "")
+    return f"python -m {started}" if started == f"swarm.{command}" else f"swarm {command}"
+
+
+def start_words(command: str) -> str:
+    """What a person types to start a command of this installation: `swarm peer` where the shell finds it, else with the
+    path of its Python, as in a virtual environment that is not active."""
+    python, found = Path(sys.executable), shutil.which("swarm")
+    if found is not None and Path(found).resolve().parent == python.parent.resolve():
+        return f"swarm {command}"
+    return f"{shlex.quote(str(python))} -m swarm {command}"
+
+
+def default_home() -> Path:
+    """The home folder of commands that are told none: that of a peer that is told none."""
+    return Path(os.environ.get("SWARM_HOME", "").strip() or "~/.swarm")
+
+
+def typos(typed: Iterable[str], options: Collection[str]) -> list[str]:
+    """For each word that looks like an option and is none: which one was meant, where one is alike."""
+    words = [word.partition("=")[0] for word in typed if word.startswith("--")]
+    return [hint for word in words if word not in options and (hint := did_you_mean(word, options))]
+
+
+def guarded(work: Callable[[], int]) -> int:
+    """Do `work` and return the exit code; a stated error is printed, 130 after Ctrl+C."""
+    try:
+        return work()
+    except SwarmError as error:
+        print(error, file=sys.stderr)
+        return error.exit_code
+    except KeyboardInterrupt:
+        return 130
+
+
+def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None = None) -> NoReturn:
+    """Run a command's `main` as the program, with the arguments that it was started with."""
+    quiet_libraries(False)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that what was started is ended
+    try:
+        code = main(sys.argv[1:] if arguments is None else arguments)
+        sys.stdout.flush()
+    except BrokenPipeError:  # `... | head`: whoever read has seen enough
+        with contextlib.suppress(OSError):
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        code = 0
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl+C would only add a traceback to the end
+    sys.exit(code)
+
+
+def quiet_libraries(verbose: bool) -> None:
+    """Libraries write to the terminal, report to the hub and take the processors as if they were theirs. Before any of
+    them is imported, since they read these variables then. What the person has set stays.
+
+    Only -v shows what they write. And threads that wait for each other sleep: torch's turn around and around for it, so
+    that a peer beside other programs was half as fast as it can be, and they had less of the machine, too."""
+    if not (verbose or sys.warnoptions):
+        warnings.simplefilter("ignore")  # of each other, such as hivemind's use of what torch 2.14 calls deprecated
+    os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
+    for name, value in PRIVATE.items():
+        os.environ.setdefault(name, value)
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+    os.environ.setdefault("HIVEMIND_LOGLEVEL", "INFO" if verbose else "CRITICAL")
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(name)s: %(message)s"))
+    logger = logging.getLogger("swarm")
+    logger.addHandler(handler)
+    logger.propagate = False
+    logger.setLevel(logging.INFO if verbose else logging.ERROR)

@@ -1,0 +1,120 @@
+"""Attention masks and positions for rows that are made of segments, with prefixes whose tokens see each other.
+
+A segment is (prefix, length): its first `prefix` tokens see each other, as in prefix-LM, UL2R
+(https://arxiv.org/abs/2210.11399) and GPT-JT; the tokens after it are causal. No token sees another text, and
+positions count from 0 in each, so that each text is computed as it would be alone. A segment with a negative prefix
+goes on with the text of the one before it: all of it is causal, and its first -prefix tokens are not predicted. If each
+row is one causal text, no mask is made: models do that by themselves, and faster. families.json lists the models that
+obey the masks.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import torch
+
+from swarm.model.compute.packed_mask import with_texts
+
+IGNORED = -100
+"""marks a target that is not predicted, as in transformers and torch"""
+
+Segments = Sequence[Sequence[tuple[int, int]]]
+"""the segments (prefix, length) of each row; their lengths add up to the row's"""
+
+
+class BatchLike(Protocol):
+    """The interface of swarm.data's Batch, which this package must not import."""
+
+    @property
+    def tokens(self) -> torch.Tensor: ...
+
+    @property
+    def segments(self) -> Segments | None: ...
+
+
+def are_causal(segments: Segments | None) -> bool:
+    """Whether each row is one causal text, which needs no mask. Padding may follow it, since no text sees padding."""
+    return segments is None or all(map(_is_one_causal_text, segments))
+
+
+def attention_inputs(
+    segments: Segments | None, *, dtype: torch.dtype, device: torch.device | str = "cpu"
+) -> dict[str, Any]:
+    """`attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal."""
+    if segments is None or are_causal(segments):
+        return {}
+    return {
+        "attention_mask": with_texts(segment_mask(segments, dtype=dtype, device=device), segments),
+        "position_ids": _TokenPositions(segments, device).offsets,
+    }
+
+
+def model_inputs(model: Any, segments: Segments | None) -> dict[str, Any]:
+    """`attention_inputs` for a whole Hugging Face model, to pass with its token ids."""
+    if are_causal(segments):
+        return {}
+    found = attention_inputs(segments, dtype=model.dtype, device=model.device)
+    if not takes_positions(model):
+        del found["position_ids"]
+    return found
+
+
+def takes_positions(model: Any) -> bool:
+    """Whether the model accepts `position_ids`. Some do not, since they use only distances between tokens (MPT)."""
+    forwards = (model.forward, model.base_model.forward)
+    return all("position_ids" in inspect.signature(forward).parameters for forward in forwards)
+
+
+def segment_mask(
+    segments: Segments, *, dtype: torch.dtype = torch.float32, device: torch.device | str = "cpu"
+) -> torch.Tensor:
+    """The mask that is added to attention scores, [rows, 1, length, length]: 0 if a query (third dimension) may see a
+    key (fourth dimension), otherwise the smallest number of `dtype`, which must be the type of the hidden states."""
+    positions = _TokenPositions(segments, device)
+    length = positions.numbers.shape[1]
+    order = torch.arange(length, device=device)
+    sees = (order[None, :] <= order[:, None])[None] | positions.shared[:, None, :]
+    sees &= positions.numbers[:, :, None] == positions.numbers[:, None, :]
+    return torch.zeros(sees.shape, dtype=dtype, device=device).masked_fill_(~sees, torch.finfo(dtype).min)[:, None]
+
+
+def targets_of(tokens: torch.Tensor, segments: Segments | None) -> torch.Tensor:
+    """The tokens to predict [rows, length]: the token ids, with IGNORED in prefixes and at the first token of a text,
+    which has nothing before it. Without segments these are the ids themselves: losses leave out a row's first
+    token."""
+    if segments is None:
+        return tokens
+    return tokens.masked_fill(_TokenPositions(segments, tokens.device).given, IGNORED)
+
+
+def count_targets(targets: torch.Tensor) -> int:
+    """Number of predicted tokens: all but the first of each row and those that are IGNORED."""
+    return int((targets[:, 1:] != IGNORED).sum())
+
+
+def _is_one_causal_text(row: Sequence[tuple[int, int]]) -> bool:
+    (first, _), *others = row
+    if others and others[-1][0] == others[-1][1]:
+        others.pop()
+    return first <= 1 and all(prefix < 0 for prefix, _ in others)
+
+
+class _TokenPositions:
+    """For each token, [rows, length]: `numbers` of its text, `offsets` in it, whether it is `shared`, so that all
+    tokens of the text see it, and whether it is `given`, so that it is not predicted."""
+
+    def __init__(self, segments: Segments, device: torch.device | str) -> None:
+        flat = torch.tensor([segment for row in segments for segment in row], device=device)  # [segments, 2]
+        prefixes, lengths = flat[:, 0], flat[:, 1]
+        segment = torch.repeat_interleave(torch.arange(len(flat), device=device), lengths)
+        text = ((prefixes >= 0).cumsum(0) - 1)[segment]
+        starts = lengths.cumsum(0) - lengths
+        places = torch.arange(len(segment), device=device)
+        offsets, inside = places - starts[prefixes >= 0][text], places - starts[segment]
+        shape = len(segments), -1
+        self.numbers, self.offsets = text.view(shape), offsets.view(shape)
+        self.shared = (inside < prefixes[segment]).view(shape)
+        self.given = ((inside < prefixes.abs()[segment]) | (offsets == 0)).view(shape)

@@ -1,0 +1,1 @@
+"""Writing a model as a Hugging Face folder or a PEFT adapter, with its model card."""

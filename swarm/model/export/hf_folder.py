@@ -1,0 +1,118 @@
+"""Writes a trained model as a plain Hugging Face folder, which can be used without swarm.
+
+The files are written to a temporary folder, which is then renamed. So a crash or a full disk never leaves half a model
+under the final name. An earlier export is replaced; other files are not touched.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import os
+import shutil
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from transformers import AddedToken, PreTrainedModel, PreTrainedTokenizerBase
+
+from swarm.errors import ConfigError, HomeError
+from swarm.model.export import export_settings
+from swarm.model.skeleton import tied_if_equal
+
+MARKER = ".swarm-export"
+"""file with the names of the exported files; a folder that has it, and no other files, may be replaced"""
+RUN_FILE = "run.json"
+MAX_SHARD_BYTES = 5_000_000_000
+
+
+def export(
+    model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, folder: Path, *, max_shard_bytes: int = MAX_SHARD_BYTES,
+    generation: Mapping[str, Any] = {}, more_files: Mapping[str, bytes] = {},
+) -> None:
+    """Write config.json, the weights, generation_config.json and the tokenizer's files to `folder`.
+
+    The weights are model.safetensors, or, of more than `max_shard_bytes`, model-00001-of-0000N.safetensors with index.
+    `AutoModelForCausalLM.from_pretrained(folder)` then gives bit-identical logits. The model must not be trained during
+    the export. `generation`: settings of the model that this one was trained from, as in its generation_config.json.
+    `more_files`: name -> content, such as the model card.
+    Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written.
+    """
+    with new_folder(folder) as fresh:
+        with tied_if_equal(model):
+            model.save_pretrained(fresh, max_shard_size=max_shard_bytes)
+        tokenizer.save_pretrained(fresh)
+        export_settings.for_use(fresh, tokenizer, generation)
+        for name, content in more_files.items():
+            (fresh / name).write_bytes(content)
+
+
+@contextlib.contextmanager
+def new_folder(folder: Path) -> Iterator[Path]:
+    """A temporary folder to write an export to, which takes the place of `folder` if nothing goes wrong.
+
+    Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written."""
+    folder = folder.expanduser().resolve()
+    check_replaceable(folder)
+    fresh, old = (folder.parent / f".{folder.name}.{word}-{os.getpid()}" for word in ("new", "old"))
+    try:
+        _remove(fresh)
+        fresh.mkdir(parents=True)
+        yield fresh
+        names = sorted(path.name for path in fresh.iterdir())
+        (fresh / MARKER).write_text("\n".join(names) + "\n", encoding="utf-8")
+        for name in names:  # safetensors makes its files private, whatever the umask
+            if (fresh / name).is_file():
+                shutil.copymode(fresh / MARKER, fresh / name)
+        if folder.exists():
+            _remove(old)
+            folder.rename(old)
+        fresh.rename(folder)
+    except OSError as error:
+        if old.exists() and not folder.exists():
+            old.rename(folder)
+        raise HomeError(
+            f"cannot write the model to {folder}",
+            why=str(error.strerror or error),
+            do="check permissions and free space",
+        ) from None
+    finally:
+        _remove(fresh)
+    _remove(old)
+
+
+def check_replaceable(folder: Path) -> None:
+    """Raises ConfigError if `folder` holds anything but an earlier export. Call it before a long download."""
+    if not folder.exists():
+        return
+    what, do = f"{folder} is not an earlier export: not overwritten", "choose another folder, or empty this one first"
+    if not folder.is_dir():
+        raise ConfigError(what, why="it is a file", do=do)
+    present = {path.name for path in folder.iterdir()}
+    if not present:
+        return
+    if MARKER not in present:
+        raise ConfigError(what, why=f"it holds {', '.join(sorted(present)[:3])}", do=do)
+    ours = {MARKER, *(folder / MARKER).read_text(encoding="utf-8").splitlines()}
+    if present - ours:
+        raise ConfigError(
+            f"{folder} holds files that were added after its export: not overwritten",
+            why=", ".join(sorted(present - ours)[:3]),
+            do="move them to another folder, or export to another one",
+        )
+
+
+def with_names(tokenizer: PreTrainedTokenizerBase, names: Mapping[int, str]) -> PreTrainedTokenizerBase:
+    """A copy of `tokenizer` with names for the special tokens of the run, such as UL2's modes and sentinels.
+
+    Tokens that have a name already keep it. Ids that do not directly follow those of the tokenizer get no name, since
+    libraries cannot add tokens with gaps between their ids."""
+    named = copy.deepcopy(tokenizer)
+    for token in sorted(names):
+        if token == len(named):
+            named.add_tokens([AddedToken(names[token], special=True, normalized=False)], special_tokens=True)
+    return named
+
+
+def _remove(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)

@@ -1,0 +1,222 @@
+"""Who takes part in a run. Every request of another peer passes this gate.
+
+    run without `access`    everybody
+    join: open              everybody whom the run's owner has not removed
+    join: invite            whoever shows a ticket (tickets.py), on links that this peer dialled, too
+
+The owner removes people with a notice that he signs. The one with the highest number counts. Peers keep it and pass it
+on (removal_notices.py), so it also holds while the owner is away.
+
+Nobody counts for all peers how often an invitation was used. Each peer admits the first ones that it meets with it, as
+many as the invitation says, and remembers them. So a line that was passed on can let in more people than it says, but
+each of them only at peers that have not met the others before.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated
+
+from pydantic import Field
+
+from swarm.config import RunConfig
+from swarm.errors import BadMessage
+from swarm.network.access.tickets import Ticket, decode
+from swarm.network.wire import frames
+from swarm.network.wire.keys import Keypair, verify
+from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
+
+if TYPE_CHECKING:
+    from swarm.network.transport.link import Link
+
+MAX_PEOPLE = 2000
+"""whom a run for invited people has, and whom its owner has removed"""
+MAX_NOTICE_BYTES = 256 * 1024
+NOT_ADMITTED = "not admitted"
+"""begins what a peer is told whose hello is refused here"""
+REMOVED = "removed from this run by its owner"
+NOT_INVITED = "this run is only for people who were invited"
+
+People = Annotated[list[PeerIdText], Field(max_length=MAX_PEOPLE)]
+
+
+class Notice(Strict):
+    """Whom the owner of a run has removed."""
+
+    run_id: RunId
+    number: Annotated[int, Field(ge=1, lt=2**53)]
+    removed: People
+    """peers and invitations"""
+    staying: People
+    """peers who came with a removed invitation, or through a removed peer, and stay"""
+
+
+class AccessMemory(Strict):
+    """What a peer keeps on its disk of the access to one run."""
+
+    ticket: str = ""
+    """its own"""
+    notice: str = ""
+    """the newest one, as its owner signed it"""
+    met: Annotated[dict[PeerIdText, list[PeerIdText]], Field(max_length=MAX_PEOPLE)] = {}
+    """peer that was admitted with a ticket -> keys that the ticket depends on, as in `Ticket.entries`"""
+
+
+class Membership:
+    """As one peer knows it. On the network's event loop."""
+
+    def __init__(self, *, ticket: str = "", clock: Callable[[], float] = time.time) -> None:
+        """`ticket`: of this peer, if it has one. Until the run is known, everybody is admitted."""
+        self.ticket, self._clock = ticket, clock
+        self._run_id = ""
+        self.is_open = True
+        """nobody needs a ticket"""
+        self.owner: str | None = None
+        """None: the run has none, or is not known yet"""
+        self.notice: Notice | None = None
+        self.signed_notice = b""
+        """the same as its owner signed it, to be passed on; empty: there is none"""
+        self._removed, self._staying = frozenset[str](), frozenset[str]()
+        self._met: dict[str, list[str]] = {}
+        self.has_news = False
+        """there is something new in `memory`; whoever keeps it sets this back"""
+        self.removed_by: set[str] = set()
+        """peers that have told this one that it was removed"""
+
+    def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
+        """From now on the rules of this run apply. `memory`: of it, from an earlier start."""
+        memory = memory or AccessMemory()
+        self.ticket = next((word for word in (self.ticket, memory.ticket) if run_of_ticket(word) == run.run_id), "")
+        if run.access is None or run.access.owner is None:
+            return
+        self._set_rules(run.run_id, run.access.owner, is_open=run.access.join == "open")
+        self._met, self.has_news = memory.met | self._met, self.has_news or self.ticket != memory.ticket
+        with contextlib.suppress(BadMessage):  # a damaged file; others have the notice, too
+            self.take(memory.notice.encode())
+
+    def expect(self, ticket: Ticket) -> None:
+        """This peer joins a run of which it knows only its own ticket: admit nobody else than people of that run."""
+        self._set_rules(ticket.run_id, ticket.owner, is_open=False)
+
+    def _set_rules(self, run_id: str, owner: str, *, is_open: bool) -> None:
+        self._run_id, self.owner, self.is_open = run_id, owner, is_open
+
+    @property
+    def memory(self) -> AccessMemory:
+        """To be kept on the disk, and given to the next start."""
+        return AccessMemory(ticket=self.ticket, notice=self.signed_notice.decode(), met=dict(self._met))
+
+    def reason_to_refuse(self, link: Link, method: str) -> str:
+        """Why a request is refused before its handler sees it; empty: it is not."""
+        if method == "hello":
+            return ""
+        return "say hello first" if not link.greeted else self._removal(link.peer_id)
+
+    def admit(self, peer_id: str, word: object) -> str:
+        """May a peer that shows this ticket take part? Empty: yes; otherwise the reason why it may not."""
+        if self.is_open:
+            return self._removal(peer_id)
+        if not isinstance(word, str) or not word:
+            return NOT_INVITED
+        try:
+            ticket, secret = decode(word)
+            ticket.check_dates(self._clock())
+        except BadMessage as error:
+            return error.summary
+        if secret or ticket.holder != peer_id:
+            return "that is the ticket of another peer"
+        if (ticket.run_id, ticket.owner) != (self._run_id, self.owner):
+            return f"that ticket is for another run, {ticket.run_id}"
+        if ticket.person not in self._staying and not self._removed.isdisjoint(grant.key for grant in ticket.grants):
+            return self._removal(ticket.person) or "its invitation was withdrawn"
+        return self._count_uses(ticket)
+
+    def is_removed(self, peer_id: str) -> bool:
+        return peer_id in self._removed
+
+    def _removal(self, peer_id: str) -> str:
+        return f"{REMOVED}, {self._run_id}" if peer_id in self._removed else ""
+
+    @staticmethod
+    def is_guest(word: object) -> bool:
+        """Is that the ticket of a command that only looks at the run?"""
+        try:
+            return isinstance(word, str) and decode(word)[0].chain[-1:] == ("guest",)
+        except BadMessage:
+            return False
+
+    def reason_to_leave(self, me: str, *, is_alone: bool) -> str:
+        """Why this peer does not belong to the run any more. Empty: it does. The owner's notice is signed; a refusal by
+        another peer is not, so it counts only where nobody else is there."""
+        if self.notice is not None and (reason := self.admit(me, self.ticket)):
+            return reason
+        return REMOVED if is_alone and self.removed_by else ""
+
+    def note_refusal(self, peer_id: str, reason: str) -> None:
+        """Another peer has refused this one's hello."""
+        if f"{REMOVED}, {self._run_id}" in reason:
+            self.removed_by.add(peer_id)
+
+    def _count_uses(self, ticket: Ticket) -> str:
+        """Remember who has come with which invitation. Returns why it is one too many."""
+        for peer_id, invitation, signers in ticket.entries():
+            if self._met.get(peer_id) != signers:
+                if sum(known[-1] == invitation.key for known in self._met.values()) >= invitation.uses:
+                    return f"its invitation was for {invitation.uses}, and others have used it"
+                if len(self._met) >= MAX_PEOPLE:
+                    return f"this run has {MAX_PEOPLE} people, and no room for more"
+                self._met[peer_id] = signers
+                self.has_news = True
+        return ""
+
+    def take(self, signed: bytes) -> bool:
+        """Keep a notice where it is newer than the one that is known; returns whether it is. Raises BadMessage where
+        the run's owner has not signed it."""
+        notice = self._read(signed)
+        if self.notice is not None and notice.number <= self.notice.number:
+            return False
+        self.notice, self.signed_notice, self.has_news = notice, signed, True
+        self._removed, self._staying = frozenset(notice.removed), frozenset(notice.staying)
+        return True
+
+    def remove(self, keypair: Keypair, key: str) -> None:
+        """Sign a notice that removes a peer, or withdraws an invitation. `keypair`: the owner's.
+
+        The invitation that a removed peer came with is withdrawn, too, because the peer could come back with it under
+        another identity. Others who have used it stay."""
+        removed = {*self._removed, key, *self._met.get(key, [])[-1:]}
+        staying = {*self._staying, *(peer for peer, signers in self._met.items() if removed.intersection(signers))}
+        number = self.notice.number + 1 if self.notice is not None else 1
+        notice = Notice(run_id=self._run_id, number=number, removed=sorted(removed), staying=sorted(staying - removed))
+        payload = notice.model_dump_json()
+        self.take(json.dumps({"payload": payload, "sig": keypair.sign(_signed_bytes(payload)).hex()}).encode())
+
+    def _read(self, signed: bytes) -> Notice:
+        if len(signed) > MAX_NOTICE_BYTES:
+            raise BadMessage("a notice that is too long")
+        document = frames.parse_json(signed)
+        payload, signature = document.get("payload"), document.get("sig")
+        if not (isinstance(payload, str) and isinstance(signature, str) and self.owner is not None and re.fullmatch(
+            "[0-9a-f]{128}", signature
+        ) and verify(self.owner, _signed_bytes(payload), bytes.fromhex(signature))):
+            raise BadMessage("a notice that the run's owner has not signed")
+        notice = parse(Notice, frames.parse_json(payload.encode()))
+        if notice.run_id != self._run_id:
+            raise BadMessage("a notice about another run")
+        return notice
+
+
+def run_of_ticket(word: str) -> str:
+    """The id of the run that a ticket is for; empty where that is none."""
+    try:
+        return decode(word)[0].run_id
+    except BadMessage:
+        return ""
+
+
+def _signed_bytes(payload: str) -> bytes:
+    return b"swarm notice\0" + payload.encode()

@@ -1,0 +1,1 @@
+"""Finding peers and runs: the DHT, heartbeats and the directory of living peers."""

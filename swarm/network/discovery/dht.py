@@ -1,0 +1,246 @@
+"""The DHT, where newcomers learn which runs there are and which peers are in them. It gives hints, not certainty.
+
+This is hivemind's Kademlia node, in this process and on its event loop, with signed records of limited size. The keys:
+
+    swarm/runs          subkey = peer id -> run id            which runs are on this DHT
+    RUN_ID/config       subkey = peer id -> run config        canonical JSON; checked against the hash in the run id
+    RUN_ID/peers        subkey = peer id -> Status            peers of the run; with more than 64: record_tree.py
+    RUN_ID/holders/F    subkey = peer id -> Contact           holders of fragment F in large swarms: fragment_holders.py
+
+Only dictionary entries under the writer's own peer id are valid, so nobody can replace another peer's record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import hivemind.dht.protocol
+import msgpack
+from hivemind.dht.node import DHTNode
+from hivemind.dht.protocol import DHTProtocol
+from hivemind.dht.routing import DHTID
+from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
+from hivemind.dht.validation import DHTRecord, RecordValidatorBase
+from hivemind.p2p import PeerID
+from hivemind.utils.serializer import MSGPackSerializer
+
+from swarm.errors import BadMessage, NetworkError
+from swarm.network.access.membership import Membership
+from swarm.network.discovery.dht_access import CallTickets, leave_out_strangers
+from swarm.network.discovery.record_tree import RecordTree
+from swarm.network.transport.daemon import Daemon
+from swarm.network.wire import frames, records
+from swarm.network.wire.keys import Keypair
+
+MAX_KEYS_STORED = 500
+"""A run of up to 64 peers needs three. With more peers there are more keys, of which each peer stores a few dozen"""
+MAX_BYTES_OF_KEY = 400_000
+"""Under one key, from all its writers. 64 statuses are usual, and this is enough for the 600 that may come at the same
+moment. An answer over 4 MB would fail as a whole"""
+MAX_NESTING = 4
+START_S = 30.0
+CALL_S = 20.0
+"""limit for one look-up or one store, with all its hops"""
+
+log = logging.getLogger(__name__)
+
+
+class BoundedStorage(DHTLocalStorage):  # type: ignore[misc] # hivemind is not typed
+    """Limits what this peer stores for others, which hivemind does not. A full storage refuses new records and still
+    renews old ones, so a flood cannot push out the records that were there before."""
+
+    def store_subkey(self, key: Any, subkey: Any, value: bytes, expiration_time: float) -> bool:
+        here = self.get(key)
+        if here is None:
+            if len(self) >= MAX_KEYS_STORED:
+                return False
+        elif isinstance(here.value, DictionaryDHTValue):
+            entry = here.value.get(subkey)
+            if entry is not None and entry.expiration_time >= expiration_time:
+                return False  # a replayed old record would make hivemind drop the new one when the old one expires
+            others = sum(len(item.value) for name, item in here.value.items() if name != subkey)
+            if others + len(value) > MAX_BYTES_OF_KEY:
+                return False
+        return bool(super().store_subkey(key, subkey, value, expiration_time))
+
+
+class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
+    """Admits a record only as an entry of a dictionary, under its signer's peer id, with size and expiry in bounds, and
+    only if its signer takes part in the run."""
+
+    def __init__(self, clock: Callable[[], float], membership: Membership) -> None:
+        self._clock, self._membership = clock, membership
+
+    def validate(self, record: DHTRecord) -> bool:
+        if record.subkey in (DHTProtocol.IS_REGULAR_VALUE, DHTProtocol.IS_DICTIONARY):
+            return False
+        peer_id, value = _plain(record.subkey, str), _plain(record.value, bytes)
+        if peer_id is None or value is None:
+            return False
+        return records.unseal(
+            peer_id, record.key, value, expires=record.expiration_time, now=self._clock(),
+            admit=self._membership.admit,
+        ) is not None
+
+    def is_of_member(self, peer_id: object, data: bytes) -> bool:
+        """Does the signer of a record take part in the run? True where it is no record, which `validate` finds out."""
+        value = _plain(data, bytes)
+        try:
+            ticket = frames.parse_json(value or b"").get("ticket", "")
+        except BadMessage:
+            return True
+        return not isinstance(peer_id, str) or not self._membership.admit(peer_id, ticket)
+
+
+def _plain(data: bytes, kind: type) -> Any:
+    """A msgpack string or byte string; None where it is anything else. Nested and long values are not even decoded."""
+    try:
+        value = msgpack.unpackb(
+            data, max_str_len=200, max_bin_len=records.MAX_RECORD_BYTES, max_array_len=0, max_map_len=0, max_ext_len=0
+        )
+    except (ValueError, TypeError, msgpack.UnpackException):
+        return None
+    return value if isinstance(value, kind) else None
+
+
+class Dht:
+    def __init__(
+        self, node: DHTNode, keypair: Keypair, clock: Callable[[], float], *, initial_peers: Sequence[str],
+        membership: Membership,
+    ) -> None:
+        """`initial_peers`: ids of the peers through which this one has joined."""
+        self._node, self._keypair, self._clock, self.initial_peers = node, keypair, clock, initial_peers
+        self._membership = membership
+        self._record_trees: dict[str, RecordTree] = {}
+
+    @classmethod
+    async def start(
+        cls, daemon: Daemon, keypair: Keypair, *, initial_peers: list[str], observe: bool, clock: Callable[[], float],
+        membership: Membership,
+    ) -> Dht:
+        """Join through `initial_peers`, which are connected already; without any, begin alone. `observe`: only read,
+        and store nothing for others.
+
+        Raises NetworkError where the daemon does not answer.
+        """
+        _bound_hivemind()
+        leave_out_strangers()
+        try:
+            node = await asyncio.wait_for(DHTNode.create(
+                p2p=daemon.p2p, initial_peers=initial_peers, client_mode=observe,
+                record_validator=SignedRecords(clock, membership),
+                authorizer=CallTickets(keypair, membership, clock), ensure_bootstrap_success=False, strict=False,
+                cache_locally=False, cache_nearest=0, cache_on_store=False,
+            ), START_S)
+        except Exception as error:  # a daemon that died leaves hivemind waiting, or raising any kind
+            why = str(error) or type(error).__name__
+            raise NetworkError("cannot start the DHT", why=why, do="try again; -v says more") from error
+        answered = [maddr.rsplit("/", 1)[-1] for maddr in initial_peers]
+        return cls(node, keypair, clock, initial_peers=answered, membership=membership)
+
+    def knows(self, peer_id: str) -> bool:
+        """Is that peer in the routing table?"""
+        return PeerID.from_base58(peer_id) in self._node.protocol.routing_table
+
+    async def add_to_routing_table(self, peer_id: str) -> None:
+        """Add a linked peer to this routing table, and this peer to its. A failure changes nothing."""
+        try:
+            ping = self._node.protocol.call_ping(PeerID.from_base58(peer_id), validate=False, strict=False)
+            await asyncio.wait_for(ping, CALL_S)
+        except Exception as error:
+            log.debug("the DHT cannot reach %s: %s", peer_id, error)
+
+    async def rejoin(self) -> None:
+        """Add the initial peers to the routing table once more. If the first contact fails on a busy machine, this peer
+        would otherwise stay alone in an empty DHT."""
+        await asyncio.gather(*(self.add_to_routing_table(peer_id) for peer_id in self.initial_peers))
+
+    async def publish(self, key: str, payload: str, *, ttl_s: float) -> bool:
+        """Store this peer's entry under `key` for `ttl_s` seconds. False where no peer stored it. Raises ValueError
+        where it is too long."""
+        expires = self._clock() + min(ttl_s, records.MAX_TTL_S)
+        value = records.seal(
+            self._keypair, DHTID.generate(source=key).to_bytes(), payload, expires=expires,
+            ticket=self._membership.ticket,
+        )
+        try:
+            store = self._node.store(key, value, expires, subkey=self._keypair.peer_id)
+            return bool(await asyncio.wait_for(store, CALL_S))
+        except Exception as error:  # the DHT is only a hint, and the next attempt comes soon
+            log.debug("the DHT did not store %s: %s", key, error)
+            return False
+
+    async def entries(self, key: str) -> dict[str, str]:
+        """All valid entries under `key`: peer id -> payload. Empty where nothing is found, or after a failure."""
+        try:
+            found = await asyncio.wait_for(self._node.get(key, latest=True), CALL_S)
+        except Exception as error:
+            log.debug("the DHT did not find %s: %s", key, error)
+            return {}
+        if found is None or not isinstance(found.value, dict):
+            return {}
+        key_bytes = DHTID.generate(source=key).to_bytes()
+        entries = {}
+        for peer_id, entry in found.value.items():
+            if isinstance(peer_id, str) and isinstance(entry.value, bytes):
+                payload = records.unseal(
+                    peer_id, key_bytes, entry.value, expires=entry.expiration_time, now=self._clock(),
+                    admit=self._membership.admit,
+                )
+                if payload is not None:
+                    entries[peer_id] = payload
+        return entries
+
+    def record_tree(self, key: str) -> RecordTree:
+        """This peer's view of the tree of records under `key`; the same object each time."""
+        if key not in self._record_trees:
+            self._record_trees[key] = RecordTree(
+                key, me=self._keypair.peer_id, entries=self.entries, publish=self.publish
+            )
+        return self._record_trees[key]
+
+    def peer_records(self, run_id: str) -> RecordTree:
+        return self.record_tree(f"{run_id}/peers")
+
+    async def statuses(self, run_id: str) -> dict[str, records.Status]:
+        """The statuses of a run's peers: of all in a small swarm, of this peer's neighbours in a large one."""
+        statuses = {}
+        for peer_id, payload in (await self.peer_records(run_id).read_neighbours()).items():
+            try:
+                statuses[peer_id] = records.parse(records.Status, frames.parse_json(payload.encode()))
+            except BadMessage:
+                continue
+        return {peer_id: status for peer_id, status in statuses.items() if status.run_id == run_id}
+
+    async def stop(self) -> None:
+        """The handlers end with the daemon. hivemind's own shutdown would wait forever for a daemon that is dead."""
+        self._node.is_alive = False
+
+
+_depth = threading.local()
+_decode_ext = MSGPackSerializer._decode_ext_types
+
+
+_EXT_TUPLE, _EXT_DICTIONARY = 0x40, 0x50
+
+
+def _bound_hivemind() -> None:
+    """Limit the depth of hivemind's msgpack decoder and the size of its storage. The decoder recurses through nested
+    tuples without limit: 200 levels, a value of 1.2 kB from any stranger, overflow the C stack and end the process."""
+
+    def decode(type_code: int, data: bytes) -> Any:
+        level = getattr(_depth, "level", 0)
+        if level >= MAX_NESTING or type_code not in (_EXT_TUPLE, _EXT_DICTIONARY):
+            raise ValueError("a DHT value is nested too deeply or of an unknown type")
+        _depth.level = level + 1
+        try:
+            return _decode_ext(type_code, data)
+        finally:
+            _depth.level = level
+
+    MSGPackSerializer._decode_ext_types = staticmethod(decode)
+    hivemind.dht.protocol.DHTLocalStorage = BoundedStorage

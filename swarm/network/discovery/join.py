@@ -1,0 +1,264 @@
+"""Joins a swarm: connect to the initial peers, ask them for the run, and check its config.
+
+The DHT is asked only where no initial peer names a run: anybody may write there, and a peer in the join line was chosen
+by a person. Joining never starts a run. Where none is found by the deadline, the error lists each address with its own
+reason, because the reasons usually differ.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from swarm.config import RunConfig, canonical_json, run_from_json
+from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
+from swarm.network.access.membership import NOT_ADMITTED, REMOVED
+from swarm.network.discovery.dht import Dht
+from swarm.network.transport.endpoint import SAME_IDENTITY, Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.maddr import peer_id_of
+from swarm.network.wire.records import PeerIdText, Strict, parse
+
+MAX_SKEW_S = 3.0
+RETRY_S = 1.0
+FIRST_TRY_S = 5.0
+"""an address gets this long even where the deadline is shorter"""
+SOONEST_S, OTHERS_S = 1.0, 2.0
+"""After the first answer, the other addresses get as much time again as that took, but at least and at most this much.
+Some peers of an address book are always gone, and a peer that restarts would wait for them. Less time would not do: the
+peers that have answered vote on whether this machine's clock is right, and a single one may be the one that is off"""
+RUN_S = 5.0
+"""an initial peer has this long to say which run it is in"""
+RUN_REQUESTS = CallRate(1.0, burst=20)
+MAX_RUNS = 8
+MAX_TRUSTED = 16
+"""peers that one newcomer believes"""
+RUN_ID = re.compile("[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
+RUNS_KEY = "swarm/runs"
+CONFIG_TTL_S = 360.0
+CONFIG_COPIES = 5
+"""The peers with the lowest ids, this many, keep a run's config in the DHT; the others only check that it is there"""
+
+log = logging.getLogger(__name__)
+
+
+async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -> list[str]:
+    """Link to every address that answers; returns their peer ids. Tries until one does or the deadline passes.
+
+    Raises JoinError: nobody answered (with a reason for each address), a clock off by more than `MAX_SKEW_S`, or a
+    second process with the same identity.
+    """
+    targets: defaultdict[str, list[str]] = defaultdict(list)
+    for maddr in maddrs:
+        targets[peer_id_of(maddr)].append(maddr)
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + deadline_s
+    reasons: dict[str, str] = {}
+    while True:
+        results = await _try_each(endpoint, targets, limit_s=max(deadline - loop.time(), FIRST_TRY_S))
+        answered = [peer_id for peer_id, result in results.items() if isinstance(result, Link)]
+        for peer_id, result in results.items():
+            # after a failure libp2p waits before it dials again, and "dial backoff" would hide the reason of that
+            if not isinstance(result, Link) and "dial backoff" not in result:
+                reasons |= {maddr: _reason_for(maddr, result) for maddr in targets[peer_id]}
+        if any(SAME_IDENTITY in reason for reason in reasons.values()):
+            raise JoinError(
+                "another peer with this identity is in the swarm",
+                why="the home folder was copied, and its key with it; libp2p would mix the two up",
+                do="stop the other one, or start this one with its own --home",
+            )
+        refused = [text.partition(f"{NOT_ADMITTED}: ")[2] for text in reasons.values() if NOT_ADMITTED in text]
+        if refused and not answered:
+            raise not_admitted(next((reason for reason in refused if REMOVED in reason), refused[0]))
+        if answered:
+            check_clock([endpoint.skews_s[peer_id] for peer_id in answered if peer_id in endpoint.skews_s])
+            return answered
+        if loop.time() + RETRY_S > deadline:
+            lines = [f"{maddr}: {reasons.get(maddr, 'no answer')}" for maddr in dict.fromkeys(maddrs)]
+            raise NobodyAnswers(
+                f"none of the {len(targets)} initial peers answered within {deadline_s:.0f} s",
+                why="\n        ".join(lines),
+                do="ask for a fresh join line: the peer may have moved. To start your own swarm, use --new-swarm",
+            )
+        await asyncio.sleep(RETRY_S)
+
+
+def not_admitted(reason: str) -> NotAdmitted:
+    return NotAdmitted(
+        "you may not take part in this run", why=reason,
+        do="ask its owner" if REMOVED in reason else "ask somebody in it for an invitation, and use the whole line",
+    )
+
+
+async def _try_each(
+    endpoint: Endpoint, targets: dict[str, list[str]], *, limit_s: float
+) -> dict[str, Link | str]:
+    """Dial all at the same time. Returns peer id -> link, or the reason of the failure."""
+    loop = asyncio.get_running_loop()
+    tasks = {
+        asyncio.create_task(endpoint.link_to(peer_id, maddrs=maddrs)): peer_id for peer_id, maddrs in targets.items()
+    }
+    results: dict[str, Link | str] = {peer_id: f"no answer within {limit_s:.0f} s" for peer_id in targets}
+    began = loop.time()
+    waiting, end = set(tasks), began + limit_s
+    while waiting and loop.time() < end:
+        done, waiting = await asyncio.wait(
+            waiting, timeout=max(end - loop.time(), 0), return_when=asyncio.FIRST_COMPLETED
+        )
+        for task in done:
+            error = task.exception()
+            results[tasks[task]] = task.result() if error is None else str(error) or type(error).__name__
+            if error is None:
+                took_s = loop.time() - began
+                end = min(end, loop.time() + min(max(took_s, SOONEST_S), OTHERS_S))
+    for task in waiting:
+        task.cancel()
+    return results
+
+
+def _reason_for(maddr: str, text: str) -> str:
+    """The line of an error that is about this address, else its last line."""
+    lines = [line.strip().removeprefix("why:").strip() for line in text.splitlines() if line.strip()] or ["no answer"]
+    address = maddr.partition("/p2p/")[0]
+    about = [line for line in lines if f"[{address}]" in line]
+    return (about or lines)[-1][:300]
+
+
+def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
+    """Raises JoinError where this machine's clock is off, by most of the other peers' clocks, if these agree. A single
+    peer may be wrong itself. It counts only where `is_last`: no further peer can be asked."""
+    off = sorted(skew for skew in skews_s if abs(skew) > MAX_SKEW_S)
+    if not off:
+        return
+    skew = off[len(off) // 2]
+    agreeing = sum(abs(other - skew) <= MAX_SKEW_S for other in off)
+    this_clock = f"this machine's clock is {abs(skew):.0f} s {'behind' if skew > 0 else 'ahead of'}"
+    allowed = f"records expire by the clock, so at most {MAX_SKEW_S:.0f} s are allowed"
+    do = "set the clock by the network: `timedatectl set-ntp true` on Linux, date settings elsewhere"
+    if agreeing > 1 and 2 * agreeing > len(skews_s):
+        raise JoinError(f"{this_clock} the swarm's", why=allowed, do=do)
+    if is_last and len(skews_s) == 1:
+        raise JoinError(
+            f"{this_clock} the other peer's", why=f"one of the two is wrong; {allowed}",
+            do=f"{do}. If this one is right, the other person has to do so",
+        )
+    log.warning("the clocks of %d of %d peers are wrong, or this machine's is", len(off), len(skews_s))
+
+
+def serve_run(endpoint: Endpoint, run: RunConfig, trusted: Sequence[str] = ()) -> None:
+    """Tell newcomers the config of the run that this peer is in, and whom it trusted when it joined."""
+    async def on_run(link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        return {"run_id": run.run_id, "config": canonical_json(run).decode(), "trusted": list(trusted)}, b""
+
+    endpoint.register_handler("run", on_run, rate=RUN_REQUESTS)
+
+
+async def publish_run(dht: Dht, run: RunConfig, peers: list[str], my_peer_id: str) -> None:
+    """Store the run's config in the DHT, so that newcomers find it. `peers`: those that this one knows.
+
+    Only a few peers store copies, or the record would grow with the swarm. Where there is no copy, every peer stores
+    one, because strangers with low peer ids could store none. In a large swarm each peer knows other peers, so many
+    have the lowest ids that they know; they store nothing where there are enough copies."""
+    key, text = f"{run.run_id}/config", canonical_json(run).decode()
+    copies = [(key, text, await dht.entries(key)), (RUNS_KEY, run.run_id, await dht.entries(RUNS_KEY))]
+    keepers = [{peer_id for peer_id, kept in stored.items() if kept == payload} for _, payload, stored in copies]
+    chosen = my_peer_id in sorted([my_peer_id, *peers])[:CONFIG_COPIES]
+    enough = all(sum(peer_id < my_peer_id for peer_id in kept) >= 2 * CONFIG_COPIES for kept in keepers)
+    if (chosen and not enough) or not all(keepers):
+        for name, payload, _ in copies:
+            await dht.publish(name, payload, ttl_s=CONFIG_TTL_S)
+
+
+async def find_run(
+    endpoint: Endpoint, dht: Dht, initial_peers: Collection[str], *, run_id: str | None, deadline_s: float
+) -> RunConfig:
+    """The config of this swarm's run, checked against the hash in the run id. `initial_peers`: ids of those that have
+    answered. Raises JoinError."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + deadline_s
+    problems: list[ConfigError] = []
+    while True:
+        found = await _runs_of_peers(endpoint, initial_peers, run_id, problems)
+        found = found or await _runs_in_dht(dht, run_id, problems)
+        if len(found) > 1:
+            raise JoinError(
+                f"there are {len(found)} runs on this network", why=", ".join(sorted(found)),
+                do="say which one with --run-id",
+            )
+        if found:
+            return next(iter(found.values()))
+        if loop.time() + RETRY_S > deadline:
+            break
+        await asyncio.sleep(RETRY_S)
+        await dht.rejoin()
+    check_clock(endpoint.skews_s.values(), is_last=True)  # with a wrong one, all records in the DHT look expired
+    if problems:
+        why = str(problems[-1])
+        raise JoinError("the run config of this swarm cannot be used", why=why, do="join through another peer")
+    raise JoinError(
+        f"found no run {run_id + ' ' if run_id else ''}within {deadline_s:.0f} s",
+        why="the initial peers answered, but nobody there has told the DHT of a run",
+        do="check --run-id, or ask whether the run has ended. To start one, use --new-swarm",
+    )
+
+
+class _Trusted(Strict):
+    peer_ids: Annotated[list[PeerIdText], Field(max_length=MAX_TRUSTED)]
+
+
+async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
+    """Whom these peers trusted when they joined, the longest known first. Peers of the first release do not say."""
+    async def ask(peer_id: str) -> list[str]:
+        answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)
+        return parse(_Trusted, {"peer_ids": answer.get("trusted", [])}).peer_ids
+
+    answers = await asyncio.gather(*map(ask, peers), return_exceptions=True)
+    return list(dict.fromkeys(one for answer in answers if not isinstance(answer, BaseException) for one in answer))
+
+
+async def _runs_of_peers(
+    endpoint: Endpoint, peers: Collection[str], run_id: str | None, problems: list[ConfigError]
+) -> dict[str, RunConfig]:
+    """The runs that these peers are in, by their ids; only `run_id` where it is given. Adds to `problems` what is wrong
+    with the others' configs. Peers of the first release do not know this call."""
+    async def ask(peer_id: str) -> dict[str, Any]:
+        answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)
+        return answer
+
+    runs = {}
+    for answer in await asyncio.gather(*map(ask, peers), return_exceptions=True):
+        if isinstance(answer, NetworkError):
+            log.info("an initial peer names no run: %s", answer)
+            continue
+        if isinstance(answer, BaseException):
+            raise answer
+        name, text = answer.get("run_id"), answer.get("config")
+        if isinstance(name, str) and isinstance(text, str) and RUN_ID.fullmatch(name) and run_id in (None, name):
+            try:
+                runs[name] = run_from_json(text.encode(), run_id=name)
+            except ConfigError as error:
+                problems.append(error)
+    return runs
+
+
+async def _runs_in_dht(dht: Dht, run_id: str | None, problems: list[ConfigError]) -> dict[str, RunConfig]:
+    """The same, from the DHT. A stranger may store runs there that have no config or no valid id."""
+    stored = {} if run_id else await dht.entries(RUNS_KEY)
+    names = Counter(name for name in stored.values() if RUN_ID.fullmatch(name))
+    runs = {}
+    for name in [run_id] if run_id else [name for name, _ in names.most_common(MAX_RUNS)]:
+        for text in (await dht.entries(f"{name}/config")).values():
+            try:
+                runs[name] = run_from_json(text.encode(), run_id=name)
+                break
+            except ConfigError as error:
+                problems.append(error)
+    return runs

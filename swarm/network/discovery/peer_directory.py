@@ -1,0 +1,278 @@
+"""Keeps the table of known peers (peer_table.py) up to date with heartbeats, gossip and the DHT.
+
+Peers send each other their status directly every 1.5 s, or less often where there are many. The DHT only says whom to
+ask, at the start and every minute. With its heartbeats each peer passes on the addresses of a few others, so the swarm
+holds together when the DHT or its first peer is gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import random
+from collections.abc import Callable, Iterable
+from itertools import count
+from typing import Any
+
+from swarm.errors import NetworkError, PeerGone, PeerRefused
+from swarm.network.discovery.dht import Dht
+from swarm.network.discovery.fragment_holders import FragmentHolders, fragments_to_look_up
+from swarm.network.discovery.heartbeats import MAX_GOSSIP, Heartbeat, Heartbeats
+from swarm.network.discovery.peer_table import ALIVE_S, THIS_MACHINE, KnownPeer, PeerTable
+from swarm.network.nat.dial_guard import allowed_maddrs, choose_maddrs, look_up, own_addresses
+from swarm.network.nat.reachability import OUTBOUND, can_dial
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire import records
+from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.maddr import host_of
+from swarm.network.wire.records import Contact, Status
+
+HEARTBEAT_S = 1.5
+STATUSES = CallRate(200.0, burst=200)
+"""in `sync` runs peers also tell the next opener of each step, and small models take steps of milliseconds"""
+SILENT_RETRY_S = 30.0
+"""Peers that do not answer are tried at growing intervals, up to this one"""
+DHT_TTL_S = 60.0
+PUBLISHED_A_TTL = 2.2
+"""times in `DHT_TTL_S` this peer stores its status, so that one attempt may fail. Not more often: each store first
+looks for the peers that keep the record, and each of these answers with the whole record, which is nearly all the
+traffic of an idle swarm"""
+READ_EVERY = 2
+"""The others' statuses are read from the DHT after this many stores of the own one. More often, after each, while this
+peer hears from none directly, or in a large swarm"""
+MAX_HEARTBEATS = 32
+"""peers that are sent a heartbeat at once, drawn at random each time"""
+
+log = logging.getLogger(__name__)
+
+
+class PeerDirectory(PeerTable):
+    """Lives on the network's event loop; `alive` and `silent` may be called from any thread."""
+
+    def __init__(
+        self, endpoint: Endpoint, dht: Dht, *, run_id: str, my_status: Callable[[], Status], rng: random.Random,
+        is_guest: Callable[[str], bool] = lambda peer_id: False,
+    ) -> None:
+        """`is_guest`: does that peer only look at the run, whatever it says of itself?"""
+        self._loop = asyncio.get_running_loop()
+        super().__init__(endpoint.peer_id, self._loop.time, endpoint.last_heard)
+        self._endpoint, self._dht, self._run_id, self._my_status, self._rng = endpoint, dht, run_id, my_status, rng
+        self._is_guest = is_guest
+        self.reach = ""
+        """whether others can dial this peer; see reachability.py"""
+        self._holders = FragmentHolders(dht, run_id, me=endpoint.peer_id)
+        self._beats = Heartbeats(self._loop.time)
+        self._tasks: list[asyncio.Task[None]] = []
+        self._background = BackgroundTasks()
+        self._on_new_status: list[Callable[[str, Status], None]] = []
+        self._on_new_address: list[Callable[[list[str]], None]] = []
+        endpoint.register_handler("status", self._on_status, rate=STATUSES)
+        endpoint.subscribe(on_link_closed=self._on_link_closed)
+
+    def subscribe(
+        self, *, on_status: Callable[[str, Status], None] | None = None,
+        on_new_address: Callable[[list[str]], None] | None = None,
+    ) -> None:
+        """`on_status(peer_id, status)` is called with each status that a peer sends; `on_new_address(maddrs)` where its
+        addresses are others than before."""
+        self._on_new_status += [on_status] if on_status is not None else []
+        self._on_new_address += [on_new_address] if on_new_address is not None else []
+
+    def start(self) -> None:
+        self._tasks = [asyncio.create_task(self._send_heartbeats()), asyncio.create_task(self._refresh_forever())]
+
+    async def exchange_status(self, peer_id: str) -> None:
+        """Exchange statuses with one peer now. After a failure the next heartbeat tries again."""
+        known = self._known.get(peer_id)
+        if known is None:
+            return
+        known.tried_at = asyncio.get_running_loop().time()
+        try:
+            answer, _ = await self._endpoint.call(
+                peer_id, "status", self._my_heartbeat(peer_id), deadline_s=ALIVE_S, maddrs=known.maddrs
+            )
+            self._hear(peer_id, records.parse(Heartbeat, answer))
+        except NetworkError as error:
+            known.lost_at = float("-inf")  # it was asked, so it is certain now that it is gone
+            log.debug("no status from %s: %s", peer_id, error)
+
+    async def exchange_all_statuses(self) -> None:
+        """Exchange statuses with everybody now, and refresh the DHT's copy."""
+        await asyncio.gather(*(self.exchange_status(peer_id) for peer_id in self.alive()), self._publish())
+
+    async def addresses_to_dial(self, peer_id: str, maddrs: list[str]) -> list[str]:
+        """Where to dial a peer now; `maddrs` for one that is not known here. Raises PeerGone where others have only
+        named it, and it was dialled since."""
+        known = self._known.get(peer_id)
+        if known is None:
+            return maddrs
+        hearsay, own, chosen = self._take_hearsay(peer_id), own_addresses(), list[str]()
+        if hearsay is not None:
+            chosen = choose_maddrs(await look_up(hearsay.maddrs), seen=hearsay.seen, own=own)
+        elif known.status is None and not known.maddrs:
+            raise PeerGone("others have named that peer, and it did not answer")
+        if known.seen == THIS_MACHINE:
+            return chosen + known.maddrs
+        return chosen + allowed_maddrs(await look_up(known.maddrs), seen=known.seen, own=own)
+
+    def hear_of(self, contacts: Iterable[Contact], *, source: str) -> None:
+        """A linked peer has named others."""
+        seen = host_of(self._endpoint.observed_maddr(source))
+        for contact in contacts:
+            self.add_hearsay(contact.peer_id, contact.maddrs, contact.reach, source=source, seen=seen)
+
+    def add_record(self, peer_id: str, maddrs: list[str], reach: str = "") -> None:
+        """The DHT names a peer. Its records come from anybody, through the peers by which this one has joined it."""
+        doors = [host_of(self._endpoint.observed_maddr(door)) for door in self._dht.initial_peers]
+        seen = next((host for host in doors if host is not None), None)
+        self.add_hearsay(peer_id, maddrs, reach, source="DHT", seen=seen)
+
+    async def contact_by_id(self, peer_ids: Iterable[str], *, source: str) -> None:
+        """Get to know peers that another one has named, perhaps without an address. Without this, a swarm whose first
+        peer dies early would fall apart into peers that know only that one."""
+        strangers = [p for p in peer_ids if p not in self._known and p != self._endpoint.peer_id]
+        if strangers:
+            for peer_id in strangers:
+                self.add_hearsay(peer_id, [], "", source=source, seen=None)
+            await self.refresh()  # their addresses
+            await asyncio.gather(*(
+                self.exchange_status(peer_id) for peer_id in strangers
+                if peer_id in self._known and can_dial(self.reach, self._known[peer_id].reach)
+            ))
+
+    async def refresh(self) -> None:
+        """Read the DHT and add the peers that are found: all of a small swarm; of a large one the neighbours, and some
+        holders of the fragments that this peer works with."""
+        for peer_id, status in (await self._dht.statuses(self._run_id)).items():
+            if status.role != "observer":
+                self.add_record(peer_id, status.maddrs, status.reach)
+        if self.is_crowded():
+            mine = self._my_status()
+            for contact in await self._holders.find(fragments_to_look_up(mine.held(), len(mine.heads))):
+                self.add_record(contact.peer_id, contact.maddrs, contact.reach)
+
+    def is_crowded(self) -> bool:
+        """Are there more peers than fit into one record of the DHT?"""
+        return self._dht.peer_records(self._run_id).depth > 0
+
+    def is_out_of_reach(self, peer_id: str) -> bool:
+        """Do others name this peer, while neither it nor this one can dial the other?"""
+        known = self._known.get(peer_id)
+        if known is None or known.status is not None:
+            return False
+        return not can_dial(self.reach, known.reach) and not can_dial(known.reach, self.reach)
+
+    def _my_heartbeat(self, to: str) -> dict[str, Any]:
+        others = {p: self._known[p].maddrs for p in self.alive() if p != to}
+        news = self._beats.news(to, {
+            p: maddrs for p, maddrs in others.items() if maddrs or self._known[p].reach == OUTBOUND
+        })
+        newcomer = to not in self._known or self._known[to].status is None
+        chosen = self._rng.sample(news, min(len(news), MAX_GOSSIP if newcomer else 2))
+        status = self._my_status()
+        if self._endpoint.newest_format(to) < 2:
+            status = status.as_format_1()
+        return self._beats.encode(to, status, self.contacts(chosen))
+
+    async def _on_status(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        beat = records.parse(Heartbeat, header)
+        if beat.status is not None and beat.status.get("run_id") != self._run_id:
+            raise PeerRefused(f"this peer trains {self._run_id}")
+        self._hear(link.peer_id, beat)
+        return self._my_heartbeat(link.peer_id), b""
+
+    def _hear(self, peer_id: str, beat: Heartbeat) -> None:
+        """Raises BadMessage where the heartbeat and what that peer has sent before make no valid status."""
+        status = self._beats.decode(peer_id, beat)
+        if status is None:  # a sign of life only: it changes a status that this peer does not have
+            status = self._known[peer_id].status if peer_id in self._known else None
+        if status is None or status.run_id != self._run_id:
+            return
+        is_new = peer_id not in self._spoken
+        address = [] if is_new else self.maddrs(peer_id)
+        if status.role == "observer" or self._is_guest(peer_id):
+            self._drop(peer_id)
+            return
+        if self._note(peer_id, status, seen=host_of(self._endpoint.observed_maddr(peer_id))):
+            if status.maddrs and status.maddrs != address:
+                for on_new_address in self._on_new_address:
+                    on_new_address(status.maddrs)
+            for on_status in self._on_new_status:
+                on_status(peer_id, status)
+            if is_new and not self._dht.knows(peer_id):  # peers that began alone have a DHT of their own: join the two
+                self._background.spawn(self._dht.add_to_routing_table(peer_id))
+        self.hear_of(beat.contacts, source=peer_id)
+
+    def _on_link_closed(self, peer_id: str) -> None:
+        """Most likely the process has ended as well. Ask the peer."""
+        if peer_id in self._known:
+            self._lost(peer_id)
+            self._background.spawn(self.exchange_status(peer_id))
+
+    async def _send_heartbeats(self) -> None:
+        while True:
+            self._forget()
+            self._beats.keep_only(self._known)
+            self._notice_silence()
+            due = self._due()
+            for peer_id in self._rng.sample(due, min(len(due), MAX_HEARTBEATS)):
+                self._known[peer_id].tried_at = asyncio.get_running_loop().time()
+                self._background.spawn(self.exchange_status(peer_id))
+            await asyncio.sleep(HEARTBEAT_S * self._rng.uniform(0.4, 0.6))
+
+    def _notice_silence(self) -> None:
+        since = self._alive_since()
+        for peer_id in self._endpoint.linked_peers():
+            if peer_id in self._spoken and self._endpoint.last_heard(peer_id) < since:
+                self._endpoint.mark_silent(peer_id)
+
+    def _due(self) -> list[str]:
+        """The peers that should be sent a heartbeat now."""
+        now, alive = asyncio.get_running_loop().time(), self.alive()
+        heartbeat_s = HEARTBEAT_S * self._slowness()
+
+        def pause_s(peer_id: str, known: KnownPeer) -> float:
+            return heartbeat_s if peer_id in alive else min(
+                max(3 * HEARTBEAT_S, (now - known.last_news_at) / 4), SILENT_RETRY_S
+            )
+
+        def is_reachable(peer_id: str, known: KnownPeer) -> bool:
+            can_be_dialled = self.may_be_dialled(peer_id) and can_dial(self.reach, known.reach)
+            return can_be_dialled or self._endpoint.is_linked(peer_id)
+
+        return [
+            peer_id for peer_id, known in self._known.items()
+            if is_reachable(peer_id, known) and now - max(known.tried_at, known.heard_at) >= pause_s(peer_id, known)
+        ]
+
+    async def _refresh_forever(self) -> None:
+        for number in count():
+            with contextlib.suppress(Exception):  # the DHT is only a hint, and the next attempt comes soon
+                await self._publish()
+                if number % READ_EVERY == 0 or not self.alive() or self.is_crowded():
+                    await self.refresh()
+            pause_s = DHT_TTL_S / PUBLISHED_A_TTL * self._slowness()
+            await asyncio.sleep(pause_s * self._rng.uniform(0.85, 1.05))
+
+    async def _publish(self) -> None:
+        status = self._my_status().as_format_1()  # all peers read the DHT
+        if status.role == "observer":
+            return
+        text = json.dumps(status.model_dump(exclude_defaults=True), separators=(",", ":"))
+        if len(text) > records.MAX_RECORD_BYTES * 3 // 4:  # too many fragments: their heads are sent directly only
+            text = json.dumps(status.model_copy(update={"heads": [], "pending": [], "spares": []}).model_dump())
+        ttl_s = DHT_TTL_S * self._slowness()
+        await self._dht.peer_records(self._run_id).publish(text, ttl_s=ttl_s)
+        if self.is_crowded():
+            await self._holders.publish(list(status.held()), maddrs=status.maddrs, reach=status.reach)
+
+    async def stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._background.stop()

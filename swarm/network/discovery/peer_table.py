@@ -1,0 +1,251 @@
+"""The table of known peers: their addresses, their newest statuses, and which of them are alive.
+
+Anybody can invent any number of peers at any address. So a peer that others have only named is dialled once, and again
+only when a living peer names it after `HEARSAY_S`. What a peer says of itself, and what the user has said, counts until
+it is forgotten.
+
+The table sends nothing and reads no clock of its own; peer_directory.py fills it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from swarm.network.nat.reachability import OUTBOUND, PUNCHED
+from swarm.network.wire.call_rates import CallRate, TokenBuckets
+from swarm.network.wire.records import Contact, Status
+
+FEW = 16
+"""With more peers than this, heartbeats and DHT updates are less frequent, so that they cost no more. The death of a
+process is still noticed at once, because its link closes"""
+MAX_SLOWNESS = 4.0
+UNSURE_S = 2.0
+"""how long a peer whose link has closed may take to say that it is still there"""
+ALIVE_S = 4.5
+"""A peer that is silent for longer than this, three heartbeats, is not alive, and nothing waits for it. Where the
+opener of a round loses its power, the round stands still for this long"""
+FORGET_PEER_S = 120.0
+"""A peer that is silent for longer than this is forgotten. The `REMEMBERED` ones that were heard last are kept, so that
+a peer whose own connection was cut finds the others again"""
+REMEMBERED = 32
+MAX_PEERS = 1000
+MAX_HEARSAY = 200
+"""Peers that others have named and that have not sent a status themselves. Anybody can invent any number of them"""
+HEARSAY_S = 60.0
+"""how long such a name counts as news"""
+THIS_MACHINE = "127.0.0.1"
+NAMES = CallRate(0.5, burst=64)
+"""peers that others may make this one dial, each of them"""
+
+
+@dataclass(frozen=True)
+class Hearsay:
+    """Where others say that a peer is, which counts for one dial."""
+
+    maddrs: list[str]
+    seen: str | None
+    """host that the connection comes from over which this was said; None: not known"""
+
+
+@dataclass
+class KnownPeer:
+    """What is known of one other peer. Times are on this peer's clock."""
+
+    maddrs: list[str]
+    """as it says itself or, before its first status, as the user says"""
+    last_news_at: float
+    """when it last sent a status or, before the first one, when another peer named it first"""
+    reach: str = ""
+    """as it says itself or, before its first status, as others say"""
+    status: Status | None = None
+    """the newest that it has sent; None: it has sent none"""
+    heard_at: float = float("-inf")
+    """when that status came; -inf where its link has closed since"""
+    seen: str | None = None
+    """host that its connection came from when it said so; `THIS_MACHINE`: the user did"""
+    hearsay_at: float = float("-inf")
+    """when another peer last named it"""
+    hearsay: Hearsay | None = None
+    """None: nobody has named it, or it was dialled since"""
+    hearsay_dialled_at: float = float("-inf")
+    tried_at: float = float("-inf")
+    """when it was last sent a heartbeat"""
+    lost_at: float = float("-inf")
+    """when its link closed; -inf once that is cleared up"""
+
+
+class PeerTable:
+    def __init__(self, me: str, clock: Callable[[], float], last_heard: Callable[[str], float]) -> None:
+        """`last_heard(peer_id)`: when anything last arrived from that peer, by the same clock."""
+        self._me, self._clock, self._last_heard = me, clock, last_heard
+        self._known: dict[str, KnownPeer] = {}
+        self._spoken: set[str] = set()
+        """peers that have sent a status"""
+        self._naming = TokenBuckets()
+
+    def alive(self) -> dict[str, Status]:
+        """The other peers of this run that were heard in the last `ALIVE_S` (longer in a large swarm), without
+        observers. Any thread."""
+        since = self._alive_since()
+        return {
+            peer_id: known.status for peer_id, known in list(self._known.items())
+            if known.status is not None and self._heard_at(peer_id, known) > since
+        }
+
+    def silent(self) -> dict[str, Status]:
+        """Peers of this run that are remembered and not alive, with their last status: dead, frozen, or cut off from
+        this peer. Any thread."""
+        alive = self.alive()
+        return {
+            peer_id: known.status for peer_id, known in list(self._known.items())
+            if known.status is not None and peer_id not in alive
+        }
+
+    def _alive_since(self) -> float:
+        return self._clock() - ALIVE_S * self._slowness()
+
+    def _heard_at(self, peer_id: str, known: KnownPeer) -> float:
+        """Anything that arrives is a sign of life, because heartbeats are late where a line is full. After its link has
+        closed only a status is one: the rest may come from a new process."""
+        is_new = known.heard_at == float("-inf")
+        return known.heard_at if is_new else max(known.heard_at, self._last_heard(peer_id))
+
+    def _is_alive(self, peer_id: str) -> bool:
+        known = self._known.get(peer_id)
+        return known is not None and known.status is not None and self._heard_at(peer_id, known) > self._alive_since()
+
+    def _slowness(self) -> float:
+        """How many times longer heartbeats and time limits are than in a swarm of up to `FEW` peers. At most 4, which
+        64 peers reach: with more, a dead peer would count as alive for too long."""
+        return min(max(1.0, len(self._spoken) / FEW), MAX_SLOWNESS)
+
+    def maddrs(self, peer_id: str) -> list[str]:
+        return self._known[peer_id].maddrs if peer_id in self._known else []
+
+    def reach_of(self, peer_id: str) -> str:
+        return self._known[peer_id].reach if peer_id in self._known else ""
+
+    def heard_of_outbound(self) -> bool:
+        """Has this peer heard in the last `HEARSAY_S` of one that nobody can dial, and that it perhaps cannot talk
+        to?"""
+        now = self._clock()
+        return any(
+            known.reach == OUTBOUND and now - max(known.last_news_at, known.hearsay_at) < HEARSAY_S
+            for known in self._known.values()
+        )
+
+    def add_contact(self, peer_id: str, maddrs: list[str], reach: str = "") -> None:
+        """Add a peer that the user has named, or that this peer has met before. It is asked for its status with the
+        next heartbeat, again and again."""
+        if peer_id not in self._known and (peer_id == self._me or len(self._known) >= MAX_PEERS):
+            return
+        known = self._known.setdefault(peer_id, KnownPeer([], last_news_at=self._clock()))
+        if known.status is None:
+            known.reach = reach
+        if maddrs and not self._is_alive(peer_id):  # what it says of itself is more reliable
+            known.maddrs, known.seen = maddrs, THIS_MACHINE
+
+    def add_hearsay(self, peer_id: str, maddrs: list[str], reach: str, *, source: str, seen: str | None) -> None:
+        """Add a peer that `source` has named, whose own connection comes from the host `seen`. It is asked for its
+        status with the next heartbeat, once."""
+        now = self._clock()
+        known = self._known.get(peer_id) or KnownPeer([], last_news_at=now)
+        if known.status is None:
+            known.reach, known.hearsay_at = reach, now
+        is_new = peer_id not in self._known
+        is_full = len(self._known) >= MAX_PEERS or sum(k.status is None for k in self._known.values()) >= MAX_HEARSAY
+        if peer_id == self._me or (is_new and is_full) or self._is_alive(peer_id):
+            return
+        if self._is_worth_a_dial(known, maddrs, source) and self._naming.take(source, NAMES, now=now):
+            known.hearsay = Hearsay(maddrs, seen)
+            self._known[peer_id] = known
+
+    def _is_worth_a_dial(self, known: KnownPeer, maddrs: list[str], source: str) -> bool:
+        if known.hearsay is not None:
+            return bool(maddrs and not known.hearsay.maddrs)
+        if known.hearsay_dialled_at == float("-inf"):
+            return True
+        return self._clock() - known.hearsay_dialled_at >= HEARSAY_S and self._is_alive(source)
+
+    def may_be_dialled(self, peer_id: str) -> bool:
+        """False: others have only named that peer, and it was dialled since. One behind a router may always be asked
+        for: a third peer that is linked to it says where it is."""
+        known = self._known[peer_id]
+        vouched_for = known.status is not None or bool(known.maddrs) or known.reach == PUNCHED
+        return vouched_for or known.hearsay is not None
+
+    def _take_hearsay(self, peer_id: str) -> Hearsay | None:
+        """Where others say that this peer is, for one dial."""
+        known = self._known[peer_id]
+        hearsay, known.hearsay = known.hearsay, None
+        if hearsay is not None:
+            known.hearsay_dialled_at = self._clock()
+        return hearsay
+
+    def has_spoken(self, peer_id: str) -> bool:
+        """Has that peer sent a status, which is remembered for some minutes after it has left?"""
+        return peer_id in self._spoken
+
+    def known(self) -> list[str]:
+        """All peers in the table, alive or not."""
+        return list(self._known)
+
+    def contacts(self, peer_ids: Iterable[str], *, max_maddrs: int = 8) -> list[Contact]:
+        """How to reach these peers, as far as it is known here, to be passed on."""
+        return [
+            Contact(peer_id=p, maddrs=self._known[p].maddrs[:max_maddrs], reach=self._known[p].reach)
+            for p in peer_ids if p in self._known
+        ]
+
+    def is_confirming_loss(self) -> bool:
+        """Has a link closed a moment ago whose peer has not yet answered whether it is still there?"""
+        return any(self._clock() - known.lost_at < UNSURE_S for known in self._known.values())
+
+    def _note(self, peer_id: str, status: Status, *, seen: str | None = None) -> bool:
+        """Keep a status that the peer itself has just sent, over a connection that comes from the host `seen`. False:
+        there is no room for another peer."""
+        if peer_id == self._me or not self._has_room_for(peer_id):
+            return False
+        now = self._clock()
+        known = self._known.setdefault(peer_id, KnownPeer([], last_news_at=now))
+        known.status, known.last_news_at, known.heard_at, known.lost_at = status, now, now, float("-inf")
+        known.reach, known.hearsay = status.reach, None
+        if status.maddrs:
+            known.maddrs, known.seen = status.maddrs, seen
+        self._spoken.add(peer_id)
+        return True
+
+    def _lost(self, peer_id: str) -> None:
+        """Its link has closed: it is not alive until it sends a status again."""
+        known = self._known[peer_id]
+        known.heard_at, known.lost_at = float("-inf"), self._clock()
+
+    def _has_room_for(self, peer_id: str) -> bool:
+        """A peer that sends a status replaces one that others have only named, or the one that is silent for
+        longest."""
+        if peer_id in self._known or len(self._known) < MAX_PEERS:
+            return True
+        oldest = min(
+            self._known, key=lambda other: (self._known[other].status is not None, self._known[other].last_news_at)
+        )
+        if self._is_alive(oldest):
+            return False
+        self._drop(oldest)
+        return True
+
+    def forget(self, peer_id: str) -> None:
+        """That peer does not belong to the run any more."""
+        self._drop(peer_id)
+
+    def _drop(self, peer_id: str) -> None:
+        self._known.pop(peer_id, None)
+        self._spoken.discard(peer_id)
+
+    def _forget(self) -> None:
+        now = self._clock()
+        spoken = [peer_id for peer_id, known in self._known.items() if known.status is not None]
+        kept = set(sorted(spoken, key=lambda peer_id: -self._known[peer_id].last_news_at)[:REMEMBERED])
+        for peer_id, known in list(self._known.items()):
+            if now - max(known.last_news_at, known.hearsay_at) > FORGET_PEER_S and peer_id not in kept:
+                self._drop(peer_id)

@@ -1,0 +1,1 @@
+"""Reaching peers behind routers: reachability checks, port mapping and hole punching."""

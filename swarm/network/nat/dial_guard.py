@@ -1,0 +1,92 @@
+"""Which of the addresses that other peers name may be dialled.
+
+Anybody can say of himself or of others that they are at any address. A peer on the internet must not make this one dial
+machines in its local network, or services of this machine. So an address must reach as far as the connection over which
+it was named: through a peer on the internet come addresses on the internet, through one in the local network also those
+there, and only through one on this machine those of this machine.
+
+There is one exception. Two peers in the same home often know each other only through a third one outside, and their
+router does not connect them through its outside address. So addresses in this machine's own networks are allowed from
+anywhere, with ports that no system service has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import socket
+from collections.abc import Iterable, Sequence
+
+from swarm.network.wire.interfaces import IpAddress, interface_addresses
+from swarm.network.wire.maddr import host_and_port, host_of, host_scope, maddr_scope
+
+MIN_PORT = 1024
+"""system services have lower ones"""
+SHARED_BITS = {4: 16, 6: 48}
+"""leading bits that two addresses of one local network have in common, by the version of IP"""
+MAX_HEARSAY_MADDRS = 2
+LOOK_UP_S = 5.0
+
+
+def reaches_as_far(host: str, *, seen: str | None) -> bool:
+    """Does the IP address `host` reach at least as far as `seen`, where the connection comes from over which it was
+    named? None: that is not known, so it must be on the internet."""
+    return host_scope(host) >= (3 if seen is None else host_scope(seen))
+
+
+def allowed_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
+    """Those that may be dialled. `own`: this machine's addresses."""
+    return [maddr for maddr in maddrs if (place := host_and_port(maddr)) is not None and _is_allowed(*place, seen, own)]
+
+
+def choose_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
+    """At most two of the addresses that others name for a peer: one on the internet, and the one that is nearest to
+    this machine."""
+    allowed = allowed_maddrs(maddrs, seen=seen, own=own)
+    public = [maddr for maddr in allowed if maddr_scope(maddr) == 3]
+    local = sorted(set(allowed) - set(public), key=lambda maddr: (-_shared_bits(str(host_of(maddr)), own), maddr))
+    return [*public[:1], *local[:1], *public[1:], *local[1:]][:MAX_HEARSAY_MADDRS]
+
+
+def own_addresses() -> list[IpAddress]:
+    """The IP addresses of this machine's network interfaces."""
+    return [ip for _, ip in interface_addresses()]
+
+
+async def look_up(maddrs: Iterable[str]) -> list[str]:
+    """The same addresses, with IP addresses in place of names: otherwise a name could stand for any machine."""
+    found: list[str] = []
+    for maddr in maddrs:
+        parts = maddr.split("/")
+        if len(parts) < 5 or not parts[1].startswith("dns"):
+            found.append(maddr)
+            continue
+        loop = asyncio.get_running_loop()
+        try:
+            looking = loop.getaddrinfo(parts[2], None, type=socket.SOCK_STREAM)
+            hosts = {str(place[0]) for *_, place in await asyncio.wait_for(looking, LOOK_UP_S)}
+        except (OSError, UnicodeError, asyncio.TimeoutError):
+            continue
+        found += ["/".join(["", f"ip{6 if ':' in host else 4}", host, *parts[3:]]) for host in sorted(hosts)]
+    return found
+
+
+def _is_allowed(host: str, port: int, seen: str | None, own: Sequence[IpAddress]) -> bool:
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    if ip.is_multicast or ip.is_unspecified:
+        return False
+    is_near = ip in own or _shared_bits(host, own) >= SHARED_BITS[ip.version]
+    return reaches_as_far(host, seen=seen) or (host_scope(host) == 2 and is_near and port >= MIN_PORT)
+
+
+def _shared_bits(host: str, own: Sequence[IpAddress]) -> int:
+    """Leading bits that an address has in common with the nearest one of this machine. 0 where it is the same: the
+    bridges of containers have the same address on many machines."""
+    ip = ipaddress.ip_address(host)
+    alike = [other for other in own if other.version == ip.version]
+    if ip in alike:
+        return 0
+    return max((ip.max_prefixlen - (int(ip) ^ int(other)).bit_length() for other in alike), default=0)

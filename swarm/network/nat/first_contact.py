@@ -1,0 +1,63 @@
+"""A first look at the addresses of a join line, while the libraries load. So a person hears at once that they are of no
+use, and not when the time for joining is over."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+from collections.abc import Callable, Iterator, Sequence
+
+from swarm.events import Warning
+from swarm.network.wire.interfaces import interface_addresses, usable_addresses
+
+FIRST_CONTACT_S, FIRST_CONTACTS = 4.0, 8
+_TOPIC = "initial peers"
+
+
+def lacks_network(maddrs: Sequence[str]) -> bool:
+    """Whether these peers are on other machines, while this one is in no network."""
+    if not maddrs or usable_addresses():
+        return False
+    own = {"localhost", *(str(ip) for _, ip in interface_addresses())}
+    return not any(host in own or host.startswith("127.") for host in (maddr.split("/")[2] for maddr in maddrs))
+
+
+@contextlib.contextmanager
+def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], *, timeout_s: float) -> Iterator[None]:
+    """Around the joining: warns if none of the addresses takes a connection, and says when that is over."""
+    problems: list[str] = []
+    lock, is_over = threading.Lock(), False
+
+    def look(maddr: str) -> None:
+        problem = _problem(maddr)
+        with lock:
+            if problem and not is_over:
+                problems.append(problem)
+                if len(problems) == len(maddrs):
+                    advice = f"Is that peer running? Trying on for {timeout_s:.0f} s"
+                    emit(Warning(f"{'; '.join(problems)}. {advice}", _TOPIC))
+
+    for maddr in maddrs[:FIRST_CONTACTS]:
+        threading.Thread(target=look, args=(maddr,), name="first contact", daemon=True).start()
+    try:
+        yield
+    finally:
+        with lock:
+            is_over = True
+    if maddrs and len(problems) == len(maddrs):
+        emit(Warning("a peer has answered after all", _TOPIC, is_over=True))
+
+
+def _problem(maddr: str) -> str:
+    _, kind, host, transport, port, *_ = maddr.split("/")
+    try:
+        if transport == "tcp" and kind != "dnsaddr":
+            socket.create_connection((host, int(port)), FIRST_CONTACT_S).close()
+    except ConnectionRefusedError:
+        return f"{host} refuses connections to port {port}"
+    except (socket.gaierror, UnicodeError):
+        return f"the name {host} is not known"
+    except OSError as error:
+        return f"{host} does not answer on port {port} ({error.strerror or error})"
+    return ""

@@ -1,0 +1,1 @@
+"""Connections between two peers: requests, queues and bandwidth limits."""

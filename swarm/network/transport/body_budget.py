@@ -1,0 +1,71 @@
+"""Limits how many bytes of request bodies are in memory, so that no peer fills it with requests that it never ends.
+
+Bodies count while they arrive and until their requests are answered. Where all together are too many, room is made at
+the cost of the peer with most of them, and of strangers first: a contribution that is under way must not lose its link
+because somebody else began more than he ends.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from swarm.errors import BadMessage
+
+if TYPE_CHECKING:
+    from swarm.network.transport.link import Link
+
+MAX_BYTES = 1024**3
+"""of all bodies together, where there is memory for that"""
+PEER_SHARE = 0.25
+"""One peer's unfinished bodies may take this share of it, or be a single longer one. This program sends one body after
+another, so usually only one is unfinished"""
+
+
+class BodyBudget:
+    """Shared by all links of this peer."""
+
+    def __init__(
+        self, *, limit: int = MAX_BYTES, is_known: Callable[[str], bool] = lambda peer_id: False
+    ) -> None:
+        """`limit`: bytes of all bodies together. `is_known(peer_id)`: does that peer take part in the run?"""
+        self.used, self._limit, self._is_known = 0, limit, is_known
+        self._held: Counter[Link] = Counter()
+        self._unfinished: Counter[str] = Counter()
+        """peer id -> bytes of its unfinished bodies, on all its links"""
+
+    def add(self, link: Link, size: int, *, body_bytes: int) -> None:
+        """`size` more bytes have come of a body that will have `body_bytes`. Raises BadMessage where the sender has too
+        many."""
+        unfinished, limit = self._unfinished[link.peer_id] + size, max(int(self._limit * PEER_SHARE), body_bytes)
+        if unfinished > limit:
+            raise BadMessage("too many bytes of unfinished requests", why=f"the limit is {limit}")
+        if self.used + size > self._limit:
+            self._make_room(link)
+        self.used += size
+        self._held[link] += size
+        self._unfinished[link.peer_id] = unfinished
+
+    def finish(self, link: Link, size: int) -> None:
+        """A body of `size` bytes has arrived as a whole, or no more of it will come."""
+        self._unfinished[link.peer_id] -= size
+        if not self._unfinished[link.peer_id]:
+            del self._unfinished[link.peer_id]
+
+    def free(self, link: Link, size: int) -> None:
+        """A finished body is no longer in memory."""
+        self.used -= size
+        self._held[link] -= size
+        if not self._held[link]:
+            del self._held[link]
+
+    def _make_room(self, sender: Link) -> None:
+        held: Counter[str] = Counter()
+        for link, size in self._held.items():
+            held[link.peer_id] += size
+        greediest = max(held, key=lambda peer_id: (not self._is_known(peer_id), held[peer_id]), default=sender.peer_id)
+        if greediest == sender.peer_id:
+            raise BadMessage("too many bytes of requests from all peers at once")
+        for link in [link for link in self._held if link.peer_id == greediest]:
+            link.close("too many bytes of requests from all peers at once, and most of them here")

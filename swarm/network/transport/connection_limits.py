@@ -1,0 +1,61 @@
+"""Who may open one more link to this peer.
+
+Keys are free, so a number of links for each peer id is no limit. Half of the places are kept for peers that take part
+in the run. In the other half, everybody is let in while there is room. Once it is half full, each network gets a few
+places only, so that one of them cannot keep out all others. A crowd behind one address gets in all the same, because
+its peers leave that half as soon as they have sent their status.
+"""
+
+from __future__ import annotations
+
+import functools
+import ipaddress
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from swarm.network.wire.maddr import host_and_port
+
+MAX_LINKS, MAX_LINKS_OF_ONE_PEER = 512, 4
+MAX_STRANGERS = MAX_LINKS // 2
+ROOMY = MAX_STRANGERS // 2
+"""with fewer links of strangers than this, it makes no difference which network they come from"""
+MAX_OF_ONE_NETWORK = 8
+PREFIX_BITS = {4: 24, 6: 48}
+"""of an address, by the version of IP: what one home or company usually has"""
+
+IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class PeerAddress(Protocol):
+    """The other end of a link."""
+
+    @property
+    def peer_id(self) -> str: ...
+
+    @property
+    def observed_maddr(self) -> str: ...
+
+
+def has_place(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_known: Callable[[str], bool]) -> bool:
+    """May that peer, whose connection comes from `maddr`, have one more link beside these?"""
+    links = list(links)
+    if len(links) >= MAX_LINKS or sum(link.peer_id == peer_id for link in links) >= MAX_LINKS_OF_ONE_PEER:
+        return False
+    if is_known(peer_id):
+        return True
+    strangers = [link for link in links if not is_known(link.peer_id)]
+    network = network_of(maddr)
+    if len(strangers) < ROOMY or network is None:
+        return len(strangers) < MAX_STRANGERS
+    neighbours = sum(network_of(link.observed_maddr) == network for link in strangers)
+    return len(strangers) < MAX_STRANGERS and neighbours < MAX_OF_ONE_NETWORK
+
+
+@functools.lru_cache(maxsize=4 * MAX_LINKS)
+def network_of(maddr: str) -> IpNetwork | None:
+    """The network of an address. None on this machine, or where it has no IP address."""
+    place = host_and_port(maddr)
+    ip = ipaddress.ip_address(place[0]) if place is not None else None
+    if ip is None or ip.is_loopback:
+        return None
+    return ipaddress.ip_network((ip, PREFIX_BITS[ip.version]), strict=False)

@@ -1,0 +1,395 @@
+"""This peer's links to all others, dialled when they are needed, and the methods that others may call.
+
+Every link starts with `hello` in both directions: protocol version, session, clock, and a ticket where the run needs
+one (membership.py). Two processes with one identity would each get half of the streams, so the second one is refused
+here while the first is alive. Clocks are compared here because the DHT records of a peer whose clock is seconds off
+expire at the wrong time for all others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import secrets
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from hivemind.p2p import PeerID
+
+from swarm.config import SPOKEN_FORMATS
+from swarm.errors import NetworkError, PeerGone, PeerRefused
+from swarm.network.access.membership import NOT_ADMITTED, Membership
+from swarm.network.transport.bandwidth import BandwidthEstimator
+from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.connection_limits import has_place
+from swarm.network.transport.daemon import Daemon
+from swarm.network.transport.hivemind_patches import closed_on_failure
+from swarm.network.transport.incoming_requests import Answer, Handler, Method
+from swarm.network.transport.link import Link
+from swarm.network.transport.throttle import Throttle
+from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.call_rates import CallRate, CallRates
+from swarm.network.wire.maddr import without_peer_id
+
+PROTOCOL = "/swarm/1"
+DIAL_S = 10.0
+BLIND_S = 3.0
+"""Limit without an address. Only an open connection can carry the stream then, so it opens at once or never"""
+CROSSED = "handshake message"
+"""Words in libp2p's error after two peers dialled each other at the same moment. Both dial from the port that they
+listen on, so they get one TCP connection, on which both begin the handshake"""
+BACKOFF = "dial backoff"
+"""Words in libp2p's error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
+DIAL_AGAIN_S = (5.2, 6.2)
+"""until the next dial after two have crossed, for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
+MAX_DIALS_AGAIN = 3
+"""they can cross again, since the two need not have noticed it at the same time"""
+HELLO_S = 10.0
+HELLOS = CallRate(2.0, burst=50)
+MAX_ADDRESSES_DIALLED = 8
+MAX_CLOCK_S = 1e12
+SAME_IDENTITY = "this identity is in use"
+TWIN_ALIVE_S = 5.0
+"""a peer heard from within this time is alive (heartbeats come every 1.5 s)"""
+
+log = logging.getLogger(__name__)
+
+
+class Endpoint:
+    def __init__(
+        self, daemon: Daemon, peer_id: str, *, clock: Callable[[], float], budget: BodyBudget,
+        is_known: Callable[[str], bool], max_upload: float = math.inf,
+        find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]], membership: Membership,
+    ) -> None:
+        """`is_known(peer_id)`: does that peer take part in the run? `max_upload`: bytes a second that all links
+        together send. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these
+        addresses; it raises PeerGone where that peer is not to be dialled."""
+        self.peer_id = peer_id
+        self.session = secrets.token_hex(8)
+        self.skews_s: dict[str, float] = {}
+        """peer id -> its clock minus ours, as far as that is certain in spite of the time that messages take"""
+        self._find_maddrs, self._is_known = find_maddrs, is_known
+        self._on_link_closed: list[Callable[[str], None]] = []
+        self._on_dialled: list[Callable[[str], None]] = []
+        self.membership = membership
+        self._p2p, self._clock = daemon.p2p, clock
+        self._links: defaultdict[str, list[Link]] = defaultdict(list)
+        self._dialling: dict[str, asyncio.Future[Link]] = {}
+        self._backing_off: set[str] = set()
+        """peers that will be dialled again, with no caller waiting for it"""
+        self._methods: dict[str, Method] = {"hello": Method(self._on_hello, HELLOS)}
+        self._budget, self._rates = budget, CallRates()
+        self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
+        self._closed_bytes = [0, 0]
+        self.answered_bytes = Counter[str]()
+        """bytes in the bodies of this peer's answers, by method"""
+        self._background = BackgroundTasks()
+
+    async def start(self) -> None:
+        await self._p2p.add_binary_stream_handler(PROTOCOL, self._on_stream)
+
+    def register_handler(
+        self, method: str, handler: Handler, *, rate: CallRate, max_body: int = 0, steady: bool = False
+    ) -> None:
+        """Let others call `method`, each at most at this rate. `handler(link, header, body)` returns the answer's
+        header and body, or raises NetworkError."""
+        async def counting(link: Link, header: dict[str, Any], body: bytes) -> Answer:
+            answer = await handler(link, header, body)
+            self.answered_bytes[method] += len(answer[1])
+            return answer
+
+        self._methods[method] = Method(counting, rate, max_body, steady)
+
+    def subscribe(
+        self, *, on_link_closed: Callable[[str], None] | None = None, on_dialled: Callable[[str], None] | None = None
+    ) -> None:
+        """`on_link_closed(peer_id)` is called when the last link to a peer has closed, `on_dialled(peer_id)` when this
+        peer has opened one."""
+        self._on_link_closed += [on_link_closed] if on_link_closed is not None else []
+        self._on_dialled += [on_dialled] if on_dialled is not None else []
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._closed_bytes[0] + sum(link.bytes_sent for link in self._all_links())
+
+    @property
+    def bytes_received(self) -> int:
+        return self._closed_bytes[1] + sum(link.bytes_received for link in self._all_links())
+
+    def limit_upload(self, bytes_per_s: float) -> None:
+        self._throttle.set_rate(bytes_per_s)
+
+    def is_linked(self, peer_id: str) -> bool:
+        return self._newest_link(peer_id) is not None
+
+    def is_responsive(self, peer_id: str) -> bool:
+        """Is there a link on which something has come recently?"""
+        return any(
+            link.greeted and not link.closed.is_set() and not link.is_silent for link in self._links.get(peer_id, ())
+        )
+
+    def mark_silent(self, peer_id: str) -> None:
+        """Nothing comes from a peer that should send a heartbeat every few seconds: end the calls that wait for it now,
+        instead of at their deadlines."""
+        for link in list(self._links.get(peer_id, ())):
+            link.mark_silent()
+
+    def observed_maddr(self, peer_id: str) -> str | None:
+        """The address that a linked peer's connection comes from."""
+        link = self._newest_link(peer_id)
+        return link.observed_maddr if link else None
+
+    def waiting_bytes(self, peer_id: str) -> int:
+        """Bytes of message bodies that are queued here for that peer."""
+        return sum(link.waiting_bytes for link in self._links.get(peer_id, ()) if not link.closed.is_set())
+
+    def last_heard(self, peer_id: str) -> float:
+        """When anything last arrived from that peer, by the event loop's clock."""
+        return max((link.last_heard for link in self._links.get(peer_id, ())), default=float("-inf"))
+
+    def newest_format(self, peer_id: str) -> int:
+        """The newest format that both that peer and this one speak. 1: it is of the first release, or not linked."""
+        formats = [link.format for link in self._links.get(peer_id, ()) if link.greeted and not link.closed.is_set()]
+        return formats[-1] if formats else 1
+
+    def is_guest(self, peer_id: str) -> bool:
+        """Is that peer a command of a member, which only looks at the run?"""
+        return any(self.membership.is_guest(link.ticket) for link in self._links.get(peer_id, ()))
+
+    def links_to_end(self) -> list[Link]:
+        """Links to peers that are not admitted any more, or not now that the run's rules are known."""
+        return [
+            link for link in self._all_links()
+            if link.greeted and not link.closed.is_set() and self.membership.admit(link.peer_id, link.ticket)
+        ]
+
+    def linked_peers(self) -> list[str]:
+        return [peer_id for peer_id in list(self._links) if self.is_linked(peer_id)]
+
+    async def call(
+        self, peer_id: str, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
+        deadline_s: float, max_answer: int = 0, maddrs: Iterable[str] = (), steady: bool = False,
+        on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+    ) -> Answer:
+        """Call a method of one peer, over an open link or a new one; see `Link.call`. Raises PeerGone or PeerRefused.
+        """
+        link = await self.link_to(peer_id, maddrs=maddrs)
+        return await link.call(
+            method, header, body, deadline_s=deadline_s, max_answer=max_answer, steady=steady, on_head=on_head
+        )
+
+    async def notify(
+        self, peer_id: str, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
+        deadline_s: float, maddrs: Iterable[str] = (),
+    ) -> None:
+        """Send a message that gets no answer; see `Link.notify`. Raises PeerGone."""
+        link = await self.link_to(peer_id, maddrs=maddrs)
+        await link.notify(method, header, body, deadline_s=deadline_s)
+
+    async def link_to(self, peer_id: str, *, maddrs: Iterable[str] = ()) -> Link:
+        """The link to a peer, which is dialled once even when many callers want it at the same time. Raises PeerGone
+        with the reason."""
+        if link := self._newest_link(peer_id):
+            return link
+        if peer_id not in self._dialling:
+            self._start_dialling(peer_id, list(maddrs))
+        return await asyncio.shield(self._dialling[peer_id])
+
+    def _start_dialling(self, peer_id: str, maddrs: list[str]) -> None:
+        """`_dialling` gets the link that is ready first: this one, or one that the other side has dialled."""
+        first: asyncio.Future[Link] = asyncio.get_running_loop().create_future()
+        self._dialling[peer_id] = first
+        task = asyncio.create_task(self._dial(peer_id, maddrs))
+        self._background.spawn(task)
+
+        def dialled(done: asyncio.Task[Link]) -> None:
+            error = None if done.cancelled() else done.exception()
+            if first.done():
+                return
+            del self._dialling[peer_id]
+            if done.cancelled():
+                first.cancel()
+            elif error is not None:
+                first.set_exception(error)
+                first.exception()  # marks it as retrieved, also when no caller waits any more
+            else:
+                first.set_result(done.result())
+
+        task.add_done_callback(dialled)
+
+    async def _dial(self, peer_id: str, maddrs: list[str]) -> Link:
+        if peer_id == self.peer_id:
+            raise PeerGone("that is this peer itself")
+        if self.membership.is_removed(peer_id):
+            raise PeerGone("that peer was removed from the run")
+        try:
+            maddrs = await self._find_maddrs(peer_id, maddrs)
+        except Exception as error:
+            raise PeerGone(f"cannot reach {peer_id[:80]}", why=_reason(error)) from None
+        try:
+            return await self._open_link(peer_id, maddrs)
+        except PeerGone as error:
+            if CROSSED in error.why:  # that peer is alive, so callers wait for it
+                return await self._dial_again(peer_id, maddrs)
+            if BACKOFF in error.why and peer_id not in self._backing_off and not self._is_known(peer_id):
+                self._backing_off.add(peer_id)
+                self._background.spawn(self._dial_after_backoff(peer_id, maddrs))
+            raise
+
+    async def _open_link(self, peer_id: str, maddrs: list[str]) -> Link:
+        why = ""
+        try:
+            target = PeerID.from_base58(peer_id)
+            places = [place for maddr in maddrs if (place := without_peer_id(maddr, peer_id)) is not None]
+            if places:
+                try:
+                    with closed_on_failure():
+                        connecting = self._p2p._client.connect(target, places[:MAX_ADDRESSES_DIALLED])
+                        await asyncio.wait_for(connecting, DIAL_S)
+                except Exception as error:  # its routing table may still know a better address
+                    why = _reason(error)
+            with closed_on_failure():
+                opening = self._p2p.call_binary_stream_handler(target, PROTOCOL)
+                info, reader, writer = await asyncio.wait_for(opening, DIAL_S if places else BLIND_S)
+            observed_maddr = str(info.addr)
+        except Exception as error:  # hivemind and its libraries raise many kinds, also for a peer id that is none
+            raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or _reason(error)) from None
+        link = self._add(peer_id, reader, writer, observed_maddr)
+        asked = self._clock()
+
+        def greet(answer: dict[str, Any]) -> None:  # at once, because the other side's first request may follow it
+            answered = self._clock()
+            self._greeted(link, answer, (asked + answered) / 2, unsure_s=(answered - asked) / 2)
+
+        try:
+            await link.call("hello", self._hello(asked), deadline_s=HELLO_S, on_head=greet)
+        except BaseException as error:
+            link.close("no greeting")
+            self.membership.note_refusal(peer_id, str(error))
+            raise
+        for on_dialled in self._on_dialled:
+            on_dialled(peer_id)
+        return link
+
+    async def _dial_again(self, peer_id: str, maddrs: list[str], tries: int = MAX_DIALS_AGAIN) -> Link:
+        await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
+        try:
+            return self._newest_link(peer_id) or await self._open_link(peer_id, maddrs)
+        except PeerGone as error:
+            if tries > 1 and (CROSSED in error.why or BACKOFF in error.why):
+                return await self._dial_again(peer_id, maddrs, tries - 1)
+            raise
+
+    async def _dial_after_backoff(self, peer_id: str, maddrs: list[str]) -> None:
+        """A peer that others have only named gets one dial a minute (peer_table.py), and rounds need it sooner."""
+        with contextlib.suppress(NetworkError):
+            await self._dial_again(peer_id, maddrs)
+        self._backing_off.remove(peer_id)
+
+    async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer_id = info.peer_id.to_base58()
+        if not has_place(peer_id, str(info.addr), self._all_links(), is_known=self._is_known):
+            writer.transport.abort()
+            return
+        link = self._add(peer_id, reader, writer, str(info.addr))
+        try:
+            await asyncio.wait_for(link.closed.wait(), HELLO_S)
+        except asyncio.TimeoutError:
+            if not link.greeted:
+                link.close("it did not say hello")
+        except asyncio.CancelledError:
+            link.close("leaving")
+
+    async def _on_hello(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        now = asyncio.get_running_loop().time()
+        for other in self._links.get(link.peer_id, ()):
+            alive = not other.closed.is_set() and now - other.last_heard < TWIN_ALIVE_S
+            if other is not link and alive and other.greeted and other.session != header.get("session"):
+                raise PeerRefused(SAME_IDENTITY)
+        self._greeted(link, header, self._clock())
+        return self._hello(self._clock()), b""
+
+    def _hello(self, now: float) -> dict[str, Any]:
+        """`v` is the version of the links' own protocol."""
+        ticket = {"ticket": self.membership.ticket} if self.membership.ticket else {}
+        return {"v": 1, "session": self.session, "time": now, "formats": list(SPOKEN_FORMATS), **ticket}
+
+    def _greeted(self, link: Link, header: dict[str, Any], now: float, *, unsure_s: float = 0.0) -> None:
+        """`now`: the time of our clock, give or take `unsure_s`, at which the other side read its own. On a busy
+        machine an answer takes seconds, and clocks cannot be compared more exactly than that."""
+        version, session, theirs = header.get("v"), header.get("session"), header.get("time")
+        understood = (
+            version == 1 and isinstance(session, str) and len(session) <= 64
+            and isinstance(theirs, (int, float)) and abs(theirs) < MAX_CLOCK_S
+        )
+        if not understood:  # the side that dialled closes the link; if that is not us, it closes after `HELLO_S`
+            raise PeerRefused("we speak version 1 of the protocol", do="use the same version of this program")
+        link.format = common_format(header.get("formats"))
+        link.ticket = header.get("ticket", "")
+        if reason := self.membership.admit(link.peer_id, link.ticket):
+            raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
+        link.session = str(session)
+        link.greeted = True
+        awaited = self._dialling.pop(link.peer_id, None)
+        if awaited is not None and not awaited.done():
+            awaited.set_result(link)
+        skew_s = float(theirs or 0) - now
+        self.skews_s[link.peer_id] = math.copysign(max(0.0, abs(skew_s) - unsure_s), skew_s)
+
+    def _add(
+        self, peer_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, observed_maddr: str
+    ) -> Link:
+        link = Link(
+            peer_id, reader, writer, self._methods, observed_maddr, membership=self.membership, budget=self._budget,
+            rates=self._rates, lines=self._lines, throttle=self._throttle,
+        )
+        self._links[peer_id].append(link)
+        self._background.spawn(self._forget_when_closed(link))
+        return link
+
+    async def _forget_when_closed(self, link: Link) -> None:
+        await link.closed.wait()
+        self._links[link.peer_id].remove(link)
+        self._closed_bytes[0] += link.bytes_sent
+        self._closed_bytes[1] += link.bytes_received
+        if not self._links[link.peer_id]:
+            del self._links[link.peer_id]
+        if link.greeted and not self.is_linked(link.peer_id):
+            self.skews_s.pop(link.peer_id, None)
+            for on_link_closed in self._on_link_closed:
+                on_link_closed(link.peer_id)
+
+    def _newest_link(self, peer_id: str) -> Link | None:
+        links = reversed(self._links.get(peer_id, ()))
+        return next((link for link in links if link.greeted and not link.closed.is_set()), None)
+
+    def _all_links(self) -> list[Link]:
+        return [link for links in self._links.values() for link in links]
+
+    async def stop(self) -> None:
+        for link in self._all_links():
+            link.close("leaving")
+        await self._background.stop()
+
+
+def common_format(theirs: object) -> int:
+    """The newest format that this version and another peer speak. `theirs`: [oldest, newest]; the first release says
+    nothing. Raises PeerRefused where there is none."""
+    if not (isinstance(theirs, list) and len(theirs) == 2 and all(type(number) is int for number in theirs)):
+        return 1
+    (oldest, newest), ours = theirs, SPOKEN_FORMATS
+    if oldest > ours[1] or newest < ours[0]:
+        raise PeerRefused(
+            f"that peer speaks formats {oldest} to {newest}, this one {ours[0]} to {ours[1]}",
+            do="update the older of the two",
+        )
+    return int(min(newest, ours[1]))
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, asyncio.TimeoutError):
+        return "no answer in time"
+    return str(error)[:2000] or type(error).__name__

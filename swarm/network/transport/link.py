@@ -1,0 +1,249 @@
+"""A link: one stream that stays open between two peers, on which both send requests and answers.
+
+The side behind a router dials. After that the direction makes no difference, so peers without incoming connections take
+part in full. A peer that accepts no bytes for `STALL_S` is gone. When a link closes, all calls that wait on it fail
+with PeerGone at once: the death of a process is noticed in milliseconds, that of a frozen machine at the deadline of
+the call. This file has the calls that this peer makes; incoming_requests.py handles those of the other side, and
+send_queue.py what waits to be sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
+from swarm.network.access.membership import Membership
+from swarm.network.transport.bandwidth import BandwidthEstimator
+from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.incoming_requests import Answer, IncomingRequests, Method
+from swarm.network.transport.pacing import ACK_BYTES
+from swarm.network.transport.send_queue import STALL_S, SendQueue
+from swarm.network.transport.throttle import Throttle
+from swarm.network.wire import frames
+from swarm.network.wire.call_rates import CallRates
+
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class _Call:
+    future: asyncio.Future[Answer]
+    max_answer: int
+    on_head: Callable[[dict[str, Any]], None]
+    head: dict[str, Any] | None = None
+    expected: int = 0
+    body: bytearray = field(default_factory=bytearray)
+    answered: bool = False
+
+
+class Link:
+    """One stream to one peer, with the tasks that read and write it."""
+
+    def __init__(
+        self, peer_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, methods: dict[str, Method],
+        observed_maddr: str = "", *, membership: Membership | None = None, budget: BodyBudget | None = None,
+        rates: CallRates | None = None, lines: tuple[BandwidthEstimator, BandwidthEstimator] | None = None,
+        throttle: Throttle | None = None,
+    ) -> None:
+        """`lines`: this machine's upload and download. They are shared by all links, as are `membership`, `budget`,
+        `rates` and `throttle`."""
+        self.peer_id = peer_id
+        self.observed_maddr = observed_maddr
+        self.bytes_sent = self.bytes_received = 0
+        self.greeted = False
+        """both sides have said hello; until then the other one may send no other request"""
+        self.ticket: object = ""
+        """what the other side has shown as its ticket"""
+        self.format = 1
+        """the newest one that both sides speak, once they have said hello"""
+        self.session = ""
+        self.last_heard = self.last_body_at = asyncio.get_running_loop().time()
+        self.is_silent = False
+        """nothing has come for so long that no call waits for this peer; it may send again, as after a freeze"""
+        self._reader, self._writer = reader, writer
+        up, self._down = lines or (BandwidthEstimator(), BandwidthEstimator())
+        self._outbox = SendQueue(up, throttle or Throttle())
+        self._inbox = IncomingRequests(
+            self, self._outbox, methods, membership or Membership(), budget or BodyBudget(), rates or CallRates()
+        )
+        self._bodies_received = self._acknowledged = 0
+        self._calls: dict[int, _Call] = {}
+        self._leaving: set[asyncio.Future[None]] = set()
+        """one for each notification with a body: done when the body is sent"""
+        self._next_call = 0
+        self.closed = asyncio.Event()
+        self._tasks = [asyncio.create_task(self._read_loop()), asyncio.create_task(self._write_loop())]
+
+    async def call(
+        self, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
+        deadline_s: float, max_answer: int = 0, steady: bool = False,
+        on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+    ) -> Answer:
+        """Call a method of the other side. Returns the answer's header and its body of at most `max_answer` bytes.
+        `steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `on_head` is called
+        when the answer's header arrives; its body may still wait behind others.
+
+        Raises PeerGone when the link closes or the deadline passes, PeerRefused with the other side's reason.
+        """
+        if self.closed.is_set():
+            raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
+        call = self._new_call()
+        waiting = _Call(asyncio.get_running_loop().create_future(), max_answer, on_head)
+        self._calls[call] = waiting
+        try:
+            head = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
+            self._outbox.send(frames.REQUEST, call, head, body, steady=steady)
+            return await asyncio.wait_for(waiting.future, deadline_s)
+        except asyncio.TimeoutError:
+            raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {deadline_s:.1f} s") from None
+        finally:
+            del self._calls[call]
+            if not waiting.answered and not self.closed.is_set():
+                self._cancel(call)
+
+    async def notify(
+        self, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *, deadline_s: float
+    ) -> None:
+        """Send a message that gets no answer, which takes half the messages of a call. Returns once the body is sent;
+        whether it was handled does not become known. Raises PeerGone when the link closes or the deadline passes before
+        that."""
+        if self.closed.is_set():
+            raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
+        call = self._new_call()
+        head = frames.pack_json({"m": method, "h": header or {}, "n": len(body), "q": True})
+        leaving: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._outbox.send(frames.REQUEST, call, head, body, left=leaving)
+        if not body:
+            return
+        self._leaving.add(leaving)
+        try:
+            await asyncio.wait_for(leaving, deadline_s)
+        except asyncio.TimeoutError:
+            raise PeerGone(f"{method}: {self.peer_id[-6:]} did not take it within {deadline_s:.1f} s") from None
+        finally:
+            self._leaving.remove(leaving)
+            if (leaving.cancelled() or not leaving.done()) and not self.closed.is_set():
+                self._cancel(call)
+
+    def mark_silent(self) -> None:
+        """End all calls that wait for this peer. Whatever it sends later is still read."""
+        self.is_silent = True
+        for waiting in self._calls.values():
+            if not waiting.future.done():
+                waiting.future.set_exception(PeerGone(f"{self.peer_id[-6:]} has fallen silent"))
+
+    @property
+    def waiting_bytes(self) -> int:
+        """Bytes of bodies that are not yet sent."""
+        return self._outbox.waiting_bytes
+
+    def close(self, reason: str = "closed") -> None:
+        if self.closed.is_set():
+            return
+        self.closed.set()
+        futures: list[asyncio.Future[Any]] = [waiting.future for waiting in self._calls.values()]
+        for future in [*futures, *self._leaving]:
+            if not future.done():
+                future.set_exception(PeerGone(f"the link to {self.peer_id[-6:]} ended", why=reason))
+        self._inbox.close()
+        self._outbox.clear()
+        for task in self._tasks:
+            if task is not asyncio.current_task():
+                task.cancel()
+        with contextlib.suppress(Exception):
+            self._writer.transport.abort()  # close() would wait until the peer has taken the rest, perhaps forever
+
+    def _new_call(self) -> int:
+        call, self._next_call = self._next_call, (self._next_call + 1) % 2**32
+        return call
+
+    def _cancel(self, call: int) -> None:
+        self._outbox.drop(frames.REQUEST_BODY, call)
+        self._outbox.send_control(frames.pack(frames.CANCEL, call, b""))
+
+    async def _write_loop(self) -> None:
+        try:
+            while not self.closed.is_set():
+                data = await self._outbox.next()
+                self._writer.write(data)
+                self.bytes_sent += len(data)
+                if self._writer.transport.get_write_buffer_size():  # else it went straight into the socket
+                    await asyncio.wait_for(self._writer.drain(), STALL_S)
+        except asyncio.TimeoutError:
+            self.close(f"it took no bytes for {STALL_S:.0f} s")
+        except OSError:
+            self.close("the connection ended")
+
+    async def _read_loop(self) -> None:
+        try:
+            while True:
+                kind, call, payload = await frames.read(self._reader)
+                self.bytes_received += len(payload) + frames.HEADER_BYTES
+                self.last_heard, self.is_silent = asyncio.get_running_loop().time(), False
+                if kind in (frames.REQUEST_BODY, frames.ANSWER_BODY):
+                    self._count_body(len(payload))
+                if kind == frames.REQUEST:
+                    self._inbox.on_request(call, payload)
+                elif kind == frames.REQUEST_BODY:
+                    self._inbox.on_body(call, payload)
+                elif kind == frames.CANCEL:
+                    self._inbox.on_cancel(call)
+                elif kind == frames.ACK:
+                    self._outbox.on_ack(*frames.parse_ack(payload), now=self.last_heard)
+                else:
+                    self._on_answer(kind, call, payload)
+        except (OSError, asyncio.IncompleteReadError):
+            self.close("the connection ended")
+        except NetworkError as error:
+            log.warning("closing the link to %s: %s", self.peer_id, error)
+            self.close(str(error))
+        except Exception:
+            log.exception("closing the link to %s", self.peer_id)
+            self.close("internal error")
+
+    def _count_body(self, size: int) -> None:
+        """Acknowledge bytes of bodies from time to time: the sender paces itself by that (pacing.py)."""
+        self._bodies_received += size
+        self.last_body_at = self.last_heard
+        self._down.on_bytes(self, size, now=self.last_heard)
+        if self._bodies_received - self._acknowledged >= ACK_BYTES:
+            self._acknowledged = self._bodies_received
+            share = self._down.share_bytes_per_s(self, now=self.last_heard)
+            self._outbox.send_control(frames.pack_ack(self._bodies_received, at=self.last_heard, share=share))
+
+    def _on_answer(self, kind: int, call: int, payload: bytes) -> None:
+        waiting = self._calls.get(call)
+        if waiting is None or waiting.future.done():
+            return  # the call has ended: late bytes are read and dropped
+        if kind == frames.REFUSED:
+            why = frames.parse_json(payload).get("why")
+            waiting.answered = True
+            waiting.future.set_exception(PeerRefused(str(why)[:500]))
+            return
+        if kind == frames.ANSWER:
+            head = frames.parse_json(payload)
+            header, length = head.get("h"), head.get("n")
+            if waiting.head is not None:
+                raise BadMessage("a call is answered twice")
+            if not (isinstance(header, dict) and isinstance(length, int) and 0 <= length <= waiting.max_answer):
+                why = f"the limit is {waiting.max_answer} bytes"
+                raise BadMessage("an answer that is too long or has no header", why=why)
+            waiting.head, waiting.expected = header, length
+            try:
+                waiting.on_head(header)
+            except NetworkError as error:
+                waiting.answered = True
+                waiting.future.set_exception(error)
+                return
+        else:
+            if waiting.head is None or len(waiting.body) + len(payload) > waiting.expected:
+                raise BadMessage("a body that was not announced")
+            waiting.body += payload
+        if waiting.head is not None and len(waiting.body) == waiting.expected:
+            waiting.answered = True
+            waiting.future.set_result((waiting.head, bytes(waiting.body)))

@@ -1,0 +1,148 @@
+"""The frames that wait to be sent on one link: heads first, then bodies frame by frame.
+
+Bodies leave as fast as the pacing and the user's upload limit allow, so that heartbeats and other short messages never
+wait behind tensors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass
+
+from swarm.network.transport.bandwidth import BandwidthEstimator
+from swarm.network.transport.pacing import STEADY_BYTES, Pacing
+from swarm.network.transport.throttle import Throttle
+from swarm.network.wire import frames
+
+STALL_S = 20.0
+"""a peer that accepts no bytes for this long is gone"""
+MAX_QUEUED_BYTES = 16 * 1024 * 1024
+"""while this much waits to be sent, further answers with a body wait before they are put here"""
+
+
+@dataclass(frozen=True, slots=True)
+class _BodyFrame:
+    """One frame of a body."""
+
+    kind: int
+    call: int
+    part: memoryview
+    steady: bool
+    sent: asyncio.Future[None] | None
+    """done when the frame is sent; only the last frame of a body has one"""
+
+
+class SendQueue:
+    """The queue of one link."""
+
+    def __init__(self, line: BandwidthEstimator, throttle: Throttle) -> None:
+        """`line`: this machine's upload, which all links share, as they do the `throttle`."""
+        self.pacing = Pacing()
+        self.waiting_bytes = 0
+        """bytes of bodies that are not yet sent"""
+        self._line, self._throttle = line, throttle
+        self._turn: float | None = None
+        self._heads: deque[bytes] = deque()
+        self._bodies: deque[_BodyFrame] = deque()
+        self._burst_bytes = 0
+        """bytes of bodies that wait and are not steady"""
+        self._wake, self._room = asyncio.Event(), asyncio.Event()
+
+    def __len__(self) -> int:
+        """The number of heads that wait."""
+        return len(self._heads)
+
+    def send_control(self, frame: bytes) -> None:
+        self._heads.append(frame)
+        self._wake.set()
+
+    def send(
+        self, head_kind: int, call: int, head: bytes, body: bytes, *, steady: bool = False,
+        left: asyncio.Future[None] | None = None,
+    ) -> None:
+        """`steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `left`: done when
+        the whole body is sent."""
+        view, steady = memoryview(body), steady and len(body) >= STEADY_BYTES
+        for start in range(0, len(body), frames.FRAME_BYTES):
+            part = view[start:start + frames.FRAME_BYTES]
+            is_last = start + len(part) == len(body)
+            self._bodies.append(_BodyFrame(frames.BODY_OF[head_kind], call, part, steady, left if is_last else None))
+        self.waiting_bytes += len(body)
+        self._burst_bytes += 0 if steady else len(body)
+        self.send_control(frames.pack(head_kind, call, head))
+
+    def drop(self, body_kind: int, call: int) -> None:
+        """Drop the frames of a body that are not yet sent, because the call has ended."""
+        dropped = [frame for frame in self._bodies if (frame.kind, frame.call) == (body_kind, call)]
+        if dropped:
+            self._bodies = deque(frame for frame in self._bodies if (frame.kind, frame.call) != (body_kind, call))
+        for frame in dropped:
+            self._count_out(frame)
+
+    async def wait_for_room(self) -> None:
+        """Wait until another large answer may be put here."""
+        while self.waiting_bytes >= MAX_QUEUED_BYTES:
+            self._room.clear()
+            await self._room.wait()
+
+    async def next(self) -> bytes:
+        """All bytes that may be sent now, at once, because each write wakes up four processes on its way.
+
+        Waits until there are some. Raises asyncio.TimeoutError where the other side has accepted nothing for `STALL_S`.
+        """
+        loop = asyncio.get_running_loop()
+        while True:
+            self._wake.clear()
+            batch = list(self._heads)
+            self._heads.clear()
+            may_send = bool(self._bodies) and self.pacing.room() > 0
+            now = loop.time()
+            pause_s = max(self.pacing.wait_s(now), self._turn_at(now) - now, 0.0) if may_send else 0.0
+            if batch:
+                self._throttle.sent(sum(map(len, batch)), now)
+            if may_send and not pause_s:
+                batch.append(self._next_body_frame(now))
+            if batch:
+                return b"".join(batch)
+            if pause_s:
+                loop.call_later(pause_s, self._wake.set)
+                await self._wake.wait()
+            elif self._bodies:
+                left_s = self.pacing.progress_at + STALL_S - now
+                await asyncio.wait_for(self._wake.wait(), max(left_s, 0.01))
+            else:
+                await self._wake.wait()
+
+    def on_ack(self, total: int, there_at: float, share: float, *, now: float) -> None:
+        """The other side acknowledges `total` bytes of bodies; see frames.py."""
+        before, self.pacing.told_share = self.pacing.arrived, share
+        self.pacing.on_ack(total, there_at=there_at, now=now)
+        if self.pacing.arrived > before:  # else the number was impossible
+            self._line.on_bytes(self, self.pacing.arrived - before, now=self.pacing.left_at)
+        self._wake.set()
+
+    def clear(self) -> None:
+        self._heads.clear()
+        self._bodies.clear()
+
+    def _turn_at(self, now: float) -> float:
+        """When the upload limit allows the next frame."""
+        if self._turn is None:
+            self._turn = self._throttle.turn(len(self._bodies[0].part), now)
+        return self._turn
+
+    def _next_body_frame(self, now: float) -> bytes:
+        frame, self._turn = self._bodies.popleft(), None
+        self._count_out(frame)
+        self.pacing.is_steady = frame.steady and not self._burst_bytes
+        self.pacing.on_sent(len(frame.part), now=now, own_share=self._line.share_bytes_per_s(self, now=now))
+        if frame.sent is not None and not frame.sent.done():
+            frame.sent.set_result(None)
+        return frames.pack(frame.kind, frame.call, frame.part)
+
+    def _count_out(self, frame: _BodyFrame) -> None:
+        self.waiting_bytes -= len(frame.part)
+        self._burst_bytes -= 0 if frame.steady else len(frame.part)
+        if self.waiting_bytes < MAX_QUEUED_BYTES:
+            self._room.set()

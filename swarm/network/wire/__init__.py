@@ -1,0 +1,1 @@
+"""What peers send: frames, records, addresses and keys."""

@@ -1,0 +1,257 @@
+"""The messages in which peers describe themselves, and the signed records that the DHT keeps.
+
+A peer's status is sent directly every 1.5 s and kept in the DHT, which also has the run configs. The schemas are strict
+and bounded: a message that does not fit is dropped, never repaired. A signature proves a key, not good will, so a
+status is only what a peer says of itself. Heads and run configs are checked by their hashes.
+
+Peers of different versions train together. A format is everything that they must do alike: messages, codec, outer step
+and the rules of a round. Each peer says which formats it speaks, and rounds use the highest that all holders speak
+(docs/architecture.md). Keys that a peer does not know are from a newer one, and are ignored.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import math
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, ClassVar, TypeVar
+
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    ModelWrapValidatorHandler,
+    SerializerFunctionWrapHandler,
+    ValidationError,
+    ValidationInfo,
+    model_serializer,
+    model_validator,
+)
+
+from swarm.config import MAX_FRAGMENTS
+from swarm.errors import BadMessage
+from swarm.network.wire import frames
+from swarm.network.wire.keys import Keypair, verify
+
+MAX_RECORD_BYTES = 9_500
+"""hivemind's DHT fails with records over 10 kB"""
+MAX_TTL_S = 600.0
+MAX_SPARES = 128
+"""spare copies in one status, which must fit into a heartbeat"""
+MAX_TOKENS = 10**15
+MAX_CAUGHT = 8
+"""peers that one status says were caught"""
+
+Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
+Maddr = Annotated[str, Field(max_length=200, pattern=r"^/[ -~]+$")]
+PeerIdText = Annotated[str, Field(min_length=20, max_length=80, pattern=r"^[1-9A-HJ-NP-Za-km-z]+$")]
+Reach = Annotated[str, Field(pattern=r"^(public|punched|outbound|)$")]
+RunId = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}$")]
+TokenCount = Annotated[int, Field(ge=0, le=MAX_TOKENS)]
+
+
+RECEIVED = "received"
+"""context of validation: the data came from another peer or from the disk"""
+
+
+class Strict(BaseModel):
+    """A message from a stranger: no coercion, no NaN. Unknown keys are ignored."""
+
+    model_config = ConfigDict(extra="ignore", strict=True, allow_inf_nan=False, frozen=True)
+
+
+class Hashed(Strict):
+    """A message that is known by the hash of its content, and passed on from peer to peer. It stays as it came: a key
+    that only newer peers know is part of its hash."""
+
+    ADDED: ClassVar[Mapping[str, Any]] = {}
+    """keys that format 1 does not have -> their values there. With this value a key is left out, so that the hash is
+    the same for peers that do not know it"""
+
+    @functools.cached_property
+    def document(self) -> dict[str, Any]:
+        """The message as plain data, to be sent or hashed."""
+        return self.model_dump()
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _keep_document(cls, data: Any, read: ModelWrapValidatorHandler[Any], info: ValidationInfo) -> Any:
+        message = read(data)
+        if info.context == RECEIVED:
+            message.__dict__["document"] = data
+        return message
+
+    @model_serializer(mode="wrap")
+    def _write(self, write: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        if "document" in self.__dict__:
+            return dict(self.__dict__["document"])
+        written: dict[str, Any] = write(self)
+        return {key: value for key, value in written.items() if key not in self.ADDED or value != self.ADDED[key]}
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Any:
+        """A copy with other values has another document and another hash."""
+        copied = super().model_copy(update=update, deep=deep)
+        for name in copied.__dict__.keys() - type(self).model_fields.keys():
+            del copied.__dict__[name]
+        return copied
+
+
+Span = Annotated[list[Annotated[int, Field(ge=0, le=MAX_FRAGMENTS)]], Field(min_length=2, max_length=2)]
+"""fragments [first, one past the last)"""
+
+
+class StageClaim(Strict):
+    """The stage that a peer would like to move to; placement/placement.py decides which peer may."""
+
+    stage: Span
+    gain: Annotated[float, Field(ge=0, le=1e9)]
+    heals: bool = False
+
+
+class Head(Strict):
+    """A fragment's newest committed version at one peer."""
+
+    version: Annotated[int, Field(ge=0, le=2**40)]
+    digest: Digest
+    tokens: TokenCount
+    """tokens trained in all committed rounds of this fragment"""
+
+
+class Spare(Strict):
+    """A copy, on a peer's disk, of a fragment that it does not hold."""
+
+    fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
+    head: Head
+
+
+Formats = Annotated[list[Annotated[int, Field(ge=1, le=10_000)]], Field(min_length=2, max_length=2)]
+"""the lowest and the highest format that a peer speaks"""
+
+
+MAX_TEXT_READINGS, MAX_READ_RANGES = 16, 32
+SlotRange = Annotated[list[Annotated[int, Field(ge=0, le=2**53)]], Field(min_length=2, max_length=2)]
+
+
+class TextReading(Strict):
+    """What has been read of one shared source, and what a peer will read next (data/shared/pass_split.py)."""
+
+    read: Annotated[list[SlotRange], Field(max_length=MAX_READ_RANGES)]
+    claim: SlotRange
+
+
+class TextStatus(Strict):
+    """A peer's part in the shared text of a run."""
+
+    chunks: Annotated[int, Field(ge=0, le=2**40)]
+    """how many it has"""
+    readings: Annotated[dict[Annotated[str, Field(max_length=60)], TextReading], Field(max_length=MAX_TEXT_READINGS)]
+
+
+class Status(Strict):
+    """What one peer says of itself."""
+
+    run_id: RunId
+    name: Annotated[str, Field(max_length=40)]
+    role: Annotated[str, Field(pattern=r"^(trainer|rendezvous|observer)$")]
+    maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
+    reach: Reach = ""
+    """whether others can dial it (reachability.py); empty: not known"""
+    heads: Annotated[list[Head | None], Field(max_length=MAX_FRAGMENTS)] = []
+    """the head of each fragment of the run, None for those that it does not hold; empty: it holds none"""
+    pending: Annotated[list[TokenCount], Field(max_length=MAX_FRAGMENTS)] = []
+    """tokens in its drift, by fragment; 0 for those that it does not hold"""
+    spares: Annotated[list[Spare], Field(max_length=MAX_SPARES)] = []
+    spare_room_bytes: Annotated[int, Field(ge=0, le=2**50)] = 0
+    """room on its disk for all its spares together; 0: it keeps none"""
+    tokens: TokenCount = 0
+    tokens_per_s: Annotated[float, Field(ge=0, le=1e9)] = 0.0
+    serving: Span | None = None
+    """the fragments that microbatches can use now; None: none"""
+    target: Span | None = None
+    """the stage that it is loading fragments for; None: it serves its final stage"""
+    speed: Annotated[float, Field(ge=0, le=1e12)] = 0.0
+    """fragments times tokens a second that it can compute, measured; 0: not known yet"""
+    claim: StageClaim | None = None
+    loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
+    leaving: bool = False
+    formats: Formats = [1, 1]
+    abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
+    """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
+    caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []
+    """peers whose work was wrong when this one did it again (reputation.py)"""
+    text: TextStatus | None = None
+    """None: the run shares no text, or this peer does not train"""
+
+    def as_format_1(self) -> Status:
+        """Without the keys that peers of format 1 refuse."""
+        return self.model_copy(update={"formats": [1, 1], "abstains": [], "caught": [], "text": None})
+
+    def head(self, fragment: int) -> Head | None:
+        """The head of a fragment; None: this peer does not hold it."""
+        return self.heads[fragment] if fragment < len(self.heads) else None
+
+    def spare(self, fragment: int) -> Head | None:
+        """The head of the spare copy of a fragment on this peer's disk; None: it has none."""
+        return next((spare.head for spare in self.spares if spare.fragment == fragment), None)
+
+    def held(self) -> dict[int, Head]:
+        """The fragments that this peer holds -> their heads."""
+        return {index: head for index, head in enumerate(self.heads) if head is not None}
+
+
+class Contact(Strict):
+    """Another peer's addresses, passed on."""
+
+    peer_id: PeerIdText
+    maddrs: Annotated[list[Maddr], Field(max_length=8)]
+    reach: Reach = ""
+
+
+Model = TypeVar("Model", bound=Strict)
+
+
+def parse(model: type[Model], document: Any) -> Model:
+    """A message from plain data. Raises BadMessage with the first thing that is wrong with it."""
+    try:
+        return model.model_validate(document, context=RECEIVED)
+    except ValidationError as error:
+        first = error.errors(include_url=False, include_input=False)[0]
+        where = ".".join(str(part) for part in first["loc"])
+        raise BadMessage(f"a malformed {model.__name__}", why=f"{where}: {first['msg']}") from None
+
+
+def seal(keypair: Keypair, key: bytes, payload: str, *, expires: float, ticket: str = "") -> bytes:
+    """A signed value for the DHT. The signature covers its key and its expiry, so nobody can store it under another key
+    or for longer. `ticket`: of the signer, in a run for invited people."""
+    signature = keypair.sign(_signed_bytes(key, payload, expires))
+    value = json.dumps({
+        "payload": payload, "sig": signature.hex(), **({"ticket": ticket} if ticket else {}),
+    }).encode()
+    if len(value) > MAX_RECORD_BYTES:
+        raise ValueError(f"a record of {len(value)} bytes, the limit is {MAX_RECORD_BYTES}")
+    return value
+
+
+def unseal(
+    peer_id: str, key: bytes, value: bytes, *, expires: float, now: float,
+    admit: Callable[[str, object], str] = lambda peer_id, ticket: "",
+) -> str | None:
+    """The payload of a signed value. None where it is too long, not signed by `peer_id`, expired, or its expiry is too
+    far away or no number. `admit`: as in `Membership`, of the signer."""
+    if not isinstance(expires, float) or not math.isfinite(expires) or not now < expires < now + MAX_TTL_S + 60:
+        return None
+    if len(value) > MAX_RECORD_BYTES:
+        return None
+    try:
+        document = frames.parse_json(value)
+        payload, signature = document["payload"], bytes.fromhex(document["sig"])
+        signed = _signed_bytes(key, payload, expires)
+    except (BadMessage, ValueError, KeyError, TypeError, AttributeError):
+        return None
+    is_valid = verify(peer_id, signed, signature) and not admit(peer_id, document.get("ticket", ""))
+    return payload if is_valid else None
+
+
+def _signed_bytes(key: bytes, payload: str, expires: float) -> bytes:
+    return b"swarm record\0" + key + expires.hex().encode() + b"\0" + payload.encode()

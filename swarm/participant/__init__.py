@@ -1,0 +1,1 @@
+"""The life cycle of a peer in a run: join, train, leave."""

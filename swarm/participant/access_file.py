@@ -1,0 +1,122 @@
+"""What a peer keeps on its disk of the access to a run: its ticket, whom it has met, whom the owner has removed."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.errors import BadMessage, ConfigError, HomeError, SwarmError
+from swarm.host.home import Home, atomic_write
+from swarm.host.saved_run import saved_run
+from swarm.network.access.membership import AccessMemory, Membership, run_of_ticket
+from swarm.network.access.tickets import GUEST_S, Ticket, decode, encode
+from swarm.network.discovery.join import not_admitted
+from swarm.network.wire.keys import Keypair
+
+ACCESS_FILE = "access.json"
+
+
+def load_access(folder: Path) -> AccessMemory:
+    """`folder`: of the run. Raises HomeError where the file is damaged."""
+    file = folder / ACCESS_FILE
+    try:
+        return AccessMemory.model_validate_json(file.read_bytes())
+    except FileNotFoundError:
+        return AccessMemory()
+    except (OSError, ValueError) as error:
+        raise HomeError(
+            f"{file} is damaged", why=str(error).splitlines()[0][:200],
+            do="delete it, and ask for a new invitation if the run needs one",
+        ) from None
+
+
+def save_access(folder: Path, memory: AccessMemory) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / ACCESS_FILE, memory.model_dump_json().encode())
+
+
+def save_news(folder: Path, members: Membership) -> None:
+    """Write down what is new, if the run has an owner. Where the disk is full, the next call tries again."""
+    if members.has_news and members.owner is not None:
+        members.has_news = False
+        try:
+            save_access(folder, members.memory)
+        except HomeError:
+            members.has_news = True
+
+
+def save_ticket(home: Home, ticket: Ticket) -> None:
+    """Keep this peer's ticket for its run. Raises HomeError."""
+    folder = home.run_folder(ticket.run_id)
+    save_access(folder, load_access(folder).model_copy(update={"ticket": encode(ticket)}))
+
+
+def own_ticket(run: RunConfig, home: Home, peer_id: str) -> Ticket:
+    """The ticket with which this peer takes part in a run that has an owner. Raises NotAdmitted where it has none, or
+    does not belong to the run any more."""
+    members = Membership()
+    members.enter(run, load_access(home.run_folder(run.run_id, make=False)))
+    if members.owner == peer_id:
+        return Ticket(run_id=run.run_id, owner=peer_id)
+    if reason := members.admit(peer_id, members.ticket):
+        raise not_admitted(reason)
+    return decode(members.ticket)[0]
+
+
+def guest_ticket(home_folder: Path, run_id: str | None, key: str) -> str:
+    """A ticket for a command of this peer that looks at a run with another `key`: the run `run_id`, or the last one.
+    Empty where it needs none, or where the home folder has none to offer."""
+    with contextlib.suppress(SwarmError):
+        home = Home.open(home_folder, exclusive=False)
+        run, keypair = saved_run(home, run_id), Keypair(home.key_bytes())
+        if run.access is not None and run.access.join == "invite":
+            own = own_ticket(run, home, keypair.peer_id)
+            return encode(own.grant(keypair, "guest", key, date=time.time() + GUEST_S))
+    return ""
+
+
+def prepare_membership(
+    members: Membership, home: Home, keypair: Keypair, *, word: str | None, run: RunConfig | None, run_id: str | None
+) -> str | None:
+    """What a peer knows of its access before it starts networking. Returns the id of the run to look for.
+
+    `word`: the ticket that its user has given; `run`: the one that it starts or resumes, if that is known; `run_id`:
+    the one that the user has named. Raises SwarmError where the peer may not take part."""
+    ticket = accept_ticket(word, home, keypair, now=time.time()) if word else None
+    run_id = run.run_id if run is not None else run_id
+    if ticket is not None and run_id not in (None, ticket.run_id):
+        why = f"it is for {ticket.run_id}, not for {run_id}"
+        raise ConfigError("--ticket is for another run", why=why, do="leave it out, or join that run")
+    if run is not None:
+        members.enter(run, load_access(home.run_folder(run.run_id, make=False)))
+        if members.owner == keypair.peer_id:
+            ticket = Ticket(run_id=run.run_id, owner=keypair.peer_id)
+    elif ticket is not None:
+        members.expect(ticket)
+    elif known := run_id or home.last_run_id:
+        members.ticket = load_access(home.run_folder(known, make=False)).ticket
+    members.ticket = encode(ticket) if ticket is not None else members.ticket
+    if reason := members.admit(keypair.peer_id, members.ticket):
+        raise not_admitted(reason)
+    return ticket.run_id if ticket is not None else run_id
+
+
+def accept_ticket(word: str, home: Home, keypair: Keypair, *, now: float) -> Ticket:
+    """This peer's ticket, from the word that its user was given. With an invitation the peer signs one for itself, or
+    uses the one that it has signed before. Raises ConfigError where the word is of no use to it."""
+    try:
+        ticket, secret = decode(word.strip().lower())
+        if ticket.owner == keypair.peer_id:
+            return Ticket(run_id=ticket.run_id, owner=ticket.owner)
+        if not secret and ticket.holder != keypair.peer_id:
+            raise BadMessage("it is for another peer", do="ask for an invitation of your own")
+        kept = load_access(home.run_folder(ticket.run_id, make=False)).ticket
+        own = decode(kept)[0] if run_of_ticket(kept) else None
+        if own is not None and own.holder == keypair.peer_id and own.grants[:-1] == ticket.grants:
+            return own
+        ticket.check_dates(now)
+        return ticket.grant(Keypair(secret), "peer", keypair.peer_id, date=now) if secret else ticket
+    except BadMessage as error:
+        raise ConfigError("--ticket cannot be used", why=error.summary, do=error.do) from None

@@ -1,0 +1,42 @@
+"""Addresses of all peers that this one has ever met: written while it runs, read when it resumes or is alone."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+
+from swarm.errors import ConfigError, HomeError
+from swarm.host.home import Home
+from swarm.network.wire.maddr import peer_id_of, ranked
+
+ADDRESSES_PER_PEER = 3
+"""of the addresses of one peer, those that reach farthest are kept, so that it cannot fill the address book"""
+
+
+class AddressBook:
+    def __init__(self, home: Home, *, me: str) -> None:
+        self._home, self._me = home, me
+        self._new: list[str] = []
+        self._writing: asyncio.Task[None] | None = None
+
+    def known_peers(self) -> dict[str, list[str]]:
+        """Peer id -> full addresses. The peer that was met last comes first."""
+        others: dict[str, list[str]] = {}
+        for maddr in self._home.address_book:
+            with contextlib.suppress(ConfigError):
+                if peer_id_of(maddr) != self._me:
+                    others.setdefault(peer_id_of(maddr), []).append(maddr)
+        return others
+
+    def remember(self, peers: Iterable[list[str]]) -> None:
+        """Write down the addresses of each of these peers. From the event loop, which does not wait for the disk."""
+        self._new += [maddr for maddrs in peers for maddr in ranked(maddrs)[:ADDRESSES_PER_PEER]]
+        if self._new and (self._writing is None or self._writing.done()):
+            self._writing = asyncio.create_task(self._write())
+
+    async def _write(self) -> None:
+        while self._new:
+            new, self._new = self._new, []
+            with contextlib.suppress(HomeError):  # a full disk; a peer can do without the address book
+                await asyncio.to_thread(self._home.remember, new)

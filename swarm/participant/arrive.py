@@ -1,0 +1,289 @@
+"""Entering a swarm: start networking, link to known peers, find the run, and meet the run's other peers.
+
+A peer that joins needs an answer from its initial peers. A peer that resumes asks every peer that it has ever met, and
+goes on alone where none answers, so that a swarm that was switched off comes back in any order of its peers (I5).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import time
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from swarm.config import PeerConfig, RunConfig
+from swarm.data.files.local_files import LocalFiles
+from swarm.errors import JoinError, NetworkError
+from swarm.host.home import Home
+from swarm.host.saved_run import save_run
+from swarm.network.discovery import join
+from swarm.network.nat import reachability
+from swarm.network.nat.reachability import Reachability
+from swarm.network.network import Network
+from swarm.network.wire.interfaces import listen_choices
+from swarm.network.wire.maddr import host_and_port, peer_id_of, ranked
+from swarm.network.wire.records import Status
+from swarm.participant.access_file import load_access, prepare_membership, save_news
+from swarm.participant.address_book import AddressBook
+from swarm.participant.run_choice import RunChoice, choose_files, resolve_base_folder, trusted_peers
+
+MEET_S = 5.0
+"""how long a newcomer waits until it knows a holder of every fragment"""
+LATE_S = 1.0
+"""how long it waits for the status of every peer, once it knows enough, and for a link. A machine that has lost its
+power is in the DHT for another minute, and dialling it takes ten seconds"""
+REMEMBER_S = 600.0
+"""how often the peers that are alive are put in front of the address book: otherwise newcomers would push out the peers
+that stay"""
+
+
+@dataclass(frozen=True)
+class SwarmEntry:
+    run: RunConfig
+    folder: Path
+    """of the run, in the home folder"""
+    base_folder: str | None
+    """where this computer has the frozen base model of the run"""
+    files: LocalFiles
+    """of this computer, which the run may read as text"""
+    trusted: Sequence[str]
+    """whom this peer believes before it has a history of its own"""
+    connection: SwarmConnection
+
+
+@dataclass(frozen=True)
+class Meeting:
+    """What a peer has found out when it has met the others."""
+
+    num_others: int
+    reachability: Reachability
+    """whether other peers can dial this one"""
+    reachability_s: float
+    """seconds that it took to find that out"""
+
+
+def enter_swarm(config: PeerConfig, home: Home, network: Network, choice: RunChoice) -> SwarmEntry:
+    """Start networking, ask the swarm for its run where none was chosen, and save the run. Raises SwarmError."""
+    run_id = prepare_membership(
+        network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
+    )
+    connection = SwarmConnection(config, home, network)
+    connection.connect()
+    run = choice.run or network.run(connection.find_run(run_id))
+    folder = save_run(run, home)
+    network.run(network.enter(run, load_access(folder)))
+    save_news(folder, network.membership)
+    base_folder = resolve_base_folder(run, folder, choice.base_folder)
+    files = choose_files(run, folder, config, is_resumed=choice.run is not None)
+    told = network.run(connection.trusted_by_others())
+    trusted = trusted_peers(folder, config, me=network.peer_id, told=told)
+    return SwarmEntry(run, folder, base_folder, files, trusted, connection)
+
+
+class SwarmConnection:
+    """A peer's way into the swarm, and other peers' way to it. On the network's event loop, except for `connect`."""
+
+    def __init__(self, config: PeerConfig, home: Home, network: Network) -> None:
+        self._config, self._home, self._network = config, home, network
+        self._book = AddressBook(home, me=network.peer_id)
+        self._initial_maddrs: list[str] = []
+        self._answered: list[str] = []
+        """ids of the peers that answered at the start"""
+        self._publishing: asyncio.Task[None] | None = None
+        self._asking: dict[str, asyncio.Task[None]] = {}
+        self._linking: list[asyncio.Task[None]] = []
+        """tasks are kept here, because an event loop does not keep them alive"""
+        self.reachability = reachability.judge([], port=0)
+        """whether other peers can dial this one, as far as is known"""
+        self._judged = frozenset[str](), 0
+        """this peer's addresses when that was found out, and how far away the farthest peer was that was asked"""
+        self._remembered_at = time.monotonic()
+
+    def connect(self) -> None:
+        """Start networking. Raises JoinError (no peer answers, clock off, identity in use) or NetworkError (port)."""
+        config, home = self._config, self._home
+        for leftover in home.path.glob("p2p-*"):  # left by a peer whose watchdog was killed, too
+            shutil.rmtree(leftover, ignore_errors=True)
+        wanted = [maddr for maddr in config.initial_peers if peer_id_of(maddr) != self._network.peer_id]
+        if config.initial_peers and not wanted:
+            raise JoinError(
+                "the initial peers are all this peer itself", why="they have the identity of this home folder",
+                do="give another peer's address; if the folder was copied from that peer, start with your own --home",
+            )
+        # a peer that starts a run has no other peer to ask yet; one that resumes asks every peer that it has ever met
+        known = [] if config.new_swarm else [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs]
+        self._initial_maddrs = wanted or known
+        attempts = [config.listen] if config.listen else list(listen_choices(home.listen_port))
+        for attempt, listen in enumerate(attempts):
+            try:
+                self._answered = self._network.run(self._network.start(
+                    folder=home.path, listen=listen, announce=config.announce, initial_peers=self._initial_maddrs,
+                    ask_initial_peers=bool(wanted), join_timeout_s=config.join_timeout_s,
+                    introduce=not config.no_introductions,
+                ))
+                break
+            except NetworkError:
+                if attempt + 1 == len(attempts):
+                    raise
+                # another program may have the port of the last start by now; any other port does as well
+        port_now = self._port()
+        if port_now is not None and not config.listen:
+            home.remember_listen_port(port_now)
+
+    def open_port(self, say: Callable[[str], None]) -> None:
+        """Ask the router to forward the port, if the user wants that. Not on the event loop."""
+        if self._config.open_port and (port := self._port()) is not None:
+            self._network.open_port(port, say)
+
+    async def find_run(self, run_id: str | None) -> RunConfig:
+        """Ask the swarm for this run, or for the one that it has. Raises JoinError."""
+        return await join.find_run(
+            self._network.endpoint, self._network.dht, self._answered, run_id=run_id,
+            deadline_s=self._config.join_timeout_s,
+        )
+
+    async def trusted_by_others(self) -> list[str]:
+        """Whom the peers in the join line trusted when they joined; none where there is no join line."""
+        named = {peer_id_of(maddr) for maddr in self._config.initial_peers}
+        return await join.trusted_by(self._network.endpoint, [one for one in self._answered if one in named])
+
+    async def meet_peers(self, run: RunConfig, my_status: Callable[[], Status], trusted: Sequence[str]) -> Meeting:
+        """Start the directory, wait a moment for the other peers' statuses, and ask them whether they can dial this
+        peer. Both at the same time, because this peer does not train while it waits. Raises JoinError where this
+        machine's clock is off."""
+        network = self._network
+        join.serve_run(network.endpoint, run, trusted)
+        network.start_directory(run_id=run.run_id, my_status=my_status)
+        network.directory.subscribe(on_new_address=lambda maddrs: self._book.remember([maddrs]))
+        for peer_id in self._answered:
+            network.directory.add_contact(peer_id, self._maddrs_of(peer_id))
+        others, reachability_s = await asyncio.gather(self._meet(run), self._find_reachability(run))
+        join.check_clock(network.endpoint.skews_s.values(), is_last=True)
+        publishing = join.publish_run(network.dht, run, others, network.peer_id)
+        if others:  # they have published the run already
+            self._publishing = asyncio.create_task(_ignore_errors(publishing))
+        else:
+            await publishing
+        return Meeting(len(others), self.reachability, reachability_s)
+
+    async def _find_reachability(self, run: RunConfig) -> float:
+        """Link to a few peers that can be dialled, and ask them. Returns the seconds that it took."""
+        network, began = self._network, time.monotonic()
+        statuses = await network.dht.statuses(run.run_id)
+        public = {p: s.maddrs for p, s in statuses.items() if s.maddrs and s.reach in (reachability.PUBLIC, "")}
+        first = list(public)[:reachability.MAX_ASKED]
+        for peer_id in first:
+            network.directory.add_record(peer_id, public[peer_id])
+        self._linking = [asyncio.ensure_future(self._link(peer_id)) for peer_id in first]
+        if self._linking:
+            await asyncio.wait(self._linking, timeout=LATE_S)
+        asked = [peer_id for peer_id in public if network.endpoint.is_linked(peer_id)]
+        asked = list(dict.fromkeys([*asked, *self._answered]))
+        await self._judge(asked)
+        return time.monotonic() - began
+
+    async def _link(self, peer_id: str) -> None:
+        with contextlib.suppress(NetworkError):
+            await self._network.endpoint.link_to(peer_id)
+
+    async def _meet(self, run: RunConfig) -> list[str]:
+        """Wait for the other peers' statuses. Returns the ids of the peers that have sent one."""
+        directory = self._network.directory
+        self._ask(directory.known())
+        await directory.refresh()
+        self._ask([peer_id for peer_id in directory.known() if peer_id not in directory.alive()])  # known from the DHT
+        deadline = asyncio.get_running_loop().time() + MEET_S
+        while asyncio.get_running_loop().time() < deadline:
+            if self._asking:
+                await asyncio.wait(self._asking.values(), timeout=LATE_S)
+            alive = directory.alive()
+            if not self._answered or covers(alive.values(), run.fragments):
+                break
+            if alive and all(status.role == "rendezvous" for status in alive.values()):
+                break
+            await asyncio.sleep(0.3)
+            self._ask(directory.known())  # again, because the others may hold more by now
+        for peer_id in dict.fromkeys(map(peer_id_of, self._initial_maddrs)):
+            # also those that did not answer: they may be back soon, as in a swarm that restarts
+            directory.add_contact(peer_id, self._maddrs_of(peer_id))
+        return list(directory.alive())
+
+    def _ask(self, peer_ids: Iterable[str]) -> None:
+        """Exchange statuses with these peers, except where an exchange is under way."""
+        self._asking = {peer_id: task for peer_id, task in self._asking.items() if not task.done()}
+        for peer_id in peer_ids:
+            if peer_id not in self._asking:
+                self._asking[peer_id] = asyncio.ensure_future(self._network.directory.exchange_status(peer_id))
+
+    def dialable_maddrs(self) -> list[str]:
+        """The addresses at which other peers may dial this one; none where they cannot."""
+        return [] if self.reachability.reach == reachability.OUTBOUND else ranked(self._network.maddrs)
+
+    def join_maddrs(self) -> list[str]:
+        """Addresses through which a newcomer can join: this peer's, or those of public peers where others cannot dial
+        this one."""
+        if self.reachability.reach in (reachability.PUBLIC, ""):
+            return self._network.maddrs
+        alive = self._network.directory.alive()
+        public = [s.maddrs for s in alive.values() if s.reach == reachability.PUBLIC and s.maddrs]
+        return [ranked(maddrs)[0] for maddrs in public] or self._network.maddrs
+
+    async def refresh_reachability(self) -> bool:
+        """Keep up with a network that changes; called every few seconds. Returns whether the answer to "can other peers
+        dial this one?" has changed.
+
+        A peer that is alone looks for all peers that it has ever met, since they may be back. Otherwise it asks the
+        others again, where its own addresses have changed (a laptop moves) or a peer farther away can be asked."""
+        network, alive = self._network, self._network.directory.alive()
+        await network.look_at_addresses()
+        if not alive:
+            for peer_id, maddrs in self._book.known_peers().items():
+                network.directory.add_contact(peer_id, maddrs)
+            return False
+        if time.monotonic() - self._remembered_at > REMEMBER_S:
+            self._remembered_at = time.monotonic()
+            self._book.remember(status.maddrs for status in alive.values())
+        witnesses = [p for p, s in alive.items() if s.reach in (reachability.PUBLIC, "")]
+        addresses, farthest = self._judged
+        is_news = frozenset(network.maddrs) != addresses or self._farthest(witnesses) > farthest
+        if not witnesses or (self.reachability.reach and not is_news):
+            return False
+        before = self.reachability.reach
+        await self._judge(witnesses)
+        return self.reachability.reach != before
+
+    async def _judge(self, witnesses: list[str]) -> None:
+        """Ask these peers whether they can dial this one. Where none answers, what was known stays."""
+        network = self._network
+        judged = frozenset(network.maddrs), self._farthest(witnesses)
+        found = await reachability.ask(network.endpoint, witnesses, port=self._port())
+        if found.reach or not self.reachability.reach:
+            self.reachability, self._judged = found, judged
+            network.directory.reach = found.reach
+
+    def _farthest(self, peers: Iterable[str]) -> int:
+        return max((reachability.peer_scope(self._network.endpoint, peer_id) for peer_id in peers), default=0)
+
+    def _maddrs_of(self, peer_id: str) -> list[str]:
+        return [maddr for maddr in self._initial_maddrs if peer_id_of(maddr) == peer_id]
+
+    def _port(self) -> int | None:
+        places = [place for place in map(host_and_port, self._network.maddrs) if place is not None]
+        return places[0][1] if places else None
+
+
+async def _ignore_errors(publishing: Coroutine[Any, Any, None]) -> None:
+    """The participant publishes the run again before it expires."""
+    with contextlib.suppress(Exception):
+        await publishing
+
+
+def covers(statuses: Iterable[Status], num_fragments: int) -> bool:
+    """Whether these peers hold every fragment of the run between them. A newcomer that does not know a holder of a
+    fragment would take the initial weights for the newest state."""
+    held = {fragment for status in statuses for fragment in status.held()}
+    return held.issuperset(range(num_fragments))

@@ -1,0 +1,83 @@
+"""Who has trained how much of a run, and what they call themselves: for the peer's page and the model card.
+
+Names are kept in names.json of the run's folder, so that a peer that has left keeps its name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import time
+from collections.abc import Collection, Mapping
+from pathlib import Path
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.state.credit import Credit
+from swarm.averaging.sync.ask_credit import SwarmCredit
+from swarm.errors import HomeError
+from swarm.host.home import atomic_write
+from swarm.network.network import Network
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Status
+
+NAMES_FILE = "names.json"
+MAX_KEPT_NAMES = 2000
+MAX_NAMES_BYTES = 1024 * 1024
+LOOKED_S = 10.0
+"""a page that is open in a browser looks more often than this"""
+
+
+class ContributorBook:
+    def __init__(self, folder: Path, network: Network, num_fragments: int) -> None:
+        """`folder`: of the run."""
+        self._path, self._names = folder / NAMES_FILE, read_names(folder)
+        self._saved = self._names
+        self._credit = SwarmCredit(network.endpoint, network.directory, num_fragments)
+        self._looked_at = float("-inf")
+
+    def look(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:
+        """Who has trained how much of the model, as far as this peer knows, and the names of contributors by their peer
+        id. Any thread may call it."""
+        self._looked_at = time.monotonic()
+        credit = self._credit.of_model(_own_credit(averager))
+        self._names = learnt_names(self._names, statuses, credit)
+        return credit, self._names
+
+    async def refresh(self, averager: Averager | None) -> None:
+        """Ask others about the fragments that this peer does not hold, while somebody looks."""
+        if time.monotonic() - self._looked_at < LOOKED_S:
+            await self._credit.refresh(_own_credit(averager))
+
+    def save(self, averager: Averager | None, statuses: Mapping[str, Status]) -> None:
+        """Write the names that are new. On a full disk it is tried again the next time."""
+        credit = self._credit.of_model(_own_credit(averager))
+        names = self._names = learnt_names(self._names, statuses, credit)
+        if names != self._saved:
+            with contextlib.suppress(HomeError):
+                atomic_write(self._path, json.dumps(names, indent=1).encode())
+                self._saved = names
+
+
+def learnt_names(
+    known: Mapping[str, str], statuses: Mapping[str, Status], contributors: Collection[str]
+) -> dict[str, str]:
+    """The known names and those of present contributors, by peer id. Names that were made from a peer id are left
+    out."""
+    present = {
+        peer_id: status.name for peer_id, status in statuses.items()
+        if peer_id in contributors and status.name and status.name != friendly_name(peer_id)
+    }
+    return dict([*{**known, **present}.items()][-MAX_KEPT_NAMES:])
+
+
+def read_names(folder: Path) -> dict[str, str]:
+    """Peer id -> name, as the peer with this run folder has saved them. Empty where the file is missing or damaged."""
+    with contextlib.suppress(OSError, ValueError, RecursionError), open(folder / NAMES_FILE, "rb") as file:
+        found = json.loads(file.read(MAX_NAMES_BYTES))
+        if isinstance(found, dict):
+            return {peer_id: name for peer_id, name in found.items() if isinstance(name, str)}
+    return {}
+
+
+def _own_credit(averager: Averager | None) -> dict[int, Credit]:
+    return {state.fragment: state.credit for state in averager.states()} if averager is not None else {}

@@ -1,0 +1,294 @@
+"""Moves a peer with a part of the model to other fragments, while it goes on serving those that it has.
+
+placement/placement.py decides which fragments the peer should hold, and placement/stage_transition.py in which order it
+loads them and which ones it serves meanwhile. The mover carries that out, one fragment at a time:
+
+    load       build the fragment, download its state from another peer, take part in its rounds, then serve it
+    drop       refuse new microbatches, finish those under way, put what was learnt into a round, free the memory
+
+Old fragments are dropped after the new ones are served, or earlier where there is too little memory for both. A
+newcomer is a peer that moves away from a single fragment. A peer that dies while it moves loses no more than any other
+peer that dies: the tokens since its last round.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+
+import torch
+
+from swarm.averaging.averager import Averager
+from swarm.config import RunConfig
+from swarm.data.base.text_stream import TextStream
+from swarm.errors import SwarmError
+from swarm.events import Check, Event, Warning
+from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.wire.records import Span, StageClaim
+from swarm.placement.placement import PlacementAction, PlacementState, decide
+from swarm.placement.placement_snapshot import NO_STAGE, Claim, PlacedPeer, PlacementSnapshot, StageSpan
+from swarm.placement.stage_transition import next_fragment, stage_to_serve
+from swarm.train.holding import peer_snapshot
+from swarm.train.holding.fragment_tensors import FragmentTensors, build_fragment, join_fragments
+from swarm.train.holding.planner import MemoryPlanner
+from swarm.train.loop.serving import PipelineService
+from swarm.train.loop.stage import StageTrainer
+from swarm.train.optim.optimizers import OptimizerSet
+
+MOVER_POLL_S = 1.0
+LOAD_RETRY_S = 3.0
+"""until the next try, after a fragment could not be loaded"""
+DROP_DRAIN_S = 5.0
+"""for the microbatches under way on a fragment that is dropped; after that, other peers compute them"""
+DROP_VERDICTS_S = 10.0
+"""for the verdicts of its finished microbatches"""
+REMOVE_S = 20.0
+"""for a round with what was learnt of it"""
+FIRST_LOAD_S = 30.0
+"""assumed time to load a fragment, before this peer has loaded one"""
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True)
+class MoverContext:
+    """What the mover changes or asks, of the peer that moves."""
+
+    run: RunConfig
+    planner: MemoryPlanner
+    averager: Averager
+    optimizers: OptimizerSet
+    serving: PipelineService
+    trainer: StageTrainer
+    directory: PeerDirectory
+    load_stream: Callable[[], Awaitable[TextStream]]
+    """opens the text, when the peer begins to serve the first fragment"""
+    fetch_base: Callable[[Iterable[int]], Awaitable[None]]
+    """gets the frozen base of fragments from other peers, where this machine has no other source"""
+    emit: Callable[[Event], None]
+
+
+class Mover:
+    """On the network's event loop."""
+
+    def __init__(
+        self, me: str, context: MoverContext, fragments: Iterable[FragmentTensors], *, serving: StageSpan,
+        target: StageSpan, may_move: bool, may_read_text: bool = True,
+    ) -> None:
+        """`me`: the peer's id; `fragments`: those held now; `serving`: the stage of them that is served; `target`: the
+        stage to load. `may_move`: to other targets later; False where the owner chose the fragments. `may_read_text`:
+        False: it never moves to the first fragment, whose holders read text of their own."""
+        self._me, self._context, self._may_move = me, context, may_move
+        self._fragments = {fragment.spec.index: fragment for fragment in fragments}
+        self.serving, self.target = serving, target
+        self.claim: Claim | None = None
+        self._placement, self._snapshot = PlacementState(), PlacementSnapshot([], context.planner.fragments())
+        self._load_s = FIRST_LOAD_S
+        self._last_warning = ""
+        self._first_allowed = 0 if may_read_text else 1
+        self._has_declined = False
+
+    async def run_forever(self) -> None:
+        while True:
+            try:
+                await self._step()
+                wait_s, self._last_warning = MOVER_POLL_S, ""
+            except SwarmError as error:  # a peer with the fragment may join, or memory may be freed
+                if str(error) != self._last_warning:
+                    self._last_warning = str(error)
+                    self._context.emit(Warning(f"fragments {_name(self.target)} are not all here yet: {error}"))
+                wait_s = LOAD_RETRY_S
+            except Exception:  # after a bug, too, the next try may work
+                log.exception("cannot go on to fragments %s", _name(self.target))
+                wait_s = LOAD_RETRY_S
+            await asyncio.sleep(wait_s)
+
+    def tensors(self, index: int) -> Mapping[str, torch.Tensor]:
+        """Of a fragment, by name; none if it is not held."""
+        return self._fragments[index].tensors if index in self._fragments else {}
+
+    # -- for the status ---------------------------------------------------------------------------------------------
+
+    def status_serving(self) -> Span | None:
+        return None if self.serving == NO_STAGE else list(self.serving)
+
+    def status_target(self) -> Span | None:
+        return None if self.target == self.serving else list(self.target)
+
+    def status_claim(self) -> StageClaim | None:
+        claim = self.claim
+        if claim is None:
+            return None
+        gain = min(1e9, max(0.0, claim.gain))  # infinite where the swarm cannot train at all yet
+        return StageClaim(stage=list(claim.stage), gain=gain, heals=claim.heals)
+
+    # ---------------------------------------------------------------------------------------------------------------
+
+    async def _step(self) -> None:
+        snapshot, me = self._snapshot_and_self()
+        if self._fragments.keys() != set(range(*self.target)) or self.serving != self.target:
+            await self._move_one_fragment(snapshot, me)
+        elif self._may_move:
+            self._decide(snapshot, me)
+
+    def _snapshot_and_self(self) -> tuple[PlacementSnapshot, PlacedPeer]:
+        context = self._context
+        statuses = context.directory.alive()
+        fragments = self._snapshot.fragments
+        self._snapshot = peer_snapshot.snapshot_of_peers(context.run, statuses, fragments, like=self._snapshot)
+        speed = context.serving.chain.stage_runner.speed or peer_snapshot.median_speed(context.run, statuses)
+        return self._snapshot, PlacedPeer(
+            self._me, self.serving, self.target, context.planner.room_bytes(), speed, first_allowed=self._first_allowed
+        )
+
+    def _decide(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
+        """Decide whether to move to other fragments."""
+        declines = self._first_allowed > 0 and bool(snapshot.gaps(me)[0])
+        if declines and not self._has_declined:
+            self._context.emit(Warning(
+                "nobody holds fragment 0, where text is read. This peer does not move there, because you have not said "
+                "which files it may read: to let it, start it again with --data FOLDER"
+            ))
+        self._has_declined = declines
+        now_s = asyncio.get_running_loop().time()
+        decision = decide(snapshot, me, self._placement, now_s=now_s, load_s=self._load_s)
+        self._placement = decision.memory
+        claim = decision.claim if decision.act is PlacementAction.CLAIM else None
+        if decision.act is PlacementAction.GO and decision.claim is not None:
+            self.target = self._shrink_to_fit(decision.claim.stage, snapshot, me)
+            why = "nobody else holds some of them" if decision.claim.heals else "the swarm is faster so"
+            self._context.emit(Check("moving", f"fragments {_name(self.serving)} to {_name(self.target)}: {why}", 0.0))
+        if claim != self.claim or decision.act is PlacementAction.GO:
+            self.claim = claim
+            self._exchange_statuses()
+
+    def _shrink_to_fit(self, stage: StageSpan, snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
+        """Placement only compares the sizes of fragments. Where its stage does not fit into memory, leave out fragments
+        at either end, those first that other peers serve most."""
+        rates, (first, end) = snapshot.served_rates(me), stage
+        while end - first > 1 and not self._context.planner.max_in_flight(range(first, end)):
+            if rates[first] > rates[end - 1]:
+                first += 1
+            else:
+                end -= 1
+        return first, end
+
+    async def _move_one_fragment(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
+        """Load one fragment of the target, or, when all are here, drop an old one."""
+        index = next_fragment(snapshot, me, self._fragments.keys())
+        if index is not None:
+            await self._make_room(index, snapshot, me)
+            await self._load(index)
+        await self._serve(stage_to_serve(*self._snapshot_and_self(), self._fragments.keys()))
+        old = self._fragments.keys() - set(range(*self.target))
+        if index is None and old:
+            await self._drop(self._most_replaceable(old, snapshot, me))
+            self._context.trainer.limit_in_flight(self._context.planner.max_in_flight(self._fragments.keys()))
+
+    async def _make_room(self, index: int, snapshot: PlacementSnapshot, me: PlacedPeer) -> None:
+        """Make room for one more fragment: with fewer microbatches at the same time, or else by dropping old ones."""
+        planner = self._context.planner
+        while not planner.max_in_flight({*self._fragments, index}):
+            old = self._fragments.keys() - set(range(*self.target))
+            if not old:
+                raise SwarmError(f"there is no room for fragment {index}", why="memory was planned for fewer")
+            await self._drop(self._most_replaceable(old, snapshot, me))
+        self._context.trainer.limit_in_flight(planner.max_in_flight({*self._fragments, index}))
+
+    def _most_replaceable(self, old: Collection[int], snapshot: PlacementSnapshot, me: PlacedPeer) -> int:
+        """The old fragment that other peers serve most. Only fragments at an end of what this peer holds count, so that
+        the rest stays connected."""
+        rates = snapshot.served_rates(me)
+        ends = [index for index in old if {index - 1, index + 1} - self._fragments.keys()]
+        return max(ends, key=lambda index: (rates[index], index))
+
+    async def _load(self, index: int) -> None:
+        """Build a fragment and take part in its rounds. Raises StateError where no peer that has its state gives it."""
+        context, loop = self._context, asyncio.get_running_loop()
+        began = loop.time()
+        await context.fetch_base([index])
+        fragment, start = await asyncio.to_thread(
+            build_fragment, context.run, index, device=context.serving.compute.device,
+            settings=context.planner.memory_mode,
+        )
+        downloaded = await context.averager.add(
+            index, start.layout, start.state, fragment.parameters, trusted=start.is_run_start
+        )
+        await context.averager.context.at_boundary(lambda: self._add(fragment))
+        self._load_s = loop.time() - began
+        head = next(state for state in context.averager.states() if state.fragment == index)
+        own = "the run's start" if not head.tokens else "from this peer's own copy, or rebuilt"
+        origin = "downloaded" if downloaded else own
+        context.emit(Check("fragment", f"{index} at version {head.version}: {origin}", round(self._load_s, 1)))
+
+    def _add(self, fragment: FragmentTensors) -> None:
+        """On the training thread, or while that stands still."""
+        self._context.optimizers.add(fragment.spec, fragment.parameters)
+        self._context.serving.compute.fragments[fragment.spec.index] = fragment.spec
+        self._fragments[fragment.spec.index] = fragment
+
+    async def _serve(self, stage: StageSpan) -> None:
+        """From now on serve microbatches with this stage, whose fragments are all here."""
+        context, old = self._context, self.serving
+        if stage == old:
+            return
+        kept = max(stage[0], old[0]), min(stage[1], old[1])
+        if kept[0] >= kept[1]:
+            kept = NO_STAGE
+        if kept != old:
+            self._announce_serving(kept)
+            await self._finish_microbatches(set(range(*old)) - set(range(*kept)))
+        if stage == NO_STAGE:
+            return
+        begins = stage[0] == 0 and (kept == NO_STAGE or kept[0] > 0)
+        stream = await context.load_stream() if begins else None  # before serving, since opening it can fail
+        fragments = [self._fragments[index] for index in range(*stage)]
+        joined = await asyncio.to_thread(join_fragments, context.run, fragments)
+        context.planner.memory_mode.prepare_blocks(joined.model)
+        await context.averager.context.at_boundary(lambda: context.serving.compute.replace_stage(joined))
+        self._announce_serving(stage)
+        if stream is not None:
+            await context.trainer.start_origin(stream)
+
+    async def _finish_microbatches(self, fragments: set[int]) -> None:
+        """Finish the microbatches under way on these fragments, which this peer has stopped serving. After a while
+        other peers take them over."""
+        context = self._context
+        if 0 in fragments:
+            await context.trainer.stop_origin(deadline_s=DROP_DRAIN_S)
+        for patience_s, answered in ((DROP_DRAIN_S, False), (DROP_VERDICTS_S, True)):
+            deadline = asyncio.get_running_loop().time() + patience_s
+            while context.serving.chain.count_using(fragments) and asyncio.get_running_loop().time() < deadline:
+                await asyncio.sleep(MOVER_POLL_S / 10)
+            await context.serving.chain.cancel_using(fragments, answered=answered)
+
+    async def _drop(self, index: int) -> None:
+        """Stop serving a fragment, put what was learnt into a round, and free its memory."""
+        context, left = self._context, self._fragments.keys() - {index}
+        await self._serve(stage_to_serve(*self._snapshot_and_self(), left))
+        await context.averager.context.at_boundary(lambda: context.serving.steps.step_rest(index))
+        lost = await context.averager.remove(index, deadline_s=REMOVE_S)
+        if lost:
+            context.emit(Warning(f"{lost} tokens of fragment {index} did not get into a round before it was dropped"))
+        await context.averager.context.at_boundary(lambda: self._free(index))
+
+    def _free(self, index: int) -> None:
+        """On the training thread, or while that stands still."""
+        fragment = self._fragments.pop(index)
+        del self._context.serving.compute.fragments[index]
+        self._context.optimizers.remove(fragment.spec)
+
+    def _announce_serving(self, stage: StageSpan) -> None:
+        self.serving = stage
+        self._context.serving.chain.first, self._context.serving.chain.end = stage
+        self._exchange_statuses()
+
+    def _exchange_statuses(self) -> None:
+        for peer_id in self._context.directory.alive():
+            self._context.averager.context.spawn(self._context.directory.exchange_status(peer_id))
+
+
+def _name(stage: StageSpan) -> str:
+    return f"{stage[0]}:{stage[1]}" if stage != NO_STAGE else "none"

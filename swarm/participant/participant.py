@@ -1,0 +1,480 @@
+"""One peer's life in a swarm.
+
+    join    choose a run, enter the swarm, meet its peers, build this peer's part of the model, restore its state
+    start   answer other peers, take part in rounds, and train, until told to finish or the run is complete
+    leave   the last contribution goes into a round, others get what they lack, a checkpoint is written
+
+Whatever fails on the way raises a SwarmError; `close` ends everything from any state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import dataclasses
+import logging
+import math
+import statistics
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.commits.context import Context
+from swarm.averaging.state.credit import Credit
+from swarm.averaging.state.rules import rules_of
+from swarm.averaging.sync.heads import attested_tokens
+from swarm.config import PeerConfig, RunConfig
+from swarm.errors import NetworkError, SwarmError
+from swarm.events import Activity, Bus, Check, Warning
+from swarm.host.device import available_bytes, choose_device
+from swarm.host.home import Home
+from swarm.model.block_compiler import BlockCompiler
+from swarm.model.received_base import is_received
+from swarm.network.discovery import join
+from swarm.network.network import Network
+from swarm.network.wire.keys import Keypair, friendly_name
+from swarm.network.wire.records import Status
+from swarm.participant import leave
+from swarm.participant.access_file import save_news
+from swarm.participant.amendment_keeper import AmendmentKeeper
+from swarm.participant.arrive import Meeting, SwarmEntry, enter_swarm
+from swarm.participant.assemble import set_up_training
+from swarm.participant.contributor_book import ContributorBook
+from swarm.participant.first_part import first_part, plan_part
+from swarm.participant.join_line import JoinLine
+from swarm.participant.own_status import OwnStatus, PeerPhase
+from swarm.participant.peer_text import PeerText
+from swarm.participant.recovery import Recovery
+from swarm.participant.report import ProgressReporter, no_work_warning
+from swarm.participant.restore import restore_state
+from swarm.participant.run_choice import RunChoice, choose_run, noted_folder
+from swarm.participant.text.lazy_text import LazyText
+from swarm.participant.text.text_found import check_text_found
+from swarm.participant.text.text_origin import sharing_checks
+from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.holding.model_sharing import HeldTensors, ModelReceiver, ModelSender, tensors_of
+from swarm.train.holding.planner import HoldingPlan
+from swarm.train.loop.boundary import Boundary
+from swarm.train.loop.trainer import Trainer
+from swarm.train.optim.optimizers import OptimizerSet
+from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.paused import PausedState
+from swarm.units import format_bytes, format_layers
+
+PROGRESS_S = 1.0
+REACHABILITY_CHECK_S = 15.0
+
+log = logging.getLogger(__name__)
+
+
+class Participant:
+    def __init__(
+        self, config: PeerConfig, home: Home, bus: Bus, *,
+        on_step: Callable[[float, int], None] = lambda loss, tokens: None,
+    ) -> None:
+        """`on_step(loss, tokens)` is called on the training thread, after each step on this peer's own text."""
+        self.config, self.home, self.bus = config, home, bus
+        self.keypair = Keypair(home.key_bytes())
+        self.network = Network(
+            self.keypair, max_upload=config.max_upload or math.inf,
+            memory_bytes=min(available_bytes(), config.max_memory or math.inf),
+        )
+        self.name = home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
+        self.alive_statuses: dict[str, Status] = {}
+        """of this peer and all others that are alive, as of the last second"""
+        self._status = OwnStatus(self.name, config.role)
+        self.entry: SwarmEntry
+        self._reporter: ProgressReporter
+        self._contributors: ContributorBook | None = None
+        self._held: HeldModel | None = None
+        """the part of the model that was built, until training starts: then its memory belongs to the trainer"""
+        self.tensors: HeldTensors = lambda index: {}
+        self.blocks: list[tuple[int, int]] = []
+        """[first, end) of each fragment of the run; none at a rendezvous peer"""
+        self._join_line: JoinLine | None = None
+        self._all_threads = torch.get_num_threads()
+        self._receiver: ModelReceiver | None = None
+        self._peer_text: PeerText | None = None
+        self._text: LazyText | None = None
+        self._on_step, self._was_idle = on_step, False
+        self._moving: concurrent.futures.Future[None] | None = None
+        self._boundary = Boundary()
+        self._amendments: AmendmentKeeper | None = None
+        self._recovery: Recovery | None = None
+        self._saving = Autosave(bus.emit)
+        self._paused: PausedState | None = None
+        self._optimizers: OptimizerSet | None = None
+        self._closing = threading.Lock()
+
+    @property
+    def run(self) -> RunConfig:
+        """Known once the peer has joined."""
+        return self.entry.run
+
+    @property
+    def averager(self) -> Averager | None:
+        """None for a rendezvous peer."""
+        return self._status.averager
+
+    @property
+    def trainer(self) -> Trainer | None:
+        """None before training starts."""
+        return self._status.trainer
+
+    @property
+    def plan(self) -> HoldingPlan | None:
+        """None for a rendezvous peer."""
+        return self._status.plan
+
+    # -- join -------------------------------------------------------------------------------------------------------
+
+    def join(self, *, on_run: Callable[[Path], None] = lambda folder: None) -> None:
+        """From nothing to a peer that holds the swarm's state. `on_run` gets the run's folder as soon as the run is
+        known. Raises SwarmError; then call `close`."""
+        config, network = self.config, self.network
+        began = time.monotonic()
+        device, reason = choose_device(config.device, config.threads)
+        self._check("device", f"{device}: {reason}", began)
+
+        began = time.monotonic()
+        choice = choose_run(config, self.home, device, peer_id=network.peer_id, emit=self.bus.emit)
+        if choice.run is not None:  # before any other peer can connect
+            for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
+                self.bus.emit(check)
+        self._status.plan = choice.plan if config.role == "trainer" else None
+        entry = self.entry = enter_swarm(config, self.home, network, choice)
+        on_run(entry.folder)
+        entry.connection.open_port(lambda text: self.bus.emit(Check("router", text, 0.0)))
+        meeting = network.run(entry.connection.meet_peers(entry.run, self.status, entry.trusted))
+        self._check_network(meeting, began)
+        self._contributors = ContributorBook(entry.folder, network, entry.run.fragments)
+
+        if config.role == "trainer":
+            text = self._peer_text = PeerText(
+                entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
+            )
+            if text.shared is not None:
+                self._status.shared_text = text.shared
+                text.shared.join()
+            plan, self._held = self._build_part(choice, device)
+            self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
+            ModelSender(entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder)
+            self._restore_state(plan, self._held, text)
+            if config.new_swarm:
+                self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
+        self._reporter = ProgressReporter(entry.run, self.blocks, was_idle=self._was_idle)
+        network.submit(self._background())
+
+    def _check_network(self, meeting: Meeting, began: float) -> None:
+        max_upload, others = self.config.max_upload, meeting.num_others
+        limit = f"; sends {format_bytes(max_upload)}/s at most" if max_upload else ""
+        text = f"run {self.run.run_id}, {others} other peer{'' if others == 1 else 's'}{limit}"
+        self._check("network", text, began)
+        self._check("reachable", meeting.reachability.text, time.monotonic() - meeting.reachability_s)
+
+    def _build_part(self, choice: RunChoice, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
+        """Decide which part of the model this peer will hold, and build it, or the first fragment of it."""
+        began, entry, peer_id = time.monotonic(), self.entry, self.network.peer_id
+        plan, held = choice.plan, choice.held
+        if entry.base_folder is not None and is_received(entry.base_folder):
+            self._receiver = ModelReceiver(
+                entry.run, self.network, Path(entry.base_folder),
+                say=lambda text: self.bus.emit(Check("model", text, 0.0))
+            )
+        if plan is None or held is None:
+            statuses = self.network.directory.alive()
+            config = dataclasses.replace(self.config, base=entry.base_folder)
+            plan = plan_part(entry.run, config, device, statuses=statuses, peer_id=peer_id)
+            if plan.fragment_span[0] == 0:
+                check_text_found(entry.run, entry.files)
+            elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
+                self.bus.emit(warning)  # now, before this peer downloads what it may never use
+                self._was_idle = True
+            self._status.plan = plan  # before the model is built, which can take minutes: other peers plan with it
+            part = first_part(entry.run, plan, entry.folder, statuses=statuses, peer_id=peer_id)
+            self.network.run(self._fetch_base(range(*part)))
+            held = build_held_model(entry.run, part=part, weights_from=entry.base_folder)
+        held_blocks = [block for one in held.all_fragments[slice(*plan.fragment_span)] for block in range(*one.blocks)]
+        most = f"{format_layers(held_blocks)}, at most {format_bytes(plan.memory_plan.main_bytes)} when busiest"
+        self._check("memory", f"{plan.description}; {most}\n{plan.memory_plan.table()}", began)
+        if self.config.compile:
+            cache = self.home.path / "cache" / "compiled"
+            plan = plan.computed_by(BlockCompiler(cache=cache, warn=lambda text: self.bus.emit(Warning(text))))
+            self._check("compile", "blocks are compiled in the first step, which can take minutes", time.monotonic())
+        held.model.to(device)  # type: ignore[arg-type]
+        plan.planner.memory_mode.prepare_model(held.model)
+        return plan, held
+
+    async def _fetch_base(self, fragments: Iterable[int]) -> None:
+        if self._receiver is not None:
+            await self._receiver.fetch(fragments)
+
+    def _restore_state(self, plan: HoldingPlan, held: HeldModel, text: PeerText) -> None:
+        """Bring the part of the model to the swarm's newest state, and the text to where this peer was."""
+        began, network, entry = time.monotonic(), self.network, self.entry
+        context = Context(
+            entry.run, self.keypair, network.endpoint, network.directory, self._boundary, self.bus.emit,
+            retention=plan.planner.memory_mode.retention,
+            trusted=entry.trusted,
+        )
+        disk = self.config.spare_disk if text.shared is None else text.shared.spare_disk()
+        restored = restore_state(held, context, network, entry.folder, spare_disk=disk, spares_fit=plan.spares_fit)
+        self._status.averager, self._paused = restored.averager, restored.paused
+        self._check("state", restored.summary, began)
+        self._amendments = AmendmentKeeper(entry.folder, restored.averager)
+        network.run(restored.averager.amendment_exchange.ask_some())
+        network.run(self._amendments.refresh())
+        is_whole = plan.fragment_span == (0, entry.run.fragments)
+        self._text = LazyText(lambda: text.open(restored.stream_position, is_whole_model=is_whole))
+        if held.fragments[0].index == 0:
+            self._text.open()  # now, so that a mistake in the run's data ends the join
+
+    # -- train ------------------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Take part in the swarm and begin to train (a rendezvous peer only takes part)."""
+        self.start_averaging()
+        self.start_training()
+
+    def start_averaging(self) -> None:
+        """From now on this peer answers others and opens rounds; says how others can join."""
+        network = self.network
+        if self._paused is not None:
+            self._paused.mark_used()
+        if self.averager is not None:
+            network.run(self._start_averager(self.averager))
+        line = JoinLine(self.entry, network, self.home, self.bus.emit)
+        line.tell()
+        self._join_line = line
+
+    async def _start_averager(self, averager: Averager) -> None:
+        averager.start()
+        await self.network.directory.exchange_all_statuses()
+
+    def start_training(self) -> None:
+        began, status = time.monotonic(), self._status
+        if status.averager is not None:
+            assert self._held is not None and status.plan is not None and self._text is not None
+            setup = set_up_training(
+                self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
+                may_move=self.config.fragment_span is None and self.run.averaging.mode != "sync", emit=self.bus.emit,
+                may_read_text=self.entry.files.problem() is None, on_step=self._stepped, fetch_base=self._fetch_base,
+            )
+            status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
+            self._optimizers = setup.optimizers
+            if self._paused is not None:
+                self._paused.resume_optimizers(setup.optimizers.by_fragment())
+            if setup.mover is None and rules_of(self.run).is_amendable and self.run.averaging.mode == "local":
+                self._recovery = Recovery(status.averager, self.entry.folder)
+                setup.trainer.on_skipped_step = partial(self._recovery.on_loss, math.inf)
+            setup.trainer.start()
+            if status.shared_text is not None:
+                status.shared_text.start()
+            # now, because other peers would learn only from the next heartbeat that this one serves
+            self.network.submit(self.network.directory.exchange_all_statuses())
+            self._held = None
+            if setup.mover is not None:
+                self._moving = self.network.submit(setup.mover.run_forever())
+        stop = "stop with Ctrl+C (it finishes the round first)"
+        self._check("training", f'you are "{self.name}"; {stop}', began)
+
+    def _stepped(self, loss: float, tokens: int) -> None:
+        assert self._peer_text is not None
+        self._peer_text.on_step(tokens)
+        if self._recovery is not None:
+            self._recovery.on_loss(loss)
+        self._on_step(loss, tokens)
+
+    def leave_reason(self) -> str | None:
+        """Why it is time to leave, or None. Raises SwarmError where training or libp2p's daemon has ended."""
+        if self.trainer is not None and self.trainer.error is not None:
+            error = self.trainer.error
+            raise SwarmError(
+                "training has ended with an error", why=f"{type(error).__name__}: {error}",
+                do="start again: the same command resumes; -v shows where it happened",
+            ) from error
+        if self._recovery is not None and self._recovery.error is not None:
+            raise self._recovery.error
+        if not self.network.daemon_alive():
+            raise NetworkError(
+                "libp2p's daemon has ended", why="something killed p2pd", do="start again: the same command resumes"
+            )
+        is_alone = not self.network.directory.alive()
+        if reason := self.network.membership.reason_to_leave(self.network.peer_id, is_alone=is_alone):
+            raise join.not_admitted(reason)
+        tokens = self.swarm_tokens()
+        if self.config.until_tokens is not None and tokens >= self.config.until_tokens:
+            return f"the swarm has trained {tokens} tokens"
+        if self.averager is not None and self.averager.is_complete():
+            how = "was stopped by its owner" if self.averager.changes().is_stopped else "is complete"
+            return f"the run {how}: {tokens} tokens"
+        return None
+
+    def is_complete(self) -> bool:
+        """Whether the run has all its tokens, or was stopped. Never for a rendezvous peer, which stays."""
+        return self.averager is not None and self.averager.is_complete()
+
+    def set_limits(self, config: PeerConfig) -> None:
+        """Keep to the upload and the threads of this config from now on."""
+        async def set_threads() -> None:
+            await self._boundary(lambda: torch.set_num_threads(config.threads or self._all_threads))
+
+        if config.threads != self.config.threads:
+            self.network.submit(set_threads())  # each thread has its own number, so the training thread sets it
+        if config.max_upload != self.config.max_upload:
+            self.network.endpoint.limit_upload(config.max_upload or math.inf)
+        self.config = dataclasses.replace(self.config, threads=config.threads, max_upload=config.max_upload)
+
+    def facts(self) -> dict[str, Any]:
+        """What the owner's commands need to know beside the events. Any thread may call it."""
+        skews_s = list(self.network.endpoint.skews_s.values())
+        return {
+            "reach": self.entry.connection.reachability.reach, "data": noted_folder(self.entry.folder),
+            "clock_skew_s": statistics.median(skews_s) if skews_s else None,
+        }
+
+    def swarm_tokens(self) -> int:
+        """Tokens that the whole swarm has trained, as far as this peer knows."""
+        if self.averager is not None:
+            return self.averager.swarm_tokens()
+        return min(attested_tokens(self.network.directory.alive().values()).values(), default=0)
+
+    def contributors(self) -> tuple[Credit, Mapping[str, str]]:
+        """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
+        if self._contributors is None:
+            return {}, {}
+        return self._contributors.look(self.averager, self.alive_statuses)
+
+    def status(self) -> Status:
+        """What this peer tells the others."""
+        return self._status.current(self.entry)
+
+    async def _background(self) -> None:
+        """Progress once a second, a checkpoint once a minute, the run config before it expires."""
+        loop, connection = asyncio.get_running_loop(), self.entry.connection
+        published = checked = loop.time()
+        while True:
+            await asyncio.sleep(PROGRESS_S)
+            try:
+                await self._steer(loop.time())
+                self._emit_progress()
+                if self._peer_text is not None and self.trainer is not None:
+                    self._peer_text.tell_news()
+            except Exception:  # the checkpoints below matter more than a line on the screen
+                log.exception("cannot follow the owner's changes, or tell the progress")
+            if self._contributors is not None:
+                self.network.submit(self._contributors.refresh(self.averager))
+            if loop.time() - checked > REACHABILITY_CHECK_S:
+                checked = loop.time()
+                with contextlib.suppress(Exception):  # the next check comes soon
+                    if await connection.refresh_reachability():
+                        self.bus.emit(Check("reachable", connection.reachability.text, 0.0))
+                    if self._join_line is not None and self._status.phase is PeerPhase.ACTIVE:
+                        await asyncio.to_thread(self._join_line.tell)
+            if loop.time() - published > join.CONFIG_TTL_S / 3:
+                published = loop.time()
+                with contextlib.suppress(Exception):  # other peers keep copies, and this one soon tries again
+                    alive = list(self.network.directory.alive())
+                    await join.publish_run(self.network.dht, self.run, alive, self.network.peer_id)
+            await asyncio.to_thread(save_news, self.entry.folder, self.network.membership)
+            if self._saving.is_due() and self._status.phase is PeerPhase.ACTIVE:
+                await asyncio.to_thread(self.write_checkpoint)
+
+    async def _steer(self, now: float) -> None:
+        if self._recovery is not None and self.averager is not None and self._status.phase is PeerPhase.ACTIVE:
+            self._recovery.look(now)
+        if self._amendments is not None:
+            await self._amendments.refresh()
+
+    def _emit_progress(self) -> None:
+        others = self.network.directory.alive()
+        self.alive_statuses = {self.keypair.peer_id: self.status(), **others}
+        for event in self._reporter.events(
+            self._status, self.alive_statuses, others, self.network.endpoint, swarm_tokens=self.swarm_tokens()
+        ):
+            self.bus.emit(event)
+
+    def write_checkpoint(self) -> None:
+        """Save the global state as it is now; a full disk is a warning, and training goes on."""
+        if self._contributors is not None:
+            self._contributors.save(self.averager, self.alive_statuses)
+        if self.averager is not None and self._text is not None:
+            self._saving.write(
+                self.entry.folder / "checkpoints", self.averager, self._text.position, num_fragments=self.run.fragments
+            )
+
+    # -- leave ------------------------------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Finish: the last contribution goes into a round, others get what they lack, a checkpoint is written."""
+        self._status.phase = PeerPhase.LEAVING
+        self.bus.emit(Activity("leaving", "after its last round"))
+        self._stop_moving()
+        if self.trainer is not None:
+            self.network.run(leave.tell_alive_peers(self.network.directory))  # they send microbatches to others now
+            self._stop_training(self.trainer)
+            self._status.phase = PeerPhase.STOPPED
+        if self.averager is not None:
+            self.averager.leaving = True
+            lost = self.network.run(leave.hand_over(self.averager, self.network.directory))
+            if self._amendments is not None:
+                self.network.run(self._amendments.refresh())
+            if lost:
+                late = f"{lost} tokens of this peer did not get into a round within {leave.FINAL_ROUND_S:.0f} s"
+                self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
+            self.write_checkpoint()
+        if self._status.shared_text is not None and not self.is_complete():
+            self._status.shared_text.warn_before_leaving()
+        with contextlib.suppress(Exception):
+            self._emit_progress()
+
+    def close(self) -> None:
+        """End everything, from any state; nothing is left behind. Safe to call twice."""
+        with self._closing:
+            self._stop_moving()
+            if self.trainer is not None:
+                self._stop_training(self.trainer)
+                self.write_checkpoint()  # after an error this is what resumes; after `leave` there is nothing new
+            if self.averager is not None:
+                with contextlib.suppress(Exception):
+                    self.network.run(self.averager.stop(), timeout_s=10)
+                self._save_for_next_start(self.averager)
+                self._status.averager = None
+            if self._text is not None:
+                self._text.close()
+            if self._status.shared_text is not None:
+                self._status.shared_text.close()
+            self.network.stop()
+            if hasattr(self, "entry"):
+                save_news(self.entry.folder, self.network.membership)
+
+    def _will_resume(self) -> bool:
+        """Whether this peer has stopped training in good order, in a run that continues."""
+        is_clean = self._status.phase is PeerPhase.STOPPED and self.trainer is not None and self.trainer.error is None
+        return is_clean and self._paused is not None and not self.is_complete()
+
+    def _save_for_next_start(self, averager: Averager) -> None:
+        """Save drift and inner optimizers. Rounds must have stopped, so that no more contributions are sent."""
+        if self._will_resume() and self._paused and self._optimizers and self._text:
+            self.write_checkpoint()  # a commit may have arrived since the last one
+            self._paused.save(averager.ledgers(), self._optimizers.by_fragment(), self._text.position())
+
+    def _stop_training(self, trainer: Trainer) -> None:
+        if self._text is not None:
+            self._text.close()  # the training thread may be waiting for text
+        trainer.stop()
+
+    def _stop_moving(self) -> None:
+        if self._moving is not None:
+            self._moving.cancel()
+            self._moving = None
+
+    def _check(self, name: str, text: str, began: float) -> None:
+        self.bus.emit(Check(name, text, round(time.monotonic() - began, 1)))

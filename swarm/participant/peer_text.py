@@ -1,0 +1,89 @@
+"""Everything that a training peer does with text, from the checks before it joins to its leaving."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from swarm.config import PeerConfig
+from swarm.data.base.text_stream import TextStream
+from swarm.data.files.local_files import FilesBelow
+from swarm.data.shared.manifest import file_sources
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.text_size import measure_text
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.events import Check, Event, Warning
+from swarm.network.network import Network
+from swarm.participant.arrive import SwarmEntry
+from swarm.participant.text.shared_text import SharedText
+from swarm.participant.text.text_origin import is_text_origin
+from swarm.participant.text.text_watch import PassCounter, TextWatch
+from swarm.participant.text.training_text import open_text, vocabulary_of
+
+SMALL_TEXT_BYTES = 5_000_000
+"""Passes are counted only over smaller texts, since the text has to be read once more to measure it"""
+
+
+class PeerText:
+    def __init__(
+        self, entry: SwarmEntry, network: Network, config: PeerConfig, emit: Callable[[Event], None], *, cache: Path,
+        swarm_tokens: Callable[[], int],
+    ) -> None:
+        self._entry, self._reader, self._emit = entry, network.peer_id, emit
+        self._cache, self._swarm_tokens, self._is_starter = cache, swarm_tokens, config.new_swarm
+        self._watch: TextWatch | None = None
+        self._looking: asyncio.Future[None] | None = None
+        self._passes: PassCounter | None = None
+        self.shared: SharedText | None = None
+        """None in a run without shared text"""
+        if isinstance(entry.files, SharedFiles):
+            self.shared = SharedText(entry.run, entry.folder, entry.files, network, config, emit)
+
+    def open(self, saved: dict[str, Any], *, is_whole_model: bool) -> TextStream:
+        """The stream at the position `saved` in a checkpoint. Raises ConfigError."""
+        began, entry = time.monotonic(), self._entry
+        if self.shared is not None:
+            stream: TextStream = self.shared.open_stream(
+                saved=saved, cache=self._cache, swarm_tokens=self._swarm_tokens, base=entry.base_folder
+            )
+        else:
+            stream = open_text(
+                entry.run, reader=self._reader, saved=saved, cache=self._cache, swarm_tokens=self._swarm_tokens,
+                warn=lambda words: self._emit(Warning(words)), files=entry.files, base=entry.base_folder,
+            )
+            self._count_passes()
+        files = entry.files.local if isinstance(entry.files, SharedFiles) else entry.files
+        if files is None or not file_sources(entry.run):
+            return stream
+        is_origin = is_text_origin(entry.folder)
+        readers = "" if is_whole_model else "; peers that hold later parts of the model can read them"
+        if (summary := files.summary()) and (self.shared is None or (readers and not is_origin)):
+            self._emit(Check("text", f"{summary}{readers}", round(time.monotonic() - began, 1)))
+        watch = TextWatch(entry.run, entry.folder, files, self._emit, is_shared=is_origin)
+        watch.begin(is_complete=self._swarm_tokens() >= entry.run.train.total_tokens)
+        self._watch = watch
+        return stream
+
+    def on_step(self, tokens: int) -> None:
+        """On the training thread, after a step on text that this peer has drawn."""
+        if self._passes is not None:
+            self._passes.count(tokens)
+
+    def tell_news(self) -> None:
+        """Once a second, on the network's event loop."""
+        if self.shared is not None:
+            self.shared.tell_progress()
+        if self._watch is not None and self._watch.take_turn():
+            self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.look))
+
+    def _count_passes(self) -> None:
+        """At a peer that has joined with a small text. The starter has chosen the run's length for its own."""
+        run, files = self._entry.run, self._entry.files
+        is_only_text = file_sources(run) == run.named_sources()
+        is_small = sum(files.found().values()) < SMALL_TEXT_BYTES
+        if isinstance(files, FilesBelow) and not self._is_starter and is_only_text and is_small:
+            tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=self._entry.base_folder)
+            self._passes = PassCounter(measure_text(run, tokenizer, files).tokens, self._emit)

@@ -1,0 +1,197 @@
+"""What a peer tells its owner about itself and the swarm: progress, names of contributors, missing fragments."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+import psutil
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.state import scaling
+from swarm.config import RunConfig
+from swarm.events import Activity, Contributors, Event, Progress, Warning
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.wire.keys import friendly_name
+from swarm.network.wire.records import Status
+from swarm.participant.own_status import OwnStatus, PeerPhase
+from swarm.train.loop.trainer import Trainer
+from swarm.train.loop.whole import WholeModelTrainer
+from swarm.units import format_layers
+
+MAX_NAMES = 1000
+GRADIENT_VALUE_BYTES = 2
+NO_WORK_TOPIC = "no work"
+DOWNLOAD_METHODS = ("state", "chunk", "base", "tokenizer", "text_manifest", "text_held", "text_chunk")
+"""with which other peers join or catch up"""
+
+
+class ProgressReporter:
+    """Makes the events of each second. News is told once."""
+
+    def __init__(self, run: RunConfig, blocks: Sequence[tuple[int, int]], *, was_idle: bool = False) -> None:
+        """`blocks`: [first, end) of each fragment; `was_idle`: the owner has had the `no_work_warning`."""
+        self._run, self._blocks = run, blocks
+        self._activity: Activity | None = None
+        self._names: set[str] = set()
+        """contributors that were told of"""
+        self._missing: list[int] = []
+        """fragments that no peer held the last time"""
+        self._was_idle = was_idle
+        self._data_parallel: DataParallelTraffic | None = None
+
+    def events(
+        self, peer: OwnStatus, statuses: Mapping[str, Status], others: Mapping[str, Status], endpoint: Endpoint, *,
+        swarm_tokens: int,
+    ) -> Iterator[Event]:
+        """`statuses`: of this peer and all others that are alive; `others`: without this peer."""
+        trainer, averager = peer.trainer, peer.averager
+        if self._data_parallel is None and isinstance(trainer, WholeModelTrainer) and averager is not None:
+            self._data_parallel = DataParallelTraffic(
+                sum(state.weights.numel() for state in averager.states()),
+                self._run.train.batch_sequences * self._run.train.sequence_length,
+            )
+        progress = progress_event(
+            trainer, averager, others.values(), endpoint, swarm_tokens=swarm_tokens, data_parallel=self._data_parallel
+        )
+        missing = missing_fragments(self._run.fragments, averager.held(), others) if averager is not None else []
+        if progress is not None:
+            total = self._run.train.total_tokens if averager is None else averager.total_tokens()
+            yield with_outlook(
+                progress, statuses.values(), total=total, is_stuck=bool(missing),
+                is_adaptive=self._run.averaging.adaptive,
+            )
+        names = new_names(statuses.items(), self._names)
+        if names:
+            self._names |= set(names)
+            yield Contributors(names)
+        if peer.phase is not PeerPhase.ACTIVE:
+            return  # a peer that leaves does not warn: the others may have left before it
+        if averager is not None and averager.is_serving and missing != self._missing:
+            self._missing = missing
+            yield missing_fragments_warning(missing)
+        if trainer is not None or averager is None:
+            span = peer.mover.status_serving() if peer.mover is not None else None
+            idle = no_work_warning(span, others.values(), self._run.fragments) if span and not missing else None
+            if (idle is not None) != self._was_idle:
+                self._was_idle = idle is not None
+                yield idle or Warning("this peer has a part in the training", NO_WORK_TOPIC, is_over=True)
+            activity = self._activity_of(trainer, missing, span, is_idle=idle is not None)
+            if activity != self._activity:
+                self._activity = activity
+                yield activity
+
+    def _activity_of(
+        self, trainer: Trainer | None, missing: list[int], span: Sequence[int] | None, *, is_idle: bool
+    ) -> Activity:
+        if trainer is None:
+            return Activity("waiting", "for peers that join through this one")
+        if missing:
+            layers = format_layers(block for index in missing for block in range(*self._blocks[index]))
+            return Activity("waiting", f"for somebody with {layers}")
+        if is_idle:
+            return Activity("waiting", "for a peer that holds only earlier layers: nobody else sends this one work")
+        if span and span[0] > 0 and not trainer.tokens:
+            return Activity("waiting", "for its first microbatch from a peer with earlier layers")
+        if trainer.tokens and not trainer.tokens_per_s:
+            return Activity("waiting", "for text or for other peers: nothing was trained here lately")
+        return Activity("training")
+
+
+def with_outlook(
+    progress: Progress, statuses: Collection[Status], *, total: int, is_stuck: bool, is_adaptive: bool = False
+) -> Progress:
+    """With how far the run is and how long it will take. `statuses`: of this peer and all others; `total`: tokens of
+    the run; `is_stuck`: a fragment has no holder, so the speeds that peers have measured are of the past;
+    `is_adaptive`: the run counts progress, which grows more slowly than the tokens of several peers."""
+    committed, pending = Counter[int](), defaultdict[int, list[int]](list)
+    for status in statuses:
+        for index, (head, tokens) in enumerate(zip(status.heads, status.pending, strict=False)):
+            if head is not None:
+                committed[index] = max(committed[index], head.tokens)
+                pending[index].append(tokens)
+    coming = {i: round(scaling.pending_progress(each)) if is_adaptive else sum(each) for i, each in pending.items()}
+    trained = max(progress.swarm_tokens, min((committed[index] + coming[index] for index in committed), default=0))
+    speed = 0.0 if is_stuck else progress.tokens_per_s
+    peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.head(0) is not None)
+    progress_per_s = speed * scaling.efficiency(peers) if is_adaptive else speed
+    return dataclasses.replace(
+        progress, tokens_per_s=speed, trained_tokens=trained, total_tokens=total,
+        seconds_left=round(max(0, total - trained) / progress_per_s, 1) if speed else None,
+        memory_bytes=psutil.Process().memory_info().rss,
+    )
+
+
+class DataParallelTraffic:
+    """What a peer would have sent by now if all peers averaged their gradients at each inner step: in bf16 by ring
+    all-reduce, which sends the fewest bytes. Only a peer with the whole model has this figure: the microbatches of one
+    with a part travel between peers, however gradients are averaged."""
+
+    def __init__(self, num_values: int, tokens_per_step: int) -> None:
+        """`num_values`: trained parameters; `tokens_per_step`: of one peer's inner step."""
+        self._step_bytes, self._tokens_per_step = 2 * GRADIENT_VALUE_BYTES * num_values, tokens_per_step
+        self._tokens, self._bytes = 0, 0.0
+
+    def bytes_by(self, tokens: int, peers: int) -> int:
+        """`tokens`: trained by this peer so far; `peers`: how many there are now."""
+        steps, self._tokens = (tokens - self._tokens) / self._tokens_per_step, tokens
+        self._bytes += steps * self._step_bytes * (peers - 1) / peers
+        return round(self._bytes)
+
+
+def progress_event(
+    trainer: Trainer | None, averager: Averager | None, others: Collection[Status], endpoint: Endpoint, *,
+    swarm_tokens: int, data_parallel: DataParallelTraffic | None = None,
+) -> Progress | None:
+    """None until a loss is known. A peer that draws no text shows the mean loss of the others."""
+    known = [status.loss for status in others if status.loss is not None]
+    loss = trainer.loss if trainer and trainer.loss is not None else (sum(known) / len(known) if known else None)
+    if loss is None:
+        return None
+    return Progress(
+        tokens=trainer.tokens if trainer else 0, swarm_tokens=swarm_tokens, loss=round(loss, 4),
+        tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
+        peers=len(others) + 1, versions=[s.version for s in averager.states()] if averager else [],
+        fragments=averager.held() if averager else [],
+        bytes_sent=endpoint.bytes_sent, bytes_received=endpoint.bytes_received,
+        download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
+        data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,
+    )
+
+
+def new_names(statuses: Iterable[tuple[str, Status]], known: Collection[str]) -> list[str]:
+    """Names that are not `known` yet, of peers that have trained. Only names that their owners chose count, not those
+    made from peer ids. At most MAX_NAMES in all, since a stranger could send new ones for ever."""
+    found = {
+        status.name for peer_id, status in statuses
+        if status.role == "trainer" and status.tokens > 0 and status.name and status.name != friendly_name(peer_id)
+    }
+    return sorted(found - set(known))[:max(0, MAX_NAMES - len(known))]
+
+
+def missing_fragments(num_fragments: int, held: Collection[int], others: Mapping[str, Status]) -> list[int]:
+    """Fragments that neither this peer nor any other one that is alive holds."""
+    found = set(range(num_fragments)) - set(held)
+    return sorted(found - {fragment for status in others.values() for fragment in status.held()})
+
+
+def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments: int) -> Warning | None:
+    """For a peer with the fragments [first, end) of `span`, if those that draw text all hold the whole model. Such
+    peers train by themselves, and send no microbatches."""
+    ends = {stage[1] for status in others if (stage := status.target or status.serving) and stage[0] == 0}
+    if span[0] == 0 or ends != {num_fragments}:
+        return None
+    return Warning(
+        "this peer has no work: it holds later layers only, and the peers with text hold the whole model and train by "
+        "themselves. To help, hold the first layers too: leave out --fragments or allow more memory, and bring text "
+        "with --data unless the run shares it", NO_WORK_TOPIC,
+    )
+
+
+def missing_fragments_warning(missing: list[int]) -> Warning:
+    if not missing:
+        return Warning("every fragment has somebody who holds it", "fragments", is_over=True)
+    names = ", ".join(map(str, missing))
+    flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
+    return Warning(f"nobody here holds fragment {names}: training waits for a peer that does ({flag})", "fragments")

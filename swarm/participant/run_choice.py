@@ -1,0 +1,271 @@
+"""Which run this peer takes part in, and where the run is kept on this computer.
+
+A peer starts a new run from a run file, resumes the run that its home folder remembers, or asks the swarm (arrive.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import secrets
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import torch
+
+from swarm.averaging.state.rules import rules_of
+from swarm.config import SPOKEN_FORMATS, AccessConfig, PeerConfig, RunConfig, load_run
+from swarm.config.reader import load_yaml
+from swarm.data.files.local_files import FROM_NETWORK, FilesBelow, LocalFiles, no_such_folder
+from swarm.data.shared.manifest import file_sources
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.found_format import with_found_formats
+from swarm.data.text.tokenizer import BYTES, load_tokenizer
+from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
+from swarm.errors import ConfigError, SwarmError
+from swarm.events import Event
+from swarm.host.home import Home, atomic_write
+from swarm.host.presets import run_file
+from swarm.host.saved_run import saved_run
+from swarm.model.architecture import architecture, check_positions, is_folder
+from swarm.model.model_builder import embed_local_config
+from swarm.model.received_base import RECEIVED_FOLDER
+from swarm.model.safetensors_reader import check_has_safetensors
+from swarm.network.discovery.join import MAX_TRUSTED
+from swarm.network.wire.maddr import peer_id_of
+from swarm.participant.first_part import plan_part
+from swarm.participant.text.text_origin import TEXT_FOLDER, is_text_origin, prepare_shared_text
+from swarm.train.holding.held_model import HeldModel, build_held_model, check_model
+from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
+from swarm.train.holding.planner import HoldingPlan
+from swarm.units import is_path
+
+DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
+"""in a run's folder: the folder that the run may read text files in, or `STARTED_HERE`; and the ids of the peers in the
+join line"""
+STARTED_HERE = "started here"
+FROM_PEERS = "swarm"
+"""as `--base`"""
+NOT_KNOWN = (
+    "whether you started this run yourself is not known (home folders of the first release do not say so)"
+)
+
+
+@dataclass(frozen=True)
+class RunChoice:
+    run: RunConfig | None
+    """None: the run is found in the swarm"""
+    base_folder: str | None
+    """where this computer has the frozen base model, as far as the command line and the run file say"""
+    plan: HoldingPlan | None = None
+    """which fragments to hold; only for a new run"""
+    held: HeldModel | None = None
+    """those fragments at the start of the run; only for a new run"""
+
+
+@dataclass(frozen=True)
+class RunDraft:
+    """A run file as a person wrote it, checked, but without the digests of the run's initial weights."""
+
+    run: RunConfig
+    base_folder: str | None
+    """folder of the frozen base model"""
+    weights_from: str | None
+    """folder whose weights the run starts from; None: they are drawn, or come from the hub"""
+
+
+def choose_run(
+    config: PeerConfig, home: Home, device: torch.device, *, peer_id: str,
+    emit: Callable[[Event], None] = lambda event: None,
+) -> RunChoice:
+    """Start a new run, or resume the last one where no initial peers are given. Uses no network, so that a bad run file
+    fails first. Raises SwarmError."""
+    if config.data is not None and not Path(config.data).expanduser().exists():
+        raise no_such_folder(Path(config.data))
+    if not config.new_swarm:
+        return RunChoice(None if config.initial_peers else saved_run(home, config.run_id), config.base)
+    draft = draft_run(config.run, config.base)
+    draft = dataclasses.replace(draft, run=with_owner(draft.run, peer_id))
+    config = dataclasses.replace(config, base=draft.base_folder)
+    plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
+    run, held = complete_run(draft, part=plan.fragment_span)
+    run = as_started_here(run, home, file=run_file(config.run), peer_id=peer_id)
+    files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
+    return RunChoice(prepare_shared_text(run, home, files, emit), draft.base_folder, plan, held)
+
+
+def draft_run(file: str | None, base: str | None = None) -> RunDraft:
+    """Read and check a run file (the demo run without one). `base`: folder of the frozen base model, where the run file
+    does not name it. Raises ConfigError."""
+    draft = dataclasses.replace(with_found_formats(load_run(run_file(file))), text_digest="")
+    base = None if base == FROM_PEERS else base  # there are none yet
+    check_has_base(draft, base)
+    source = draft.model.source
+    if base is None and draft.model.lora is not None and source is not None and is_folder(source):
+        base = source
+    run = embed_local_config(draft)
+    if run.model.source is not None:
+        check_has_safetensors(run.model.source, revision=run.model.revision)
+    check_model(run)
+    check_positions(architecture(run), run.train.sequence_length)
+    load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # nobody could use the run without
+    run = _with_tokenizer_digest(run)
+    return RunDraft(run, base, base or (source if run.model.source is None else None))
+
+
+def complete_run(draft: RunDraft, *, part: tuple[int, int] | None = None) -> tuple[RunConfig, HeldModel]:
+    """The run config with the digests of its initial weights, ready to be published, and the model that this peer
+    holds: the fragments [first, end) of `part`, or all of them. Raises ConfigError."""
+    run, folder = draft.run, draft.weights_from
+    if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
+        raise ConfigError(
+            "a run from weights in a folder must be started by a peer that holds all of it",
+            why=f"nobody else could read the other fragments' weights from {folder}",
+            do="start it on a machine that fits it whole, without --fragments, or name a model of the hub",
+        )
+    held = build_held_model(run, part=part, weights_from=folder)
+    digests = {index: state.digest for index, state in held.states.items()}
+    base_digests = dict(held.base_digests)
+    for index in range(run.fragments):  # one at a time, because together they may not fit into memory
+        if index not in digests:
+            other = build_held_model(run, part=(index, index + 1), weights_from=folder)
+            digests[index] = other.states[index].digest
+            base_digests |= other.base_digests
+    return dataclasses.replace(
+        run, initial_digests=[digests[index] for index in range(run.fragments)],
+        base_digests=[base_digests[index] for index in sorted(base_digests)],
+    ), held
+
+
+def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> RunConfig:
+    """The run with these settings that the home folder has, or else a new one. `run` is as its `file` says.
+
+    A new run has the newest format unless the file names one, and from format 3 on its starter as owner. It has a nonce
+    of its own: without one, a peer that comes back from an earlier run of the same file would replace the new model.
+    """
+    forms = [run]
+    if file.resolve().parent == run_file(None).resolve().parent:  # ready-made files had older formats in each release
+        forms += [dataclasses.replace(run, format=2), dataclasses.replace(run, format=1, tokenizer_digest="")]
+    if stored := _stored_run(home, forms):
+        return stored
+    if "format" not in load_yaml(file):
+        run = _with_tokenizer_digest(dataclasses.replace(run, format=SPOKEN_FORMATS[1]))
+    if rules_of(run).is_amendable and run.access is None:
+        run = dataclasses.replace(run, access=AccessConfig(owner=peer_id))
+    if not rules_of(run).is_protected:
+        return run
+    return _stored_run(home, [run]) or dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8))
+
+
+def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:
+    """The newest run in the home folder with the settings of one of `forms`. The shared text is no setting: an earlier
+    run keeps the one that it has."""
+    for file in sorted(home.path.glob(f"runs/{forms[0].name}-*/run.json"), key=os.path.getmtime, reverse=True):
+        with contextlib.suppress(SwarmError):
+            earlier = saved_run(home, file.parent.name)
+            settings = dataclasses.replace(earlier, nonce=forms[0].nonce and earlier.nonce, text_digest="")
+            if settings.run_id in (one.run_id for one in forms):
+                return earlier
+    return None
+
+
+def _with_tokenizer_digest(run: RunConfig) -> RunConfig:
+    if not rules_of(run).is_protected or run.tokenizer == BYTES:
+        return run
+    # a folder's bare name would be a hub id to other peers
+    name = f"./{run.tokenizer}" if Path(run.tokenizer).is_dir() and not is_path(run.tokenizer) else run.tokenizer
+    return dataclasses.replace(run, tokenizer=name, tokenizer_digest=files_digest(read_tokenizer_files(name)))
+
+
+def with_owner(run: RunConfig, peer_id: str) -> RunConfig:
+    """The run as `peer_id` starts it. Raises ConfigError where the run file says that it belongs to another peer."""
+    if run.access is None or run.access.owner == peer_id:
+        return run
+    if run.access.owner is not None:
+        raise ConfigError(
+            "this run belongs to another peer", why=f"access.owner is {run.access.owner}, and this one is {peer_id}",
+            do="leave access.owner out, or start it with the owner's home folder",
+        )
+    return dataclasses.replace(run, access=dataclasses.replace(run.access, owner=peer_id))
+
+
+def check_has_base(run: RunConfig, base: str | None) -> None:
+    """Raises ConfigError where a `base` folder is given to a run that has no frozen base model, or is no folder."""
+    if base is not None and run.model.lora is None:
+        raise ConfigError(
+            "--base is not for this run", why="it trains all weights, and has no frozen base", do="leave it out"
+        )
+    if base is not None and not Path(base).expanduser().is_dir():
+        raise ConfigError(
+            f"there is no folder {base}", why="--base is where this machine has the run's frozen model",
+            do="check the path",
+        )
+
+
+def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str | None:
+    """The folder with the frozen base model and the tokenizer: the user's copy, or the one for what other peers send.
+    A given `base` is written down in the run's `folder` and found there at the next start. None: the run needs none.
+    Raises ConfigError."""
+    file, received = folder / "base.txt", folder / RECEIVED_FOLDER
+    if base == FROM_PEERS:
+        file.unlink(missing_ok=True)
+    elif base is not None:
+        check_has_base(run, base)
+        atomic_write(file, str(Path(base).expanduser().resolve()).encode())
+    if file.is_file():
+        return file.read_text(encoding="utf-8")
+    if base == FROM_PEERS or shares_tokenizer(run) or (shares_base(run) and run.model.source is None):
+        received.mkdir(exist_ok=True)
+    return str(received) if received.is_dir() else None
+
+
+def what_friends_add(run: RunConfig) -> str:
+    """What whoever joins the run has to add to the join command, as a line for a person; empty if nothing."""
+    formats = set() if run.share_text else {source.format for source in file_sources(run).values()}
+    kinds = sorted({{"text": "text", "chat": "chats"}.get(name, "tasks") for name in formats})
+    needed = [f"--data FOLDER ({' and '.join(kinds)} of their own; this run shares none)"] if kinds else []
+    if run.model.lora is not None and run.model.source is None and not shares_base(run):
+        needed.append("--base FOLDER (a copy of the model)")
+    return f"They add {' and '.join(needed)}" if needed else ""
+
+
+def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[str] = ()) -> list[str]:
+    """Whom this peer believes before it has a history of its own: itself if it has started the run, else the peers in
+    its join line and those whom they trusted in their turn (`told`). So all who join a young run trust the peer that
+    began it. It is written down in the run's `folder`, and holds at the next start."""
+    file = folder / TRUSTED_FILE
+    joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
+    named = [me] if config.new_swarm else list(dict.fromkeys([*told[:MAX_TRUSTED - len(joined)], *joined]))
+    if named:
+        atomic_write(file, "\n".join(named).encode())
+    return file.read_text(encoding="utf-8").split() if file.is_file() else []
+
+
+def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed: bool = False) -> LocalFiles:
+    """The files of this machine that the run may read: all that it names, if it was started here, or those below the
+    folder of `config.data`. Which of the two is written down in the run's `folder`, and holds at the next start.
+    `is_resumed`: the run is from the home folder, and not from the swarm."""
+    if config.data is not None:
+        atomic_write(folder / DATA_FILE, os.fsencode(os.path.abspath(os.path.expanduser(config.data))))
+    elif config.new_swarm:
+        atomic_write(folder / DATA_FILE, STARTED_HERE.encode())
+    elif run.text_digest and config.initial_peers and not is_text_origin(folder):
+        (folder / DATA_FILE).unlink(missing_ok=True)  # a join line without --data takes back this peer's own text
+    return noted_files(run, folder) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
+
+
+def noted_files(run: RunConfig, folder: Path) -> LocalFiles | None:
+    """The same from the run's `folder` alone; None: nothing is written there, and the run shares no text."""
+    file, local = folder / DATA_FILE, None
+    if file.is_file():
+        noted = os.fsdecode(file.read_bytes())
+        local = LocalFiles() if noted == STARTED_HERE else FilesBelow(run, Path(noted))
+    return SharedFiles(run, folder / TEXT_FOLDER, local=local) if run.text_digest else local
+
+
+def noted_folder(folder: Path) -> str | None:
+    """The `--data` with which another peer of this user reads the same files as the one with this run's `folder`."""
+    noted = os.fsdecode((folder / DATA_FILE).read_bytes()) if (folder / DATA_FILE).is_file() else None
+    return "/" if noted == STARTED_HERE else noted

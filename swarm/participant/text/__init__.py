@@ -1,0 +1,1 @@
+"""The training text of a peer: opening it, and sharing it with other peers."""

@@ -1,0 +1,224 @@
+"""A peer's part in a run with shared text: it gets the text, serves it, trains on it, and says what it has read."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import json
+import math
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from swarm.config import PeerConfig, RunConfig
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.pass_split import ReadingReport
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.chunk_writer import write_own_text
+from swarm.data.stream.shared_stream import ReadingReports, SharedStream
+from swarm.errors import DiskFull, JoinError
+from swarm.events import Check, Event, Warning
+from swarm.host.home import atomic_write
+from swarm.network.network import Network
+from swarm.network.wire.records import MAX_TEXT_READINGS, TextReading, TextStatus
+from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
+from swarm.participant.text.text_found import own_shards
+from swarm.participant.text.text_origin import is_text_origin
+from swarm.participant.text.training_text import open_shared_stream
+from swarm.train.storage.spare_disk import spare_budget_bytes
+from swarm.units import format_bytes
+
+OWN_TEXT_FOLDER, OWN_TEXT_NOTE = "own-text", "made-from.json"
+"""in a run's folder: the chunks of the text that this peer adds, which no other peer is sent; and in that folder"""
+EARLY_TEXT_BYTES = 4_000_000
+"""are fetched while the peer joins. The rest waits until it trains, so that the model comes first"""
+FEWEST_TEXT_BYTES = 20_000_000
+"""may be kept whatever the disk limit is, since a peer cannot train without text"""
+STALLED_TEXT_S, TEXT_STATUS_S = 60.0, 0.2
+TEXT_TOPIC = "shared text"
+
+
+class SharedText:
+    """`join`, `open_stream`, `start`, and at the end `close`."""
+
+    def __init__(
+        self, run: RunConfig, folder: Path, files: SharedFiles, network: Network, config: PeerConfig,
+        emit: Callable[[Event], None],
+    ) -> None:
+        """`folder`: of the run."""
+        self._run, self._folder, self._files, self._network, self._emit = run, folder, files, network, emit
+        self._config, self._is_origin = config, is_text_origin(folder)
+        self._store = ChunkStore.open(files.folder, run.text_digest)
+        budget = max(FEWEST_TEXT_BYTES, spare_budget_bytes(config.spare_disk, folder))
+        self._max_bytes = math.inf if self._is_origin else budget
+        self._fetcher = TextFetcher(network, warn=self._warn)
+        self._fetching: concurrent.futures.Future[None] | None = None
+        self._own: ChunkStore | None = None
+        self._stream: SharedStream | None = None
+        self._status: tuple[float, TextStatus] | None = None
+        self._was_complete = self._is_stalled = False
+
+    def join(self) -> None:
+        """Get the held-out text and the first chunks, and prepare the peer's own text. Raises SwarmError."""
+        began = time.monotonic()
+        local = None if self._is_origin else self._files.local
+        shards = own_shards(self._run, local, warn=self._warn) if local is not None else {}
+        store = self._store = self._network.run(self._get_manifest())
+        TextSender(store, self._network.endpoint)
+        self._fetcher.limit_bytes = min(EARLY_TEXT_BYTES, self._max_bytes)
+        self._fetching = self._network.submit(self._fetcher.run_forever(store, max_bytes=lambda: self._max_bytes))
+        self._network.run(self._wait_for_first_chunks(store))
+        self._was_complete = store.is_complete
+        if not self._is_origin:
+            self._emit(Check("text", self._summary(store), round(time.monotonic() - began, 1)))
+        if local is not None and shards:
+            stamps = {name: [shard.stamp for shard in found] for name, found in shards.items()}
+            self._own = self._own_store(stamps, lambda folder: write_own_text(self._run, folder, shards, store))
+            what = "is added to the shared text, and is not sent to others"
+            if not self._own.manifest.sources:
+                what = "adds nothing, since the shared text has all of it"
+            self._emit(Check("own text", f"{local.summary()} {what}", 0.0))
+
+    def open_stream(
+        self, *, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int], base: str | None
+    ) -> SharedStream:
+        """The arguments are those of `open_text`. Raises ConfigError."""
+        assert self._store is not None
+        self._stream = open_shared_stream(
+            self._run, self._store, own=self._own, others=self._reports_of_others, reader=self._network.peer_id,
+            saved=saved, cache=cache, swarm_tokens=swarm_tokens, warn=self._warn, files=self._files, base=base,
+        )
+        return self._stream
+
+    def start(self) -> None:
+        """Fetch the rest of the text in the background."""
+        self._fetcher.limit_bytes, self._fetcher.fetched_at = self._max_bytes, time.monotonic()
+
+    def spare_disk(self) -> int | None:
+        """What the text leaves of the owner's disk limit for spare copies."""
+        limit = self._config.spare_disk
+        if limit is None or self._store is None or self._is_origin:
+            return limit
+        return max(0, limit - self._store.manifest.size)
+
+    def status(self) -> TextStatus:
+        """What this peer tells the others. It is asked for with each heartbeat, and so is kept for a moment."""
+        if self._status is None or time.monotonic() - self._status[0] > TEXT_STATUS_S:
+            reports = self._stream.reports() if self._stream is not None else {}
+            readings = {
+                key: TextReading(read=[list(one) for one in report.read], claim=list(report.claim))
+                for key, report in list(reports.items())[:MAX_TEXT_READINGS]
+            }
+            chunks = self._store.num_present if self._store is not None else 0
+            self._status = time.monotonic(), TextStatus(chunks=chunks, readings=readings)
+        return self._status[1]
+
+    def tell_progress(self) -> None:
+        """Once a second while the peer trains: say when all text is here, or when no more of it comes."""
+        store, fetching = self._store, self._fetching
+        if store is None or fetching is None or self._fetcher.limit_bytes < self._max_bytes:
+            return
+        if fetching.done() and not fetching.cancelled():
+            self._fetching, error = None, fetching.exception()
+            why = error.summary if isinstance(error, DiskFull) else repr(error)
+            self._emit(Warning(f"this peer trains on {_percent(store)} of the shared text: {why}", TEXT_TOPIC))
+            return
+        if store.is_complete and not self._was_complete:
+            self._emit(Check("text", self._summary(store), 0.0))
+        self._was_complete = store.is_complete
+        is_late = time.monotonic() - self._fetcher.fetched_at > STALLED_TEXT_S
+        is_stalled = is_late and not store.is_complete and not self._others_have_all(store)
+        if is_stalled != self._is_stalled:
+            self._is_stalled = is_stalled
+            text = f"no peer that is online has all of the shared text: this one trains on its {_percent(store)}"
+            self._emit(Warning(text if is_stalled else "the shared text is coming again", TEXT_TOPIC, not is_stalled))
+
+    def warn_before_leaving(self) -> None:
+        """If this peer takes the only complete copy with it."""
+        store, alive = self._store, self._network.directory.alive().values()
+        is_needed = any(status.text is not None and not status.leaving for status in alive)
+        if store is not None and store.is_complete and is_needed and not self._others_have_all(store):
+            self._warn("no other peer has all of the shared text yet: they train on their parts until this one is back")
+
+    def close(self) -> None:
+        if self._fetching is not None:
+            self._fetching.cancel()
+
+    async def _get_manifest(self) -> ChunkStore:
+        deadline, store = time.monotonic() + self._config.join_timeout_s, self._store
+        while store is None:
+            store = await self._fetcher.fetch_manifest(self._files.folder, self._run.text_digest)
+            if store is None and time.monotonic() > deadline:
+                raise self._no_text()
+            await asyncio.sleep(FETCH_POLL_S if store is None else 0)
+        return store
+
+    async def _wait_for_first_chunks(self, store: ChunkStore) -> None:
+        """Until the held-out text and one chunk of each source are here. Raises JoinError and DiskFull."""
+        assert self._fetching is not None
+        sources = store.manifest.sources
+        for name, source in sources.items():
+            if not any(map(store.has, source.train)):
+                store.want(name, source.train[:1])
+        self._fetcher.fetched_at = time.monotonic()
+        while not all(map(store.has, store.wanted())):
+            if self._fetching.done():
+                self._fetching.result()
+            if time.monotonic() - self._fetcher.fetched_at > self._config.join_timeout_s:
+                raise self._no_text()
+            await asyncio.sleep(FETCH_POLL_S / 4)
+
+    def _no_text(self) -> JoinError:
+        return JoinError(
+            "no peer has sent the shared text of this run",
+            why=self._fetcher.problem or f"none that is online has had it for {self._config.join_timeout_s:.0f} s",
+            do="ask the person who started the run, or anyone who has trained in it, to start their peer",
+        )
+
+    def _own_store(self, stamps: dict[str, list[str]], write: Callable[[Path], str]) -> ChunkStore:
+        """The chunks of the peer's own text, which are made again only when its files have changed."""
+        folder = self._folder / OWN_TEXT_FOLDER
+        try:
+            noted = json.loads((folder / OWN_TEXT_NOTE).read_bytes())
+            store = ChunkStore.open(folder, noted["digest"]) if noted["stamps"] == stamps else None
+        except (OSError, ValueError, KeyError, TypeError):
+            store = None
+        if store is None or not store.is_complete:
+            shutil.rmtree(folder, ignore_errors=True)
+            digest = write(folder)
+            atomic_write(folder / OWN_TEXT_NOTE, json.dumps({"stamps": stamps, "digest": digest}).encode())
+            store = ChunkStore.open(folder, digest)
+        assert store is not None
+        return store
+
+    def _summary(self, store: ChunkStore) -> str:
+        size = f"the run's shared text has {format_bytes(store.manifest.size)}"
+        if store.is_complete:
+            return f"{size}, and all of it is here"
+        if store.manifest.size > self._max_bytes:
+            return f"{size}; it is fetched as needed, and at most {format_bytes(self._max_bytes)} stay on the disk"
+        return f"{size}; the rest of it is fetched during training"
+
+    def _others_have_all(self, store: ChunkStore) -> bool:
+        texts = [status.text for status in self._network.directory.alive().values() if status.text is not None]
+        return any(text.chunks == len(store.manifest.chunks) for text in texts)
+
+    def _reports_of_others(self) -> dict[str, ReadingReports]:
+        return {
+            peer_id: {key: _report(one, is_leaving=status.leaving) for key, one in status.text.readings.items()}
+            for peer_id, status in self._network.directory.alive().items() if status.text is not None
+        }
+
+    def _warn(self, text: str) -> None:
+        self._emit(Warning(text))
+
+
+def _report(reading: TextReading, *, is_leaving: bool) -> ReadingReport:
+    first, end = (0, 0) if is_leaving else reading.claim
+    return ReadingReport(tuple((one[0], one[1]) for one in reading.read), (first, end))
+
+
+def _percent(store: ChunkStore) -> str:
+    return f"{100 * store.num_present // len(store.manifest.chunks)} %"

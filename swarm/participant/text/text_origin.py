@@ -1,0 +1,79 @@
+"""At the peer that starts a run with `share_text`: makes the shared text, and says what leaves the machine.
+
+The shared text is a snapshot. It stays as it is when the files change, since its digest is a part of the run's id.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.shared.chunk_store import ChunkStore, no_room_for_text
+from swarm.data.shared.manifest import file_sources
+from swarm.data.sources.chunk_writer import write_shared_text
+from swarm.events import Check, Event, Warning
+from swarm.host.home import Home, atomic_write
+from swarm.participant.text.text_watch import note_stamps, text_stamps
+from swarm.units import format_bytes, printable
+
+TEXT_FOLDER, SHARED_FILE_LIST = "shared-text", "shared-files.txt"
+"""in a run's folder: the chunks, and at the peer that has started the run the names of the files that are in them"""
+MAX_SHARED_SHOWN = 8
+SLOW_TEXT_BYTES = 20_000_000
+"""more than this takes seconds to prepare"""
+
+
+def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Callable[[Event], None]) -> RunConfig:
+    """A new run with its `text_digest`, and its chunks in its folder. A run that this home folder has started before
+    stays as it is, and chunks that it has lost are made again if the files are unchanged. Raises SwarmError."""
+    if not run.share_text or not file_sources(run):
+        return run
+    if run.text_digest:
+        store = ChunkStore.open(home.run_folder(run.run_id) / TEXT_FOLDER, run.text_digest)
+        if store is not None and store.is_complete:
+            return run
+    draft, names = home.path / "cache" / TEXT_FOLDER, list[str]()
+    shutil.rmtree(draft, ignore_errors=True)  # left by a peer that was killed
+    try:
+        stamps = text_stamps(run, files)
+        if sum(files.found().values()) > SLOW_TEXT_BYTES:
+            emit(Check("text", f"preparing {files.summary()} for sharing", 0.0))
+        digest = write_shared_text(run, draft, files=files, warn=lambda text: emit(Warning(text)), on_file=names.append)
+        if run.text_digest not in ("", digest):
+            return run  # the files have changed, so only other peers can give the missing chunks
+        run = dataclasses.replace(run, text_digest=digest)
+        folder = home.run_folder(run.run_id)
+        atomic_write(folder / SHARED_FILE_LIST, "".join(f"{printable(name)}\n" for name in names).encode())
+        note_stamps(folder, stamps)
+        shutil.rmtree(folder / TEXT_FOLDER, ignore_errors=True)
+        shutil.move(draft, folder / TEXT_FOLDER)
+    except OSError as error:
+        raise no_room_for_text(draft, error) from None
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)
+    return run
+
+
+def is_text_origin(folder: Path) -> bool:
+    """Whether the shared text of the run with this folder was made on this machine."""
+    return (folder / SHARED_FILE_LIST).is_file()
+
+
+def sharing_checks(run: RunConfig, folder: Path) -> Iterator[Check]:
+    """Which files leave this machine, and who can read them. `folder`: of the run."""
+    store = ChunkStore.open(folder / TEXT_FOLDER, run.text_digest) if is_text_origin(folder) else None
+    if store is None:
+        return
+    names = (folder / SHARED_FILE_LIST).read_text(encoding="utf-8").splitlines()
+    shown = ", ".join(names[:MAX_SHARED_SHOWN])
+    if len(names) > MAX_SHARED_SHOWN:
+        shown += f" and {len(names) - MAX_SHARED_SHOWN:,} more, all listed in {folder / SHARED_FILE_LIST}"
+    count = f"{len(names):,} file{'' if len(names) == 1 else 's'} ({format_bytes(store.manifest.size)})"
+    yield Check("shared", f"the text of {count} leaves this machine: {shown}", 0.0)
+    is_private = run.access is not None and run.access.join == "invite"
+    who = "everyone that you invite" if is_private else "ANYONE who has the address of a peer"
+    yield Check("readers", f"{who} can read this text, and keeps a copy", 0.0)

@@ -1,0 +1,153 @@
+"""Tells a peer's owner when the text has changed, and when a small text is being learnt by heart."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shlex
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.shared.manifest import file_sources
+from swarm.data.sources.shards import find_shards
+from swarm.errors import HomeError, SwarmError
+from swarm.events import Check, Event, Warning
+from swarm.host.home import atomic_write
+from swarm.host.program import start_words
+from swarm.units import format_count, printable
+
+STAMPS_FILE = "text-files.json"
+"""in a run's folder: the files that were last trained on"""
+RESCAN_S, RESCAN_TIME_SHARE = 30.0, 0.01
+MAX_CHANGED_SHOWN = 3
+MANY_PASSES = 5
+"""over a text, after which its owner is warned; again whenever they have doubled"""
+
+TextStamps = Mapping[str, str]
+"""file name -> what changes with its content"""
+
+
+class TextWatch:
+    """Compares a run's files with those that are trained on."""
+
+    def __init__(
+        self, run: RunConfig, folder: Path, files: LocalFiles, emit: Callable[[Event], None], *, is_shared: bool
+    ) -> None:
+        """`folder`: of the run; `is_shared`: the files are those that the run's shared text was made of."""
+        self._run, self._folder, self._files, self._emit, self._is_shared = run, folder, files, emit, is_shared
+        self._used: TextStamps | None = None
+        self._told = ""
+        self._due_at = 0.0
+
+    def begin(self, *, is_complete: bool) -> None:
+        """When the peer has opened its text. `is_complete`: the run is, so nothing will be trained."""
+        self._due_at = time.monotonic() + RESCAN_S
+        now, before = self._scan(), _noted_stamps(self._folder)
+        self._used = before if self._is_shared or is_complete else now
+        if now is None:
+            return
+        changes = describe_changes(before, now) if before is not None else ""
+        if self._is_shared or is_complete:
+            self._warn(changes, is_complete=is_complete)
+            return
+        if changes:
+            self._emit(Check("text", f"has changed since the last start ({changes}); training uses the new text", 0.0))
+        with contextlib.suppress(HomeError):  # a full disk is told with the next checkpoint
+            note_stamps(self._folder, now)
+
+    def take_turn(self) -> bool:
+        """Whether it is time for `look`. If so, it is not again until that has been called."""
+        is_due = self._used is not None and time.monotonic() >= self._due_at
+        if is_due:
+            self._due_at = float("inf")
+        return is_due
+
+    def look(self) -> None:
+        """While the peer trains. Lists the files, so it should not run on an event loop."""
+        began, now = time.monotonic(), self._scan()
+        self._due_at = time.monotonic() + max(RESCAN_S, (time.monotonic() - began) / RESCAN_TIME_SHARE)
+        if now is not None and self._used is not None:
+            self._warn(describe_changes(self._used, now), is_complete=False)
+
+    def _scan(self) -> TextStamps | None:
+        try:
+            return text_stamps(self._run, self._files)
+        except (SwarmError, OSError):  # such as a disk that is not plugged in; training has its own copy or says so
+            return None
+
+    def _warn(self, changes: str, *, is_complete: bool) -> None:
+        if changes == self._told:
+            return
+        self._told = changes
+        if not changes:
+            self._emit(Warning("the text is as it was", "text changed", is_over=True))
+            return
+        home = shlex.quote(str(self._folder.parent.parent))
+        anew = (
+            f"To train on it, run `{start_words('export')} ./my-model --home {home}` and start a new run with "
+            "--model ./my-model"
+        )
+        if is_complete:
+            advice = f"The run is complete, and has not trained on the change. {anew}"
+        elif self._is_shared:
+            advice = f"This run still shares and trains on the text as it was at its start. {anew}"
+            advice += ". To stop sharing a file, start afresh with another --home"
+        else:
+            advice = "To train on it, stop this peer and start it again with the same command"
+        self._emit(Warning(f"the text has changed ({changes}). {advice}", "text changed"))
+
+
+class PassCounter:
+    """Warns a peer that has brought so little text that it trains on it many times."""
+
+    def __init__(self, text_tokens: int, emit: Callable[[Event], None]) -> None:
+        self._text_tokens, self._emit = max(1, text_tokens), emit
+        self._tokens, self._warn_at = 0, MANY_PASSES
+
+    def count(self, tokens: int) -> None:
+        """After each step on this peer's own text."""
+        self._tokens += tokens
+        passes = self._tokens // self._text_tokens
+        if passes >= self._warn_at:
+            self._warn_at = 2 * passes
+            self._emit(Warning(
+                f"this peer has gone over its text ({format_count(self._text_tokens)} tokens) {passes} times, so the "
+                "model may learn it by heart. Add more text to your --data folder, or ask the person who started the "
+                "run for theirs (--share-text)", "passes",
+            ))
+
+
+def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
+    """Of the run's files as they are now. Raises ConfigError."""
+    sources = file_sources(run)
+    return {
+        shard.name if len(sources) == 1 else f"{name}/{shard.name}": shard.stamp for name, source in sources.items()
+        for shard in find_shards(source, files=files, patterns_together=run.data is not None)
+    }
+
+
+def note_stamps(folder: Path, stamps: TextStamps) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / STAMPS_FILE, json.dumps(stamps).encode())
+
+
+def describe_changes(before: TextStamps, now: TextStamps) -> str:
+    """Such as "added c.md; edited a.md, b.md"; empty if there are none."""
+    edited = [name for name in now if before.get(name, now[name]) != now[name]]
+    added, removed = sorted(now.keys() - before.keys()), sorted(before.keys() - now.keys())
+    parts = []
+    for kind, names in ("added", added), ("edited", edited), ("removed", removed):
+        shown = ", ".join(printable(name, max_chars=60) for name in names[:MAX_CHANGED_SHOWN])
+        more = f" and {len(names) - MAX_CHANGED_SHOWN:,} more" if len(names) > MAX_CHANGED_SHOWN else ""
+        parts += [f"{kind} {shown}{more}"] if names else []
+    return "; ".join(parts)
+
+
+def _noted_stamps(folder: Path) -> TextStamps | None:
+    with contextlib.suppress(OSError, ValueError):
+        noted = json.loads((folder / STAMPS_FILE).read_bytes())
+        return noted if isinstance(noted, dict) else None
+    return None

@@ -1,0 +1,82 @@
+"""The text that a peer trains on: one packed stream, a mixture of sources, or its part of a shared text."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from swarm.config import RunConfig
+from swarm.data.base.text_stream import TextStream
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.stream.mixture import open_mixture
+from swarm.data.stream.opening_stream import open_data
+from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import StateError
+from swarm.model.architecture import architecture
+from swarm.train.holding.held_model import check_model
+
+
+def open_text(
+    run: RunConfig, *, reader: str, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int],
+    warn: Callable[[str], None], files: LocalFiles, base: str | None = None,
+) -> TextStream:
+    """Open the run's text at the position `saved` in a checkpoint, or at its beginning where that position belongs to
+    another text. Raises ConfigError.
+
+    `reader`: the peer's id; each peer draws the text in another order. `swarm_tokens()` decides on the run's phase.
+    `files`: those of this machine that the run may read; `base`: where it has the run's frozen model.
+    """
+    rows = vocabulary_of(run)
+    tokenizer = load_tokenizer(run, rows=rows, base=base)
+    if not run.is_mixture:
+        is_resumed = bool(saved) and "opening" not in saved
+        stream = open_data(
+            run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn
+        )
+        _go_on(stream, saved)
+        return stream
+    mixture = open_mixture(
+        run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
+    )
+    _go_on(mixture, saved)
+    mixture.start()
+    return mixture
+
+
+def open_shared_stream(
+    run: RunConfig, store: ChunkStore, *, own: ChunkStore | None, others: Callable[[], Mapping[str, ReadingReports]],
+    reader: str, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int], warn: Callable[[str], None],
+    files: LocalFiles, base: str | None = None,
+) -> SharedStream:
+    """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
+    rows = vocabulary_of(run)
+    tokenizer = load_tokenizer(run, rows=rows, base=base)
+    unshared = open_mixture(
+        run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
+        without=store.manifest.sources,
+    )
+    stream = SharedStream(
+        TextRows(run, store, tokenizer, vocabulary=rows, warn=warn), reader=reader, others=others,
+        swarm_tokens=swarm_tokens, unshared=unshared,
+        own=TextRows(run, own, tokenizer, vocabulary=rows, warn=warn) if own is not None else None,
+    )
+    _go_on(stream, saved)
+    unshared.start()
+    stream.start()
+    return stream
+
+
+def vocabulary_of(run: RunConfig) -> int:
+    """Raises ConfigError for a model that cannot be trained."""
+    check_model(run)
+    return int(architecture(run).get_text_config().vocab_size)
+
+
+def _go_on(stream: TextStream, saved: dict[str, Any]) -> None:
+    if saved:
+        with contextlib.suppress(StateError):
+            stream.load_state(saved)

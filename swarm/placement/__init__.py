@@ -1,0 +1,1 @@
+"""Which fragments each peer holds, chosen from the throughput of the stages."""

@@ -1,0 +1,208 @@
+"""Decides which fragments a peer holds, and when it moves to others. Every peer runs this rule for itself.
+
+There is no coordinator: each peer decides from the statuses of all. A newcomer takes the stage that raises the swarm's
+`placement_value` (throughput.py) most. Later a peer moves when another stage would be worth so much more that it pays
+for the download, and then one peer at a time:
+
+- A move must be the best one in two decisions in a row. The figures are noisy, and needless moves cost downloads
+  (Petals reloads the very same blocks, its issue 389).
+- Then the peer claims the move in its status. After `CLAIM_S`, when all others have read it, it looks again and goes
+  only if no other peer claims a larger gain. Otherwise all would move to the same gap (Petals waits for a random time).
+- Fragments that no peer holds come first: one decision is enough, there is no rest after the last move, and a claim
+  lasts `HEAL_S`.
+
+The gain of a move is compared with the speed of the peer that moves, not of the swarm. So the same share of a peer's
+work pays for its download in a swarm of ten and of ten thousand peers. The old stage is served until the new one is
+ready: stage_transition.py.
+
+All functions are pure: a snapshot, the peer's own place and state, and the time go in, and a decision comes out.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, replace
+from enum import Enum
+
+import numpy as np
+
+from swarm.placement.placement_snapshot import (
+    NO_STAGE,
+    Claim,
+    PlacedPeer,
+    PlacementSnapshot,
+    StageSpan,
+    stages_that_fit,
+)
+from swarm.placement.throughput import Bools, Floats, Ints, masks_of
+
+DECISION_INTERVAL_S = 60.0
+"""how often a peer considers moving, in swarms of up to `SMALL_SWARM_PEERS`"""
+SMALL_SWARM_PEERS = 256
+MAX_DECISION_INTERVAL_S = 600.0
+"""the longest interval: in large swarms one peer matters less, and more of them look"""
+CLAIM_S = 10.0
+"""after two refreshes, a claim has reached all peers"""
+HEAL_S = 4.0
+"""a little over two heartbeats, because nothing can be trained while a fragment has no holder"""
+PATIENCE_S = 60.0
+"""how long a better claim is respected, so that a peer that claims and never moves does not stop the others"""
+REST_S = 300.0
+"""least time between two moves of a peer"""
+PEERS_PER_MOVER = 64
+"""one peer in this many may move at the same time"""
+MIN_GAIN = 1.0
+"""A move must gain the swarm at least this many times the speed of the peer that moves. That is not much: in an
+unbalanced swarm one more peer at the bottleneck lets many others work. Lower limits (0.3 and 0.6) give up to twice as
+many moves and no more speed"""
+LOAD_GAIN_PER_S = 0.5 / 1800
+"""what a move must gain in addition for each second of loading, in the same unit"""
+
+
+@dataclass(frozen=True)
+class PlacementState:
+    """What a peer remembers between two decisions."""
+
+    moved_at_s: float = float("-inf")
+    looked_at_s: float = float("-inf")
+    wanted: StageSpan | None = None
+    """the stage that the last decision found worth moving to"""
+    claim: Claim | None = None
+    claimed_at_s: float = 0.0
+    ahead: tuple[tuple[str, float], ...] = ()
+    """(peer that claims a larger gain, since when it does)"""
+
+
+class PlacementAction(Enum):
+    STAY = "stay"
+    CLAIM = "claim"
+    """publish `Decision.claim`, and decide again soon"""
+    GO = "go"
+    """move to the claim's stage now, and withdraw the claim"""
+
+
+@dataclass(frozen=True)
+class Decision:
+    act: PlacementAction
+    memory: PlacementState
+    claim: Claim | None = None
+    """the claim to publish; None: withdraw it"""
+
+
+def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
+    """The stage for a newcomer: of those that fill its memory, the one that raises the swarm's value most. Of equal
+    ones, the hash of its peer id chooses. `me`: its memory and speed; its present stage does not matter. Raises
+    ConfigError where no fragment fits."""
+    options = stages_that_fit(me.room_bytes, snapshot.fragments)
+    return _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
+
+
+def decide(
+    snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, *, now_s: float, load_s: float
+) -> Decision:
+    """Whether this peer moves. To be called every one or two heartbeats; most calls are quick.
+
+    `load_s`: the time that this peer needs to load one fragment; `now_s`: any clock that only goes forward.
+    """
+    gaps = snapshot.gaps(me)
+    if gaps.any():
+        claim = _healing(snapshot, me, gaps)
+    elif memory.claim is not None and not memory.claim.heals:
+        claim = _gainful(snapshot, me, load_s=load_s)
+        if claim is not None and claim.stage != memory.claim.stage:
+            claim = None
+    else:
+        if now_s - max(memory.moved_at_s, memory.looked_at_s) < decision_interval_s(len(snapshot)):
+            return Decision(PlacementAction.STAY, memory if memory.claim is None else replace(memory, claim=None))
+        memory = replace(memory, looked_at_s=now_s, claim=None)
+        if now_s - memory.moved_at_s < REST_S:
+            return Decision(PlacementAction.STAY, memory)
+        claim = _gainful(snapshot, me, load_s=load_s)
+        wanted = claim.stage if claim is not None else None
+        if wanted is None or wanted != memory.wanted:
+            return Decision(PlacementAction.STAY, replace(memory, wanted=wanted))
+    if claim is None:
+        return Decision(PlacementAction.STAY, replace(memory, claim=None, wanted=None, ahead=()))
+    return _pursue(snapshot, me, memory, claim, now_s=now_s)
+
+
+def _pursue(
+    snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, claim: Claim, *, now_s: float
+) -> Decision:
+    """Claim the move, or go, or give way to a peer that claims more."""
+    seen_s, mine = dict(memory.ahead), _rank(me.peer_id, claim)
+    ahead = tuple(
+        (peer_id, seen_s.get(peer_id, now_s)) for peer_id, other in snapshot.claims.items()
+        if peer_id != me.peer_id and _rank(peer_id, other) > mine
+    )
+    memory = replace(memory, ahead=ahead)
+    movers = 1 if claim.heals else 1 + len(snapshot) // PEERS_PER_MOVER
+    if sum(now_s - since_s < PATIENCE_S for _, since_s in ahead) >= movers:
+        return Decision(PlacementAction.STAY, replace(memory, claim=None))
+    if memory.claim is None or memory.claim.stage != claim.stage or memory.claim.heals != claim.heals:
+        return Decision(PlacementAction.CLAIM, replace(memory, claim=claim, claimed_at_s=now_s), claim)
+    if now_s - memory.claimed_at_s < (HEAL_S if claim.heals else CLAIM_S):
+        return Decision(PlacementAction.CLAIM, replace(memory, claim=claim), claim)
+    return Decision(PlacementAction.GO, PlacementState(moved_at_s=now_s, looked_at_s=now_s), claim)
+
+
+def decision_interval_s(num_peers: int) -> float:
+    """Time between two decisions whether to move."""
+    return min(MAX_DECISION_INTERVAL_S, DECISION_INTERVAL_S * max(1.0, num_peers / SMALL_SWARM_PEERS))
+
+
+def _healing(snapshot: PlacementSnapshot, me: PlacedPeer, gaps: Bools) -> Claim | None:
+    """The stage that leaves the fewest fragments without a holder, if these are fewer than now. Fragments that only
+    this peer holds become gaps when it moves."""
+    options, worths, before = _prospects(snapshot, me)
+    uncovered = gaps | snapshot.gaps(replace(me, serving=NO_STAGE, target=NO_STAGE))
+    left = _left(uncovered, options)
+    if left.min() >= _left(uncovered, np.array([me.target]))[0]:
+        return None
+    best = _best(np.where(left == left.min(), worths, -1.0), options, me.peer_id)
+    return Claim(_stage(options, best), float(worths[best] / before), heals=True)
+
+
+def _gainful(snapshot: PlacementSnapshot, me: PlacedPeer, *, load_s: float) -> Claim | None:
+    """The stage with the largest gain after the cost of loading it, if that is enough."""
+    options, worths, before = _prospects(snapshot, me)
+    overlap = np.minimum(options[:, 1], me.target[1]) - np.maximum(options[:, 0], me.target[0])
+    missing = options[:, 1] - options[:, 0] - np.maximum(overlap, 0)
+    gains = (worths - before) * sum(snapshot.fragments.work) / me.speed - LOAD_GAIN_PER_S * load_s * missing
+    best = _best(gains, options, me.peer_id)
+    if gains[best] < MIN_GAIN or _stage(options, best) == me.target:
+        return None
+    return Claim(_stage(options, best), float(gains[best]))
+
+
+def _prospects(snapshot: PlacementSnapshot, me: PlacedPeer) -> tuple[Ints, Floats, float]:
+    """(stages that fill the peer's memory and that it may hold, the swarm's value with each, its value now)"""
+    options = stages_that_fit(me.room_bytes, snapshot.fragments)
+    allowed = options[options[:, 0] >= me.first_allowed]
+    options = allowed if len(allowed) else np.array([me.target], dtype=np.int64)  # it stays
+    worths = snapshot.placement_values(me, np.concatenate([options, np.array([me.target], dtype=np.int64)]))
+    return options, worths[:-1], float(worths[-1])
+
+
+def _left(uncovered: Bools, options: Ints) -> Ints:
+    """(K,) how many of the uncovered fragments each option leaves."""
+    left: Ints = uncovered.sum() - (masks_of(options[:, 0], options[:, 1], len(uncovered)) @ uncovered).astype(np.int64)
+    return left
+
+
+def _best(values: Floats, options: Ints, peer_id: str) -> int:
+    top = float(values.max())
+    equal = np.flatnonzero(values >= top - 1e-9 * abs(top)).tolist()
+    return int(min(equal, key=lambda index: _hash(f"{peer_id}/{options[index, 0]}")))
+
+
+def _stage(options: Ints, index: int) -> StageSpan:
+    return int(options[index, 0]), int(options[index, 1])
+
+
+def _rank(peer_id: str, claim: Claim) -> tuple[bool, float, bytes]:
+    return claim.heals, claim.gain, _hash(peer_id)
+
+
+def _hash(text: str) -> bytes:
+    return hashlib.sha256(text.encode()).digest()

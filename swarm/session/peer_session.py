@@ -1,0 +1,208 @@
+"""A peer's process from its first words to its last: screen, page and commands around the `Participant` that trains.
+
+All but the participant is there within a second and stays through a pause, so nothing here imports torch before it is
+time to train.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
+
+from swarm.config import PeerConfig
+from swarm.errors import HomeError
+from swarm.events import Activity, Bus, Check, Left, Warning
+from swarm.host.home import Home
+from swarm.host.saved_run import saved_run
+from swarm.network.nat.first_contact import lacks_network, warn_if_unreachable
+from swarm.new_run.from_model import write_run_file
+from swarm.session.owner_socket import OwnerSocket
+from swarm.session.peer_signals import CalledOff, Stop
+from swarm.session.restart import PAUSED, load_libraries
+from swarm.session.steering import Steering
+from swarm.ui.console import make_ui
+from swarm.ui.dashboard import Dashboard
+from swarm.ui.ending import ending_of
+from swarm.ui.journal import Journal
+from swarm.ui.log_file import LogFile
+from swarm.ui.page import Page, page_key
+
+if TYPE_CHECKING:
+    from swarm.participant.participant import Participant
+
+POLL_S = 0.25
+ECHO_S = 1.0
+"""with --restart, a signal to all processes reaches the peer twice: once more through restart.py. The second one within
+this time does not count"""
+TOLD_TO_STOP = "told to stop"
+
+
+class PeerSession:
+    """A context manager, for the main thread."""
+
+    def __init__(self, config: PeerConfig) -> None:
+        """Raises SwarmError where the home folder or the page's port cannot be used."""
+        self._config, self._bus, self._dashboard = config, Bus(), Dashboard()
+        self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
+        self._peer: Participant | None = None
+        """once it has joined"""
+        self._page: Page | None = None
+        self._stop.install()
+        self._stack = contextlib.ExitStack()
+        try:
+            self._open_home()
+            self._open_views()
+        except BaseException:
+            self._stack.close()
+            raise
+
+    def __enter__(self) -> PeerSession:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if error is not None:
+            self._log.write(f"error: {error}")
+        self._stack.close()
+
+    def _open_home(self) -> None:
+        config = self._config
+        self._home = home = self._stack.enter_context(Home.open(config.home))
+        if not config.new_swarm and not config.initial_peers:
+            self._dashboard.recall(home.run_folder(saved_run(home, config.run_id).run_id))
+        self._steering = self._stack.enter_context(contextlib.closing(Steering(config, home.path)))
+        self._steering.start()
+
+    def _open_views(self) -> None:
+        config, home, bus, closing = self._config, self._home, self._bus, contextlib.closing
+        home.key_bytes()  # now, so that a damaged one is told at once
+        self._log = self._stack.enter_context(closing(LogFile(home.path)))
+        screen = self._stack.enter_context(closing(make_ui(config.ui, sys.stdout, verbose=config.verbose)))
+        for listener in (screen, self._log.show, self._dashboard):
+            bus.listen(listener)
+        try:
+            self._stack.enter_context(closing(OwnerSocket(home.path, self._obey)))
+        except HomeError as error:
+            home.notes.append(error.summary)
+        if config.page_port != 0:
+            page = Page(config.page_port, self._dashboard, obey=self._obey, key=page_key(home.path), phone=config.phone)
+            self._page = self._stack.enter_context(closing(page))
+            bus.emit(Check("page", f"{page.url} in a browser", 0.0))
+            if config.phone:
+                bus.emit(Check("phone", page.phone_url() or "this machine is in no home network", 0.0))
+        for note in home.notes:
+            bus.emit(Warning(note))
+
+    def _obey(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Carry out a command of the owner, on any thread, and return the status. Raises SwarmError."""
+        steering, peer = self._steering, self._peer
+        commands: dict[str, Callable[[], None]] = {
+            "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,
+            "limits": lambda: steering.set_limits(dict(request["changes"])), "finish": self._stop.ask,
+        }
+        commands[request["command"]]()
+        return {
+            **self._dashboard.document(), "lines": self._dashboard.lines(), "pid": os.getpid(),
+            "pause": steering.pause_reason(), "limits": steering.limits(), **(peer.facts() if peer else {}),
+        }
+
+    def take_part(self, on_ready: Callable[[], object]) -> int:
+        """Wait while paused, join, train and leave. Returns the exit code. Raises SwarmError."""
+        reason, code = TOLD_TO_STOP, 0
+        with contextlib.ExitStack() as stack:  # ends before `Left`, which must be the last event
+            try:
+                with self._stop.at_once():
+                    self._wait_until_free()
+                    self._peer = self._join(stack)
+            except (CalledOff, Exception):  # a library that is interrupted while it loads raises errors of its own
+                if not self._stop.asked:
+                    raise
+            if self._peer is not None and not self._stop.asked:
+                reason, code = self._train(self._peer, on_ready)
+        self._bus.emit(Left(reason))
+        return 0 if self._stop.asked else code
+
+    def _wait_until_free(self) -> None:
+        shown = None
+        while True:
+            if reason := self._steering.pause_reason():
+                activity = Activity("paused", reason)
+            elif lacks_network(self._config.initial_peers):
+                activity = Activity("waiting", "for a network: this machine is connected to none")
+            else:
+                break
+            if activity != shown:
+                self._bus.emit(shown := activity)
+            time.sleep(POLL_S)
+        if shown is not None or self._config.ui != "json":  # for scripts, the checklist comes first
+            self._bus.emit(Activity("starting"))
+
+    def _join(self, stack: contextlib.ExitStack) -> Participant:
+        config, bus = self._steering.config, self._bus
+        with warn_if_unreachable(config.initial_peers, bus.emit, timeout_s=config.join_timeout_s):
+            load_libraries()
+            from swarm.participant.participant import Participant
+
+            if config.model is not None:
+                config = write_run_file(config, self._home, bus.emit)
+            peer = stack.enter_context(contextlib.closing(Participant(config, self._home, bus)))
+            peer.join(on_run=self._keep_journal)
+        self._dashboard.recall_validations(peer.entry.folder)
+        self._dashboard.watch(peer)
+        return peer
+
+    def _keep_journal(self, folder: Path) -> None:
+        journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))
+        self._stack.callback(journal.close)
+        self._bus.listen(journal)
+
+    def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
+        """Returns why the peer has left, and the exit code."""
+        from swarm.evaluation.validator import Validator
+        from swarm.new_run.start_notes import start_notes
+
+        if self._config.new_swarm:
+            for note in start_notes(self._config, peer.run, self._home):
+                self._bus.emit(note)
+        if peer.is_complete():
+            peer.write_checkpoint()
+            if self._config.stay:
+                peer.start_averaging()
+            return self._end_run(peer), 0
+        peer.start()
+        with contextlib.closing(Validator(peer)) as validator:
+            on_ready()
+            reason, pause = None, ""
+            while not (reason or pause or self._stop.asked):
+                peer.set_limits(self._steering.config)
+                time.sleep(POLL_S)
+                reason, pause = peer.leave_reason(), self._steering.pause_reason()
+            if self._stop.asked:
+                self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
+            peer.leave()
+            if reason:
+                reason = peer.leave_reason() or reason  # with the tokens of the last round
+                with contextlib.suppress(CalledOff), self._stop.at_once():
+                    validator.finish()
+        if peer.is_complete():
+            return self._end_run(peer), 0
+        if reason or self._stop.asked:
+            return reason or TOLD_TO_STOP, 0
+        return f"paused {pause}", PAUSED
+
+    def _end_run(self, peer: Participant) -> str:
+        assert peer.averager is not None
+        tokens, is_whole = peer.swarm_tokens(), len(peer.averager.held()) == peer.run.fragments
+        reason = peer.leave_reason() or TOLD_TO_STOP
+        maddrs = [] if is_whole else peer.network.maddrs[:1]
+        self._bus.emit(ending_of(peer.run, self._home, tokens=tokens, swarm=maddrs, stays=self._config.stay))
+        if self._page is not None:
+            self._page.wait_for_browsers()
+        while self._config.stay and not self._stop.asked:
+            time.sleep(POLL_S)
+        return reason

@@ -1,0 +1,79 @@
+"""The signals that end a peer: Ctrl+C, SIGTERM, and SIGHUP when its terminal is closed."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import faulthandler
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator
+from types import FrameType
+
+from swarm.network.transport.watchdog import PR_SET_PDEATHSIG
+
+STOPS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+def on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> None:
+    for number in STOPS:
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # ignored: started with nohup
+            signal.signal(number, handler)
+
+
+def finish_with_parent() -> None:
+    """In a peer, before it starts: should its parent be killed, the peer finishes as after Ctrl+C (Linux)."""
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+
+
+class CalledOff(BaseException):
+    """Raised by the first signal while the peer joins. Not an Exception, because libraries may suppress those."""
+
+
+class Stop:
+    """The first signal asks the peer to finish, the second one ends it at once.
+
+    `asked` is a plain attribute and not an Event. A signal handler can interrupt the main thread within Event.wait(),
+    and would then wait forever in Event.set(), for a lock that the main thread holds."""
+
+    def __init__(self, *, echo_s: float = 0.0) -> None:
+        """`echo_s`: signals within this time after the first one do not count."""
+        self.asked = False
+        self._at_once = False
+        self._echo_s, self._asked_at = echo_s, 0.0
+
+    @contextlib.contextmanager
+    def at_once(self) -> Iterator[None]:
+        """Within this context the first signal raises CalledOff: joining can take minutes, and there is nothing to
+        finish."""
+        self._at_once = True
+        try:
+            if self.asked:
+                raise CalledOff
+            yield
+        finally:
+            self._at_once = False
+
+    def ask(self) -> None:
+        """The same as a first signal, from any thread."""
+        if not self.asked:
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
+
+    def install(self) -> None:
+        on_stop_signals(self._on_signal)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOPS)  # they are blocked while a peer goes into a pause
+        if hasattr(faulthandler, "register"):  # not on Windows
+            faulthandler.register(signal.SIGUSR1, file=2)  # works even when Python hangs
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        now = time.monotonic()
+        if self.asked and (number == signal.SIGHUP or now - self._asked_at < self._echo_s):
+            return  # a closed terminal and its shell both send SIGHUP
+        if self.asked:
+            os._exit(130)  # the watchdog ends p2pd and removes its sockets
+        self.asked, self._asked_at = True, now
+        if self._at_once:
+            raise CalledOff

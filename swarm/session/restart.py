@@ -1,0 +1,159 @@
+"""`python -m swarm.peer --restart` starts a peer again when it has crashed.
+
+This process forks the peer and waits. It has no sockets and no tensors, so little can end it. A peer that was in the
+swarm, and was killed (out of memory, a fault in a driver) or ended with an error, is forked again and resumes from its
+home folder. After the first crash this process keeps the libraries loaded, which spares later restarts some seconds. A
+peer is not started again after Ctrl+C, a complete run, or a mistake on the command line.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import gc
+import importlib
+import mmap
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from types import FrameType
+
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError, NotAdmitted
+from swarm.session.peer_signals import STOPS, on_stop_signals
+
+PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.validator")
+"""the modules that a peer needs; they import torch, transformers and hivemind"""
+PAUSED = 75
+"""exit code of a peer that has left for a pause"""
+DONE, USAGE, STOPPED_NOW = 0, 2, 130
+FINAL_CODES = DONE, USAGE, STOPPED_NOW, NotAdmitted.exit_code
+"""exit codes after which a peer is not started again"""
+FORWARDED = (*STOPS, signal.SIGUSR1)
+"""signals that this process passes on to the peer"""
+PAUSE_S, MAX_PAUSE_S = 0.1, 60.0
+"""before the first restart, and at most; the pause doubles with each peer in a row that ends early"""
+EARLY_S = 60.0
+"""a peer that ends sooner has ended early"""
+SUPERVISOR_POLL_S = 1.0
+"""between two looks at signals, and, in the peer, at whether its supervisor is alive"""
+
+PeerMain = Callable[[PeerConfig, Callable[[], object]], int]
+"""Runs a peer and returns its exit code. Calls the function once the peer is in the swarm."""
+
+
+def supervise(config: PeerConfig, live: PeerMain) -> int:
+    """Run a peer again and again, until it ends in a way after which it is not started again. Returns its exit code.
+    Raises ConfigError where the system cannot fork. Only on the main thread, since it handles signals."""
+    if not hasattr(os, "fork"):
+        raise ConfigError("--restart cannot work on this system", why="it has no fork()", do="leave it out")
+    ready = mmap.mmap(-1, 1)  # shared with every fork
+    current, asked = 0, False
+
+    def forward(number: int, frame: FrameType | None) -> None:
+        nonlocal asked
+        asked = asked or number in STOPS
+        if current:
+            os.kill(current, number)
+
+    on_stop_signals(forward)
+    signal.signal(signal.SIGUSR1, forward)
+    early = 0
+    while True:
+        began = time.monotonic()
+        signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)  # until `current` is set
+        if asked:
+            return DONE
+        current = _fork(config, live, ready)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
+        code = os.waitstatus_to_exitcode(os.waitpid(current, 0)[1])
+        current = 0
+        early = 0 if time.monotonic() - began > EARLY_S else early + 1
+        if code == PAUSED:
+            config = resume_config(config)
+            continue
+        again = config.restart and not asked
+        pause_s = restart_delay_s(code, was_ready=ready[0] == 1, early=early) if again else None
+        if pause_s is None:
+            return code if code >= 0 else 128 - code  # as shells say it
+        print(
+            f"the peer has ended ({describe_exit(code)}); it is started again in {pause_s:.1f} s", file=sys.stderr,
+            flush=True
+        )
+        over = time.monotonic() + pause_s
+        if sys.platform == "linux":  # on macOS a fork hangs once torch is loaded
+            load_libraries()
+        while time.monotonic() < over:
+            time.sleep(min(pause_s, SUPERVISOR_POLL_S))
+            if asked:
+                return DONE
+        config = resume_config(config)
+
+
+def load_libraries() -> None:
+    """Import what training needs. The garbage collector would go through their million objects again and again."""
+    if all(name in sys.modules for name in PRELOADED_MODULES):
+        return
+    gc.disable()
+    try:
+        for name in PRELOADED_MODULES:
+            importlib.import_module(name)
+        gc.freeze()
+    finally:
+        gc.enable()
+
+
+def restart_delay_s(code: int, *, was_ready: bool, early: int) -> float | None:
+    """Seconds until a peer that has ended is started again; None: it is not. `code`: its exit code, or minus the signal
+    that killed it; `was_ready`: a peer of this command has been in the swarm; `early`: how many in a row ended
+    early."""
+    if not was_ready or code in FINAL_CODES:
+        return None
+    return min(MAX_PAUSE_S, PAUSE_S * 2.0 ** max(0, early - 1))
+
+
+def describe_exit(code: int) -> str:
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        return f"killed by {signal.Signals(-code).name}"
+    except ValueError:  # a real-time signal
+        return f"killed by signal {-code}"
+
+
+def resume_config(config: PeerConfig) -> PeerConfig:
+    """For the next start of the same peer: it resumes the run in its home folder, through the peers that it has met."""
+    data = None if config.model is not None else config.data  # the run has its text's place in its own settings
+    return dataclasses.replace(config.without_model(), new_swarm=False, run=None, initial_peers=[], data=data)
+
+
+def _fork(config: PeerConfig, live: PeerMain, ready: mmap.mmap) -> int:
+    parent = os.getpid()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    child = os.fork()
+    if child:
+        return child
+    code = 1
+    try:
+        os.setpgid(0, 0)  # so that Ctrl+C reaches only the parent, which passes it on once
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
+        threading.Thread(target=_end_with, args=(parent,), name="parent", daemon=True).start()
+        code = live(config, lambda: ready.__setitem__(0, 1))
+    except KeyboardInterrupt:
+        code = STOPPED_NOW
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(code)
+
+
+def _end_with(parent: int) -> None:
+    """In the peer: finish as after Ctrl+C, when the process that would restart it has ended."""
+    while os.getppid() == parent:
+        time.sleep(SUPERVISOR_POLL_S)
+    os.kill(os.getpid(), signal.SIGTERM)

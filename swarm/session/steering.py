@@ -1,0 +1,121 @@
+"""What the owner wants of a running peer: whether it pauses, and its limits.
+
+Pauses and changed limits are kept in the home folder, so they outlast a restart. A changed limit holds as long as the
+peer is started with the option that it replaced: whoever gives another one means it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import threading
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from swarm.config import PeerConfig
+from swarm.config.hours import format_minute, minute_of_day, parse_hours
+from swarm.errors import ConfigError, HomeError
+from swarm.host import sensors
+from swarm.host.home import atomic_write
+from swarm.session.peer_options import LIMITS_HELP, parse_peer_config
+
+STEERING_FILE = "steering.json"
+NO_LIMIT = "off"
+SENSORS_EVERY_S = 15.0
+COOL_DOWN_S = 300.0
+"""a pause for heat or for another program lasts so long, or the peer would come and go all the time"""
+
+
+@dataclasses.dataclass(frozen=True)
+class PauseRequest:
+    why: str
+    until: float | None = None
+    """seconds since 1970; None: until it is resumed"""
+
+
+class Steering:
+    """Safe from any thread."""
+
+    def __init__(self, config: PeerConfig, home: Path, *, clock: Callable[[], float] = time.time) -> None:
+        self.config = self._started_with = config
+        """with the limits that hold now"""
+        self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
+        self._pause: PauseRequest | None = None
+        self._changes: dict[str, dict[str, Any]] = {}
+        self._is_on_battery = False
+        self._closed = threading.Event()
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError, ConfigError):
+            saved = json.loads(self._file.read_bytes())
+            if pause := saved["pause"]:
+                self._pause = PauseRequest(str(pause["why"]), pause["until"] and float(pause["until"]))
+            self._apply({key: one["to"] for key, one in saved["limits"].items() if one["from"] == getattr(config, key)})
+
+    def start(self) -> None:
+        """Watch the machine's sensors until `close`."""
+        def watch() -> None:
+            while not self._closed.wait(SENSORS_EVERY_S):
+                self.read_sensors()
+
+        self.read_sensors()
+        threading.Thread(target=watch, name="sensors", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def pause(self, seconds: float | None = None, *, why: str = "you asked for it") -> None:
+        with self._lock:
+            self._pause = PauseRequest(why, None if seconds is None else self._clock() + seconds)
+            self._save()
+
+    def resume(self) -> None:
+        with self._lock:
+            self._pause = None
+            self._save()
+
+    def set_limits(self, changes: Mapping[str, str]) -> None:
+        """`changes`: values as on the command line, or "off". Raises ConfigError, and then changes nothing."""
+        with self._lock:
+            self._apply(changes)
+            self._save()
+        self.read_sensors()
+
+    def limits(self) -> dict[str, Any]:
+        return {key: getattr(self.config, key) for key in LIMITS_HELP}
+
+    def pause_reason(self) -> str:
+        """Why the peer must not train now, and until when; empty if it may."""
+        pause, hours = self._pause, self.config.hours
+        if pause is not None and pause.until is None:
+            return f"until swarm resume: {pause.why}"
+        if pause is not None and pause.until is not None and self._clock() < pause.until:
+            layout = "%H:%M" if pause.until - self._clock() < 86_400 else "%Y-%m-%d %H:%M"
+            return f"until {time.strftime(layout, time.localtime(pause.until))}: {pause.why}"
+        if hours is not None and minute_of_day() not in parse_hours(hours):
+            return f"until {format_minute(parse_hours(hours).next_begin(minute_of_day()))}: its hours are {hours}"
+        return "until it is plugged in: this machine is on battery" if self._is_on_battery else ""
+
+    def read_sensors(self) -> None:
+        config, why = self.config, ""
+        self._is_on_battery = config.on_battery == "pause" and sensors.is_on_battery()
+        if config.max_temperature and (celsius := sensors.hottest_celsius() or 0) > config.max_temperature:
+            why = f"it was {celsius:.0f} degrees hot"
+        elif config.on_busy_gpu == "pause" and (program := sensors.other_gpu_user(config.device)):
+            why = f"{program} uses the GPU"
+        with self._lock, contextlib.suppress(HomeError):
+            pause = self._pause
+            if why and (pause is None or (pause.until is not None and pause.until < self._clock() + COOL_DOWN_S / 2)):
+                self.pause(COOL_DOWN_S, why=why)
+
+    def _apply(self, changes: Mapping[str, str]) -> None:
+        if unknown := changes.keys() - LIMITS_HELP.keys():
+            raise ConfigError(f"{min(unknown)} is not a limit that can change while a peer runs")
+        parsed = parse_peer_config([f"--{key}={text}" for key, text in changes.items() if text != NO_LIMIT], {})
+        self.config = dataclasses.replace(self.config, **{key: getattr(parsed, key) for key in changes})
+        self._changes |= {key: {"from": getattr(self._started_with, key), "to": text} for key, text in changes.items()}
+
+    def _save(self) -> None:
+        pause = self._pause and dataclasses.asdict(self._pause)
+        atomic_write(self._file, json.dumps({"pause": pause, "limits": self._changes}, indent=1).encode())
