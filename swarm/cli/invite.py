@@ -12,7 +12,6 @@ another one that is named in the line. Only the person who started the run, and 
 from __future__ import annotations
 
 import argparse
-import secrets
 import shlex
 import sys
 import textwrap
@@ -21,7 +20,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from swarm.config import RunConfig
-from swarm.errors import BadMessage, ConfigError
+from swarm.errors import ConfigError
 from swarm.host.installation import CHECKOUT, install_and_join
 from swarm.host.program import CommandParser, default_home, guarded, start
 from swarm.units import DURATIONS, parse_quantity
@@ -38,48 +37,31 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
     from swarm.host.saved_run import saved_run
-    from swarm.network.access.tickets import encode
-    from swarm.network.wire.keys import Keypair
-    from swarm.network.wire.maddr import join_command
-    from swarm.participant.access_file import own_ticket
+    from swarm.participant.invitation import friend_line
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     home = Home.open(options.home, exclusive=False)
     config = saved_run(home, options.run_id)
-    if not home.join_maddrs:
-        raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
-    if config.access is None or config.access.join == "open":
-        print_line(join_command(home.join_maddrs, others=home.address_book), config, options.name)
+    until = time.time() + options.expires
+    line = friend_line(home, config, until=until, role=options.role, uses=options.uses)
+    print_line(line.command, config, options.name)
+    if line.ticket_id is None:
         print("This run is open: everybody who has the line can join, and pass it on.", file=sys.stderr)
         return 0
-    keypair, key = Keypair(home.key_bytes()), secrets.token_bytes(32)
-    invited, until = Keypair(key).peer_id, time.time() + options.expires
-    try:
-        invitation = own_ticket(config, home, keypair.peer_id).grant(
-            keypair, options.role, invited, date=until, uses=options.uses
-        )
-    except BadMessage:
-        who = "its owner" if options.role == "delegate" else "its owner and delegates"
-        raise ConfigError(
-            f"you cannot invite {options.role}s to {config.run_id}", why=f"only {who} can",
-            do=f"ask its owner, {config.access.owner}",
-        ) from None
-    join = join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key))
-    print_line(join, config, options.name)
     people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
     end = time.strftime("%Y-%m-%d %H:%M", time.localtime(until))
     print(f"For {people}, until {end}. The owner of the run withdraws it with:", file=sys.stderr)
-    print(f"swarm remove {invited}", file=sys.stderr)
+    print(f"swarm remove {line.ticket_id}", file=sys.stderr)
     return 0
 
 
 def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
     """Print the join command on stdout, and what else the friend needs on stderr."""
     from swarm.network.wire.maddr import who_can_join
+    from swarm.participant.invitation import with_name
 
-    if name is not None:
-        join += f" {shlex.quote(f'--name={name}')}" if name.startswith("-") else f" --name {shlex.quote(name)}"
+    join = with_name(join, name)
     reads_files = any(source.files and source.hub is None for source in config.named_sources().values())
     data = " --data FOLDER" if reads_files and not config.share_text else ""
     # scripts take the line apart, or add their own options, so they get it without the placeholder

@@ -1,0 +1,48 @@
+"""The command with which a friend joins the run of a home folder, with a new ticket if the run needs one."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+from dataclasses import dataclass
+
+from swarm.config import RunConfig
+from swarm.errors import BadMessage, ConfigError
+from swarm.host.home import Home
+from swarm.network.access.tickets import encode
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import join_command
+from swarm.participant.access_file import own_ticket
+
+
+@dataclass(frozen=True)
+class FriendLine:
+    command: str
+    ticket_id: str | None = None
+    """What `swarm remove` takes to withdraw the ticket; None for an open run"""
+
+
+def friend_line(home: Home, run: RunConfig, *, until: float, role: str = "member", uses: int = 1) -> FriendLine:
+    """`until`: when the ticket expires, in seconds since 1970. Raises ConfigError if this peer may not invite."""
+    if not home.join_maddrs:
+        raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
+    if run.access is None or run.access.join == "open":
+        return FriendLine(join_command(home.join_maddrs, others=home.address_book))
+    keypair, key = Keypair(home.key_bytes()), secrets.token_bytes(32)
+    invited = Keypair(key).peer_id
+    try:
+        invitation = own_ticket(run, home, keypair.peer_id).grant(keypair, role, invited, date=until, uses=uses)
+    except BadMessage:
+        who = "its owner" if role == "delegate" else "its owner and delegates"
+        raise ConfigError(
+            f"you cannot invite {role}s to {run.run_id}", why=f"only {who} can", do=f"ask its owner, {run.access.owner}"
+        ) from None
+    return FriendLine(join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key)), invited)
+
+
+def with_name(command: str, name: str | None) -> str:
+    """The join command with a name for the friend's peer."""
+    if name is None:
+        return command
+    option = [f"--name={name}"] if name.startswith("-") else ["--name", name]
+    return f"{command} {shlex.join(option)}"
