@@ -13,7 +13,9 @@ import yaml
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.session import peer_options
+from swarm.session.option_table import OPTION_HELP, PEER_FIELDS
 from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
+from swarm.session.run_settings import RUN_KEYS
 
 GOOD = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER}"
 OTHER = f"/dns4/peer.example.org/tcp/31338{EXAMPLE_PEER}"
@@ -41,7 +43,7 @@ def test_nothing_said_means_the_defaults_of_peer_config():
 
 
 def test_every_field_is_an_option_with_help_and_the_table_names_no_other():
-    assert sorted(key for options in peer_options._HELP.values() for key in options) == sorted(peer_options._FIELDS)
+    assert sorted(key for options in OPTION_HELP.values() for key in options) == sorted(PEER_FIELDS)
     help_text = peer_options.make_parser().format_help()
     for field in dataclasses.fields(PeerConfig):
         assert f"--{field.name.replace('_', '-')}" in help_text
@@ -324,11 +326,11 @@ def test_a_file_key_for_what_the_swarm_decides_is_answered_as_such(config_file, 
 def test_every_run_setting_is_known_by_its_full_and_its_short_name():
     for field in dataclasses.fields(RunConfig):
         # --name is the peer's, --fragments says which it holds, --data where its text is; the rest are for new runs
-        assert field.name in (*peer_options._RUN_KEYS, "name", "fragments", "data", "model", "share_text")
+        assert field.name in (*RUN_KEYS, "name", "fragments", "data", "model", "share_text")
     for full in ("averaging.tokens_per_round", "train.betas", "data.held_out_percent", "model.revision"):
-        assert peer_options._RUN_KEYS[full] == full
-        assert full.split(".")[1] in peer_options._RUN_KEYS
-    assert not peer_options._RUN_KEYS.keys() & peer_options._FIELDS.keys()
+        assert RUN_KEYS[full] == full
+        assert full.split(".")[1] in RUN_KEYS
+    assert not RUN_KEYS.keys() & PEER_FIELDS.keys()
 
 
 def printed(capsys, argv, environ=None):

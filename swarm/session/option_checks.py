@@ -1,0 +1,136 @@
+"""Checks the options of `swarm peer`: values that are out of range, and options that exclude each other."""
+
+from __future__ import annotations
+
+import re
+
+from swarm.config import PeerConfig
+from swarm.config.hours import parse_hours
+from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS
+from swarm.errors import ConfigError
+from swarm.session.option_table import OPTION_CHOICES
+from swarm.session.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
+from swarm.units import format_bytes, maddr_problem, printable
+
+RUN_ID_PATTERN = r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}"
+EXAMPLE_PEER = "/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
+MIN_MEMORY_BYTES = 750_000_000
+"""the program itself takes that; see host/memory.py"""
+MIN_UPLOAD_BYTES_PER_S = 50_000
+"""a second: a newcomer asks for four chunks of 256 KiB at a time, and waits 30 s for each
+(averaging/sync/download.py)"""
+
+
+def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
+    """Raises ConfigError, whose message names the option and where its value came from."""
+
+    def said(key: str) -> str:
+        flag = f"--{key.replace('_', '-')}"
+        return flag if sources[key] == "flag" else f"{flag} (from {sources[key]})"
+
+    def need(ok: bool, key: str, must: str, *, why: str = "", do: str = "") -> None:
+        if not ok:
+            raise ConfigError(f"{said(key)} {must}", why=why or f"got {getattr(config, key)!r}", do=do)
+
+    for key in ("initial_peers", "run_id"):
+        together = f"cannot be used together with {said('new_swarm')}"
+        why, do = "one starts a run, the other joins one that exists", "leave out one of the two"
+        need(not (config.new_swarm and getattr(config, key)), key, together, why=why, do=do)
+    need(
+        config.ticket is None or not config.new_swarm, "ticket", "is not for --new-swarm",
+        why="whoever starts a run needs no invitation", do="leave it out",
+    )
+    need(
+        config.new_swarm or config.run is None, "run", "is only for --new-swarm",
+        why="a peer that joins or resumes trains what its swarm trains", do="add --new-swarm, or leave out --run",
+    )  # fmt: skip
+    need(
+        config.run is None or config.model is None, "run", f"cannot be used together with {said('model')}",
+        why="a run file names its model and its text", do="leave out one of the two",
+    )
+    need(
+        config.new_swarm or config.model is None, "model", "is only for --new-swarm",
+        why="a peer that joins or resumes trains what its swarm trains", do="add --new-swarm, or leave out --model",
+    )
+    need(
+        config.model is None or config.data is not None, "model", "needs --data", why="it does not say on which text",
+        do="--data FOLDER, or a file with text",
+    )  # fmt: skip
+    need(
+        config.data is None or not config.new_swarm or bool(config.run or config.model) or sources["data"] != "flag",
+        "data", "needs --model or --run", why="the demo run does not read your text",
+        do="--model MODEL names the model that learns it, a folder or hub id",
+    )  # fmt: skip
+    for key in MODEL_OPTIONS:
+        if config.model is not None or getattr(config, key) == getattr(PeerConfig, key):
+            continue
+        is_run_key = key in ALL_RUN_KEYS and key != "lora"
+        if is_run_key and not config.new_swarm:
+            origin = said(key) if sources[key] == "flag" else sources[key].partition(" ")[2]
+            raise decided_by_the_swarm(key, str(getattr(config, key)).removesuffix(".0"), origin=origin)
+        why = "a run file has its own settings for that" if config.run else "it says how a model is trained"
+        do = f"set {ALL_RUN_KEYS[key]} in the run file" if is_run_key and config.run else ""
+        need(False, key, "is only for --model", why=why, do=do)
+    for key in SHARING_OPTIONS:
+        need(
+            config.new_swarm or not getattr(config, key), key, "is only for --new-swarm",
+            why="it is decided once, by the person who starts the run", do="leave it out",
+        )
+    need(config.learning_rate is None or 0 < config.learning_rate <= 1, "learning_rate", "must be over 0 and at most 1")
+    need(config.epochs is None or 0 < config.epochs <= 1000, "epochs", "must be over 0 and at most 1000")
+    for key in ("text_field", "prompt_field"):
+        need(getattr(config, key) != "", key, "must be the name of a column or key")
+    need(
+        config.prompt_field is None or config.prompt_field != config.text_field, "prompt_field",
+        "must differ from --text-field", why=f"both are {config.text_field!r}",
+    )
+    need(
+        config.new_swarm or not config.check, "check", "is only for --new-swarm",
+        why="it tells about a run before it starts", do="add --new-swarm, and --run FILE or --model and --data",
+    )
+    for key, known in OPTION_CHOICES.items():
+        need(getattr(config, key) in known, key, f"must be one of {', '.join(known)}")
+    known_device = re.fullmatch(r"all|auto|cpu|mps|cuda(:[0-9]{1,3})?", config.device)
+    need(known_device is not None, "device", "must be auto, cpu, cuda, cuda:N or mps, or all")
+    need(config.until_tokens is None or config.until_tokens > 0, "until_tokens", "must be over 0")
+    need(0 <= config.threads <= 4096, "threads", "must be 0 (torch decides) to 4096")
+    try:
+        _ = config.fragment_span
+    except ValueError as error:
+        need(
+            False, "fragments", "must be auto or A:B", do="--fragments 0:2 holds the first two",
+            why=f"{error}; into how many the model is cut is decided by the swarm, which of them you hold by you",
+        )  # fmt: skip
+    try:
+        _ = parse_hours(config.hours or "0-24")
+    except ValueError as error:
+        need(False, "hours", "must be hours of the day", why=str(error), do="--hours 22:00-07:00, or 0-7,12:30-14")
+    try:
+        _ = config.page_port
+    except ValueError as error:
+        need(False, "page", "must be on, off, auto, or a port from 1 to 65535", why=str(error))
+    enough = config.max_memory is None or config.max_memory >= MIN_MEMORY_BYTES
+    got = "" if config.max_memory is None else f"got {format_bytes(config.max_memory)}; the program itself needs that"
+    need(enough, "max_memory", f"must be {format_bytes(MIN_MEMORY_BYTES)} or more", why=got)
+    for key, do in (("max_upload", "leave it out for no limit"), ("expected_upload", "write it as 10mbit or 1MB")):
+        need(
+            getattr(config, key) is None or getattr(config, key) >= MIN_UPLOAD_BYTES_PER_S, key,
+            f"must be {format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
+            why="with less, nobody could take over the model's state from this peer", do=do,
+        )
+    need(config.expected_peers is None or 0 < config.expected_peers <= 10_000, "expected_peers", "must be 1 to 10000")
+    need(0 < config.join_timeout_s <= 86_400, "join_timeout_s", "must be over 0 and at most 86400 seconds")
+    hottest = config.max_temperature
+    need(hottest is None or 40 <= hottest <= 120, "max_temperature", "must be 40 to 120 degrees Celsius")
+    need(not config.phone or config.page_port != 0, "phone", "needs the page", why="it is off", do="add --page on")
+    need(config.home.strip() != "", "home", "must be a folder")
+    need(config.data is None or config.data.strip() != "", "data", "must be a folder")
+    name = config.name
+    need(name is None or (0 < len(name) <= 40 and name.isprintable()), "name", "must be 1 to 40 visible characters")
+    known_run_id = config.run_id is None or re.fullmatch(RUN_ID_PATTERN, config.run_id)
+    need(bool(known_run_id), "run_id", "must look like demo-0123456789ab")
+    for key in ("initial_peers", "listen", "announce"):
+        for maddr in getattr(config, key):
+            problem = maddr_problem(maddr, needs_peer_id=key == "initial_peers")
+            example = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER if key == 'initial_peers' else ''}"
+            need(not problem, key, f"has a bad address: {printable(maddr)}", why=problem, do=f"a good one: {example}")
