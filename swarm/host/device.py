@@ -15,6 +15,7 @@ import torch
 from swarm.errors import ConfigError, one_line
 
 CGROUPS = Path("/sys/fs/cgroup")
+OUT_OF_MEMORY_WORDS = ("out of memory", "_ALLOC_FAILED", "can't allocate memory", "Invalid buffer size")
 
 
 def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
@@ -31,6 +32,20 @@ def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
     if problem:
         raise ConfigError(f"--device {name} cannot be used", why=problem, do=do)
     return torch.device(name), f"{_accelerator(torch.device(name))} (--device {name})"
+
+
+def is_single_threaded(device: torch.device) -> bool:
+    """Whether only the training thread may use the device. Metal aborts or hangs when two threads launch kernels or
+    copies (https://github.com/pytorch/pytorch/issues/197805)."""
+    return device.type == "mps"
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether a device has run out of memory. Only CUDA's caching allocator raises torch.OutOfMemoryError; mps, the
+    CPU, cuBLAS and the CUDA runtime raise a plain RuntimeError."""
+    return isinstance(error, torch.OutOfMemoryError) or (
+        isinstance(error, RuntimeError) and any(words in str(error) for words in OUT_OF_MEMORY_WORDS)
+    )
 
 
 def available_bytes() -> int:

@@ -1,0 +1,177 @@
+"""The operators of the stand-in device: each one runs the CPU's kernel on the same memory, and is counted."""
+
+from __future__ import annotations
+
+import ctypes
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+
+from swarm.testing.gpu.meter import meter
+
+CPU = torch.device("cpu")
+DLPACK_DEVICES = {"cuda": 2, "mps": 8}
+VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "is_set_to"}
+WAITS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount"}
+"""the host needs a value, or the size of the result"""
+INDEXING = {"index", "_index_put_impl_"}
+
+_C: Any = torch._C
+_CPU_KEY = _C.DispatchKeySet(_C.DispatchKey.CPU)
+_capsule_pointer = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.py_object, ctypes.c_char_p)(
+    ("PyCapsule_GetPointer", ctypes.pythonapi)
+)
+_libraries: list[Any] = []
+"""kernels are unregistered when their library is collected"""
+
+
+def register_aten() -> None:
+    key, library = meter.kind.upper(), _library("aten")
+    for full_name in _C._dispatch_get_all_op_names():
+        space, _, rest = full_name.partition("::")
+        name, _, overload = rest.partition(".")
+        if space != "aten" or name == "set_" or _C._dispatch_has_kernel_for_dispatch_key(full_name, key):
+            continue
+        is_one_kernel = rest == "copy_" or (name.startswith("_foreach_") and meter.kind == "cuda")
+        if is_one_kernel or _C._dispatch_has_kernel_for_dispatch_key(full_name, "CPU"):
+            operator = getattr(getattr(torch.ops.aten, name), overload or "default")
+            library.impl(operator, _kernel(operator, name), key)
+    library.impl("scaled_dot_product_attention", _attention, f"Autograd{key}")
+
+
+def register_custom(space: str, names: Sequence[str]) -> None:
+    """Run these operators of another library with their kernels for the CPU, each as one launch."""
+    library = _library(space)
+    for name in names:
+        library.impl(name, _kernel(getattr(getattr(torch.ops, space), name).default, name), meter.kind.upper())
+
+
+def _library(space: str) -> Any:
+    _libraries.append(torch.library.Library(space, "IMPL"))  # type: ignore[no-untyped-call]
+    return _libraries[-1]
+
+
+def _kernel(operator: Any, name: str) -> Callable[..., Any]:
+    if name in VIEWS:
+        return lambda *args, **kwargs: operator.redispatch(_CPU_KEY, *args, **kwargs)
+    takes_numbers = _C._should_allow_numbers_as_tensors(name)
+    wants_tensor = [str(argument.type) == "Tensor" and not takes_numbers for argument in operator._schema.arguments]
+
+    def run(*args: Any, **kwargs: Any) -> Any:
+        call = _Call(args)
+        with _C._DisableTorchDispatch(), _C.DisableTorchFunction(), _C._AutoDispatchBelowADInplaceOrView():
+            lowered = [  # torch unwraps numbers on their way to a Python kernel
+                torch.tensor(one) if wanted and isinstance(one, (int, float)) else _map(call.lower, one)
+                for one, wanted in zip(args, wants_tensor, strict=False)
+            ]
+            options = {key: _map(call.lower, value) for key, value in kwargs.items()}
+            if call.has_host_operand and name != "copy_" and (name not in INDEXING or args[0].is_cpu):
+                raise RuntimeError(f"Expected all tensors to be on the same device, but found {meter.kind}:0 and cpu "
+                                   f"({operator})")
+            if name.startswith("empty"):
+                return call.lift(operator(*lowered, **options))
+            if _waits(name, args, kwargs):
+                meter.count_wait()
+            with meter.launching():
+                result = _map(call.lift, _compute(operator, name, lowered, options))
+            meter.count_launch(name, call.num_bytes)
+            return result
+
+    return run
+
+
+def _compute(operator: Any, name: str, args: list[Any], options: dict[str, Any]) -> Any:
+    """The CPU's kernel. Only CUDA's softmax converts between float16 and fp32 by itself."""
+    if name in ("_softmax", "_log_softmax") and args[2]:
+        return operator(args[0].float(), args[1], False, **options)
+    if name.endswith("softmax_backward_data") and args[0].dtype != args[3]:
+        return operator(*args[:3], args[0].dtype, **options).to(args[3])
+    return operator(*args, **options)
+
+
+def _waits(name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+    if name == "copy_":
+        return bool(args[0].is_cpu != args[1].is_cpu and args[2:] != (True,))
+    if name in INDEXING:
+        return any(index is not None and (index.dtype == torch.bool or index.is_cpu) for index in args[1])
+    return name in WAITS or (name == "repeat_interleave" and kwargs.get("output_size") is None)
+
+
+class _Call:
+    """Turns the operands of one call into CPU tensors with the same memory, and its results back."""
+
+    def __init__(self, args: Sequence[Any]) -> None:
+        self._args = args
+        self._operands: dict[int, tuple[torch.Tensor, torch.Tensor]] = {}
+        self.has_host_operand, self.num_bytes = False, 0
+
+    def lower(self, value: Any) -> Any:
+        if isinstance(value, torch.device):
+            return CPU
+        if not isinstance(value, torch.Tensor):
+            return value
+        if value.is_cpu:
+            self.has_host_operand |= value.dim() > 0
+            return value
+        alias = _on_host(value) if value.numel() else torch.empty(value.shape, dtype=value.dtype, device=CPU)
+        self._operands[id(alias)] = alias, value
+        self.num_bytes += min(alias.nbytes, alias.untyped_storage().nbytes())
+        return alias
+
+    def lift(self, value: Any) -> Any:
+        if not isinstance(value, torch.Tensor) or any(value is one for one in self._args):
+            return value
+        if id(value) not in self._operands:
+            self.num_bytes += value.nbytes
+            return _on_device(value)
+        _, operand = self._operands[id(value)]
+        if value.shape != operand.shape:  # an empty `out` was resized
+            operand.data = _on_device(value)
+        return operand
+
+
+def _map(function: Callable[[Any], Any], value: Any) -> Any:
+    return type(value)(_map(function, one) for one in value) if type(value) in (list, tuple) else function(value)
+
+
+def _on_device(values: torch.Tensor) -> torch.Tensor:
+    """The same memory as a tensor on the device: a DLPack capsule whose device is overwritten."""
+    if meter.kind == "mps" and values.dtype == torch.float64:
+        raise TypeError("Cannot convert a MPS Tensor to float64 dtype as the MPS framework doesn't support float64.")
+    storage = values.untyped_storage()
+    weakref.finalize(storage, meter.free, meter.allocate(storage.nbytes())).atexit = False
+    capsule = _C._to_dlpack(values.detach())
+    device = (ctypes.c_int * 2).from_address(_capsule_pointer(capsule, b"dltensor") + ctypes.sizeof(ctypes.c_void_p))
+    device[0], device[1] = DLPACK_DEVICES[meter.kind], 0
+    result: torch.Tensor = _C._from_dlpack(capsule)
+    return result
+
+
+def _on_host(values: torch.Tensor) -> torch.Tensor:
+    storage = values.untyped_storage()
+    alias = _C._construct_storage_from_data_pointer(storage.data_ptr(), CPU, storage.nbytes())
+    empty = torch.empty(0, dtype=values.dtype, device=CPU)
+    return empty.set_(alias, values.storage_offset(), values.shape, values.stride())
+
+
+def _attention(
+    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, attn_mask: torch.Tensor | None = None,
+    dropout_p: float = 0.0, is_causal: bool = False, *, scale: float | None = None, enable_gqa: bool = False,
+) -> Any:
+    """Fused where the real device has a fused backward. Metal has none, and on CUDA only flash attention takes grouped
+    keys. The fused kernel here leaves out dropout."""
+    if attn_mask is not None and attn_mask.dtype == torch.bool:
+        attn_mask = torch.zeros_like(attn_mask, dtype=query.dtype).masked_fill_(~attn_mask, -torch.inf)
+    if attn_mask is not None and attn_mask.dtype != query.dtype:
+        raise RuntimeError("invalid dtype for bias - should match query's dtype")
+    has_flash = meter.capability >= 8 and query.dtype != torch.float32 and attn_mask is None
+    if meter.kind == "mps" or (key.shape[-3] != query.shape[-3] and not has_flash):
+        with torch.autocast(meter.kind, enabled=False):
+            return torch.ops.aten._scaled_dot_product_attention_math(
+                query, key, value, attn_mask, dropout_p, is_causal, scale=scale, enable_gqa=enable_gqa
+            )[0]
+    return torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(
+        query, key, value, 0.0, is_causal, attn_mask=attn_mask, scale=scale
+    )[0]

@@ -1,0 +1,25 @@
+"""Tests on the stand-in GPU (swarm/testing/gpu). A process either has the device or not, so these files are collected
+only in a process that has it, which tests/test_on_gpu.py starts. To run some of them:
+
+    python -m swarm.testing.gpu python -m pytest tests/gpu -k memory
+    python -m swarm.testing.gpu --kind mps python -m pytest tests/gpu/apple
+"""
+
+import gc
+
+import pytest
+
+from swarm.testing.gpu.launch import active
+
+collect_ignore_glob = {"cuda": ["apple/*"], "mps": ["test_*"], None: ["*"]}[active() and active().kind]
+
+
+@pytest.fixture
+def meter():
+    """The device's counters, without garbage of earlier tests. Changes to its memory or capability are undone."""
+    from swarm.testing.gpu.meter import meter
+
+    gc.collect()
+    before = meter.total_bytes, meter.fraction, meter.capability
+    yield meter
+    meter.total_bytes, meter.fraction, meter.capability = before
