@@ -23,6 +23,12 @@ class LoraConfig:
     blocks"""
     base: str = "nf4"
     """Format of the frozen matrices: `nf4` (4.25 bits per weight), `bf16` or `fp32`"""
+    expert_rank: int | None = None
+    """Rank of the adapter of each expert in a mixture of experts; 0: none. Default, from format 3 on: the peer that
+    starts the run fills in `rank` divided by the number of experts that a token uses"""
+    tokens: list[int] | None = None
+    """Ids of tokens whose rows in the embedding and the head are trained too. Default, from format 3 on: the peer that
+    starts the run fills in the markers and added tokens that the run uses and the model has never learnt"""
 
     def __post_init__(self) -> None:
         _need(1 <= self.rank <= 1024, "rank must be 1 to 1024")
@@ -32,6 +38,10 @@ class LoraConfig:
         named = all(re.fullmatch(r"[A-Za-z0-9_]{1,64}", name) for name in self.targets)
         _need(named, "targets must be names of layers, such as q_proj", f"got {short_repr(self.targets)}")
         _need(len(set(self.targets)) == len(self.targets), "targets has a name twice")
+        _need(0 <= (self.expert_rank or 0) <= 1024, "expert_rank must be 0 to 1024")
+        tokens = self.tokens or []
+        are_ids = len(set(tokens)) == len(tokens) and all(token >= 0 for token in tokens)
+        _need(are_ids, "tokens must be token ids, each once", f"got {short_repr(tokens)}")
 
 
 def _need(ok: bool, what: str, why: str = "") -> None:

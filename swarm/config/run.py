@@ -28,6 +28,7 @@ from swarm.units import is_path
 
 MAX_RUN_CONFIG_BYTES = 8_000
 """a run config travels in one DHT record, and records over 10 kB break the DHT"""
+MAX_EXTRAS_BYTES = 2**34
 
 SPOKEN_FORMATS = (1, 3)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
@@ -159,6 +160,7 @@ LATER_AVERAGING = (
 CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
 OMITTED_IF_EMPTY = (
     "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
+    "extras_digest", "extras_bytes",
 )
 
 
@@ -220,6 +222,11 @@ class RunConfig:
     text_digest: str = ""
     """SHA-256 of the list of shared files and their chunks, with `share_text`. Filled in by the peer that starts the
     run"""
+    extras_digest: str = ""
+    """SHA-256 of what a model from a folder has beside its language model's weights: buffers, towers and processor
+    files. Peers that join receive them. Filled in by the peer that starts the run"""
+    extras_bytes: int = 0
+    """Size of those. Filled in by the peer that starts the run"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -304,6 +311,8 @@ def canonical_json(run: RunConfig) -> bytes:
                 del document[name]
         if run.model.lora is None:
             del document["model"]["lora"]
+        else:
+            document["model"]["lora"] = {key: one for key, one in document["model"]["lora"].items() if one is not None}
         json.dumps(document, ensure_ascii=False).encode()  # half a surrogate pair is no text, though ASCII spells it
         return json.dumps(document, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
@@ -432,6 +441,8 @@ def _check_run(run: RunConfig) -> None:
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", f"the format is {run.format}")
     need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
+    need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")
+    need(0 <= run.extras_bytes <= MAX_EXTRAS_BYTES, f"extras_bytes must be 0 to {MAX_EXTRAS_BYTES}")
     size = len(canonical_json(run))
     room = MAX_RUN_CONFIG_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
     why = f"{size} > {room} bytes"
