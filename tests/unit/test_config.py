@@ -85,6 +85,7 @@ def test_the_hash_of_a_known_config_never_changes():
     assert document.pop("access") is None and document.pop("nonce") == document.pop("tokenizer_digest") == ""
     assert document["data"].pop("all_files") is False
     assert (document.pop("share_text"), document.pop("text_digest")) == (False, "")
+    assert (document.pop("extras_digest"), document.pop("extras_bytes")) == ("", 0)
     for key in LATER_TRAIN:
         del document["train"][key]
     for key in LATER_AVERAGING:
@@ -456,3 +457,13 @@ def test_access_that_cannot_be_is_refused(access, said):
     with pytest.raises(ConfigError) as caught:
         run_from_dict({**SMALLEST, "access": access}, origin="test")
     assert said in str(caught.value)
+
+
+def test_adapters_without_the_later_keys_are_hashed_as_released():
+    def hashed(**lora):
+        run = run_from_dict({**SMALLEST, "model": {"source": "a/b", "lora": lora}}, origin="test")
+        return json.loads(canonical_json(run))["model"]["lora"]
+
+    released = {"rank": 16, "alpha": 32.0, "targets": [], "base": "nf4"}
+    assert hashed() == released
+    assert hashed(expert_rank=0, tokens=[]) == {**released, "expert_rank": 0, "tokens": []}
