@@ -54,6 +54,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--dying", nargs="+", type=float, default=list(DYING), metavar="P", help="percent that die in the round"
     )
     parser.add_argument("--seeds", type=int, default=1, help="how often, with other deaths (1)")
+    parser.add_argument("--format", type=int, default=1, choices=(1, 2), help="of the run (1)")
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -62,14 +63,14 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         raise ConfigError("--peers must be at least 2, --seeds 1, --dying under 50", do="leave them out or change them")
     torch.set_num_threads(1)
     counts = sorted({min(count, QUICK_PEERS) for count in options.peers}) if options.quick else options.peers
-    usual = Crowd(policy.MAX_MEMBERS, dying=0.0, seed=0).play()
+    usual = Crowd(policy.MAX_MEMBERS, dying=0.0, seed=0, format=options.format).play()
     rows = []
     for count in counts:
         for percent in options.dying:
             began = time.monotonic()
             runs = []
             for seed in range(1 if options.quick else options.seeds):
-                figures = Crowd(count, dying=percent / 100, seed=seed).play()
+                figures = Crowd(count, dying=percent / 100, seed=seed, format=options.format).play()
                 runs.append(figures | {name: figures[name] / usual[name] for name in ("sent_mean", "sent_most")})
             row = {"peers": count, "dying_percent": percent, "seconds": round(time.monotonic() - began, 1)}
             rows.append(row | tables.spreads(runs))
@@ -78,7 +79,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 class Crowd:
-    def __init__(self, count: int, *, dying: float, seed: int) -> None:
+    def __init__(self, count: int, *, dying: float, seed: int, format: int = 1) -> None:
+        self._format = format
         self._count, self._dice = count, random.Random(seed)
         self._dying = {number for number in range(1, count) if self._dice.random() < dying}  # not who opens
         self._seed, self._sent = seed, Counter[str]()
@@ -93,6 +95,7 @@ class Crowd:
         run = RunConfig(
             name="crowd", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
             train=TrainConfig(total_tokens=10**12), averaging=AveragingConfig(tokens_per_round=10**9),
+            format=self._format,
         )
         world = World(run, LAYOUT, seed=self._seed, delay_s=0.04)
         torch.manual_seed(self._seed)

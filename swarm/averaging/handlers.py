@@ -22,6 +22,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Contact
 
 CATCH_UP_S = 5.0
 """an invited peer that is behind has this long to catch up before the round goes on without it"""
@@ -131,7 +132,10 @@ class RequestHandlers:
             await self._context.tell(opening.opener, "coming", header, b"", COMING_S)
 
     async def _take_part(self, fragment: FragmentAverager, invitation: Invitation, link: Link) -> dict[str, Any]:
-        opening = invitation.opening
+        opening, directory, opener = invitation.opening, self._context.directory, link.peer_id
+        if opener not in directory.alive():  # in a crowd no peer knows all others, and only holders may open rounds
+            directory.hear_of([Contact(peer_id=opener, maddrs=[])], source=opener)
+            await directory.exchange_status(opener)
         if fragment.ledger.state.version < opening.version - 1:
             with contextlib.suppress(asyncio.TimeoutError, NetworkError):
                 await asyncio.wait_for(fragment.applier.catch_up(link.peer_id), min(CATCH_UP_S, opening.push_s / 2))
@@ -141,7 +145,6 @@ class RequestHandlers:
         reason = fragment.rounds.member.refuse_reason(opening)
         if reason is not None:
             raise PeerRefused(reason)
-        directory, opener = self._context.directory, link.peer_id
         directory.hear_of([c for c in invitation.contacts if c.peer_id in opening.members], source=opener)
         if self._introducing is None or self._introducing.done():  # one at a time, or openings could flood the DHT
             self._introducing = self._context.spawn(directory.contact_by_id(opening.members, source=opener))

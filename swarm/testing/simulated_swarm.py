@@ -234,7 +234,9 @@ class Peer:
     async def exchange_status(self, peer_id: str) -> None:
         await asyncio.sleep(self.world.delay_s)
         if self.world.can_talk(self.id, peer_id):
-            self.world.peers[peer_id].hear(self.id, self.status())
+            other = self.world.peers[peer_id]
+            other.hear(self.id, self.status())
+            self.hear(peer_id, other.status())
 
     def maddrs(self, peer_id: str) -> list[str]:
         return ["/ip4/127.0.0.1/tcp/1"]

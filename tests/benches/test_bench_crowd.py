@@ -23,6 +23,14 @@ def test_all_are_in_it_and_come_to_one_truth() -> None:
     assert figures["sent_most"] >= figures["sent_mean"] > 0 and figures["round_s"] > 0
 
 
+@pytest.mark.parametrize("format", [1, 2])
+def test_members_that_do_not_know_the_opener_take_part(format: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(crowd, "KNOWN", 12)
+    figures = crowd.Crowd(20, dying=0.0, seed=0, format=format).play()
+    assert figures["contributors"] >= 10 and figures["truths"] == 1
+    assert figures["behind"] == figures["lost_tokens"] == 0
+
+
 @pytest.mark.parametrize("seed", range(3))
 def test_who_dies_takes_nobody_along(seed: int) -> None:
     figures = crowd.Crowd(20, dying=0.2, seed=seed).play()
