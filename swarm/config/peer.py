@@ -12,6 +12,8 @@ MODEL_OPTIONS = (
 """Options that only have a meaning together with `model`."""
 SHARING_OPTIONS = ("private", "share_text", "all_files")
 """Options that say who can join a new run, and which files they may get to see."""
+TRACKERS = ("tensorboard", "wandb")
+"""Values of `report_to`, which are also the names of their packages."""
 
 
 @dataclass(frozen=True)
@@ -120,6 +122,8 @@ class PeerConfig:
     """Column or key that holds the prompt; only with `model`"""
     all_files: bool = False
     """The new run also reads what folders leave out: credentials, ignored files, dependencies and outside links"""
+    report_to: list[str] = field(default_factory=list)
+    """Experiment trackers that receive this peer's metrics: `tensorboard`, `wandb`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

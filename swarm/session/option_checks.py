@@ -6,7 +6,7 @@ import re
 
 from swarm.config import PeerConfig
 from swarm.config.hours import parse_hours
-from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS
+from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS, TRACKERS
 from swarm.errors import ConfigError
 from swarm.session.option_table import OPTION_CHOICES
 from swarm.session.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
@@ -90,6 +90,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     )
     for key, known in OPTION_CHOICES.items():
         need(getattr(config, key) in known, key, f"must be one of {', '.join(known)}")
+    need(set(config.report_to) <= set(TRACKERS), "report_to", f"must be {' or '.join(TRACKERS)}")
     known_device = re.fullmatch(r"all|auto|cpu|mps|cuda(:[0-9]{1,3})?", config.device)
     need(known_device is not None, "device", "must be auto, cpu, cuda, cuda:N or mps, or all")
     need(config.until_tokens is None or config.until_tokens > 0, "until_tokens", "must be over 0")

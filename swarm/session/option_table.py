@@ -74,6 +74,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "page": ("PORT", "page for browsers on this machine: on, off, a port, or auto: on, but with --ui json"),
         "phone": ("", "show the page in your home network, too, under a secret link"),
         "ui": ("KIND", "auto (live on a terminal, else plain), plain, live or json"),
+        "report_to": ("NAME", "also write loss and speed to tensorboard (in the run's folder) or wandb"),
         "no_validation": ("", "do not measure the model on held-out text, show its samples, or keep its best state"),
         "verbose": ("", "every round, and the traceback of an error"),
     },
