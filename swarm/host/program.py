@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from swarm.errors import SwarmError, did_you_mean
+from swarm.host.huge_pages import use_huge_pages
 from swarm.host.pasted import plain_addresses, plain_arguments
 
 PRIVATE = {
@@ -121,6 +122,7 @@ def quiet_libraries(verbose: bool) -> None:
     if not (verbose or sys.warnoptions):
         warnings.simplefilter("ignore")  # of each other, such as hivemind's use of what torch 2.14 calls deprecated
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+    use_huge_pages()
     os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")
     for name, value in PRIVATE.items():
         os.environ.setdefault(name, value)
