@@ -72,7 +72,7 @@ class PeerConfig:
     announce: list[str] = field(default_factory=list)
     """Multiaddresses to tell others, if they differ from `listen` (port forwarding)"""
     no_introductions: bool = False
-    """Do not tell peers behind routers each other's addresses"""
+    """Do not introduce peers behind routers to each other, and do not forward their links"""
     until_tokens: int | None = None
     """Leave cleanly once the swarm has trained this many tokens"""
     hours: str | None = None
@@ -124,6 +124,8 @@ class PeerConfig:
     """The new run also reads what folders leave out: credentials, ignored files, dependencies and outside links"""
     report_to: list[str] = field(default_factory=list)
     """Experiment trackers that receive this peer's metrics: `tensorboard`, `wandb`"""
+    rendezvous: list[str] = field(default_factory=list)
+    """Addresses of rendezvous peers through which others reach this one. Default: those in the join command"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

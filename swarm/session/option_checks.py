@@ -8,7 +8,7 @@ from swarm.config import PeerConfig
 from swarm.config.hours import parse_hours
 from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS, TRACKERS
 from swarm.errors import ConfigError
-from swarm.session.option_table import OPTION_CHOICES
+from swarm.session.option_table import OPTION_CHOICES, PEER_LISTS
 from swarm.session.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
 from swarm.units import format_bytes, maddr_problem, printable
 
@@ -130,8 +130,13 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(name is None or (0 < len(name) <= 40 and name.isprintable()), "name", "must be 1 to 40 visible characters")
     known_run_id = config.run_id is None or re.fullmatch(RUN_ID_PATTERN, config.run_id)
     need(bool(known_run_id), "run_id", "must look like demo-0123456789ab")
-    for key in ("initial_peers", "listen", "announce"):
+    for maddr in config.rendezvous:
+        need(
+            "/p2p-circuit" not in maddr, "rendezvous", "must be the address of the rendezvous peer itself",
+            why="this address leads to another peer through it", do="give it to --initial-peers to join that peer",
+        )
+    for key in (*PEER_LISTS, "listen", "announce"):
         for maddr in getattr(config, key):
-            problem = maddr_problem(maddr, needs_peer_id=key == "initial_peers")
-            example = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER if key == 'initial_peers' else ''}"
+            problem = maddr_problem(maddr, needs_peer_id=key in PEER_LISTS)
+            example = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER if key in PEER_LISTS else ''}"
             need(not problem, key, f"has a bad address: {printable(maddr)}", why=problem, do=f"a good one: {example}")

@@ -10,6 +10,7 @@ from swarm.config import PeerConfig
 from swarm.units import parse_bytes, parse_count, parse_number, parse_rate
 
 _MADDR = "MADDR"
+PEER_LISTS = ("initial_peers", "rendezvous")
 LIMITS_HELP = {
     "hours": ("HOURS", "when to take part, such as 22:00-07:00; else it pauses"),
     "max_upload": ("RATE", "what to send a second at most, such as 1MB or 8mbit"),
@@ -48,7 +49,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
     "this machine": {
         "home": ("DIR", "the only folder this program writes to: identity, checkpoints, addresses"),
         "name": ("TEXT", "what others see; it is remembered (default: two words made from the peer id)"),
-        "role": ("ROLE", "trainer, or rendezvous: a stable peer that others join through and that trains nothing"),
+        "role": ("ROLE", "trainer, or rendezvous: connects other peers, trains nothing, and needs no run"),
         "device": ("DEVICE", "auto, cpu, cuda, cuda:N, mps, or all: one peer for each GPU"),
         "fragments": ("A:B", "which fragments of the model to hold: those from A to before B, counted from 0, or auto"),
         "weights": ("KIND", "fp32, bf16 (3 bytes a weight, and half the gradients), or auto: fp32 where that fits"),
@@ -67,7 +68,8 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "listen": (_MADDR, "addresses to listen on (default: a free TCP port, kept for the next start)"),
         "announce": (_MADDR, "addresses to tell others, where they differ, as with port forwarding"),
         "open_port": ("", "ask your router to forward the port while this peer runs (UPnP)"),
-        "no_introductions": ("", "do not help peers behind closed routers to find each other"),
+        "rendezvous": (_MADDR, "a rendezvous peer through which friends reach you if your router lets nobody in"),
+        "no_introductions": ("", "do not introduce peers behind routers to each other, or forward their links"),
     },
     "limits (swarm limits changes them while the peer runs)": LIMITS_HELP,
     "what you see": {

@@ -26,7 +26,7 @@ from swarm.host.program import command_name, typos
 from swarm.session.option_checks import EXAMPLE_PEER as EXAMPLE_PEER
 from swarm.session.option_checks import check_peer_options
 from swarm.session.option_table import LIMITS_HELP as LIMITS_HELP
-from swarm.session.option_table import OPTION_ALIASES, OPTION_HELP, OPTION_READERS, PEER_FIELDS
+from swarm.session.option_table import OPTION_ALIASES, OPTION_HELP, OPTION_READERS, PEER_FIELDS, PEER_LISTS
 from swarm.session.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_run_settings
 from swarm.version import VERSION
 
@@ -41,7 +41,8 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str]) -> PeerCo
     values = {key: getattr(given, key) for key in PEER_FIELDS}
     for key in filter(_is_list, PEER_FIELDS):
         values[key] = [part.strip() for item in values[key] for part in item.split(",") if part.strip()]
-    values["initial_peers"] = plain_addresses(values["initial_peers"])
+    for key in PEER_LISTS:
+        values[key] = plain_addresses(values[key])
     values["ticket"] = values["ticket"] and plain_word(values["ticket"])
     config = PeerConfig(**values)
     if given.print_config:  # before the check: whoever looks for a mistake wants to see where each value comes from
