@@ -37,14 +37,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
     from swarm.host.saved_run import saved_run
-    from swarm.participant.invitation import friend_line
+    from swarm.participant.invitation import invite_line
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     home = Home.open(options.home, exclusive=False)
     config = saved_run(home, options.run_id)
     until = time.time() + options.expires
-    line = friend_line(home, config, until=until, role=options.role, uses=options.uses)
+    line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
     print_line(line.command, config, options.name)
     if line.ticket_id is None:
         print("This run is open: everybody who has the line can join, and pass it on.", file=sys.stderr)

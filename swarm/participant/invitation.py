@@ -22,7 +22,7 @@ class FriendLine:
     """What `swarm remove` takes to withdraw the ticket; None for an open run"""
 
 
-def friend_line(home: Home, run: RunConfig, *, until: float, role: str = "member", uses: int = 1) -> FriendLine:
+def invite_line(home: Home, run: RunConfig, *, until: float, role: str = "member", uses: int = 1) -> FriendLine:
     """`until`: when the ticket expires, in seconds since 1970. Raises ConfigError if this peer may not invite."""
     if not home.join_maddrs:
         raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
