@@ -33,11 +33,19 @@ def plain_forward(block: nn.Module, *args: Any, **kwargs: Any) -> Any:
 
 def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forward) -> None:
     """Use recomputation for all blocks that this model, or a stage's model, holds. A second call changes nothing."""
-    train_blocks_with(model, functools.partial(_checkpointed, forward))
+    train_blocks_with(model, forward, recompute=True)
 
 
-def train_blocks_with(model: PreTrainedModel, forward: BlockForward) -> None:
+def is_compiled(model: nn.Module) -> bool:
+    """Whether the blocks learn with another forward than their own, which is fast only for inputs of one shape."""
+    return bool(getattr(model, "_has_compiled_blocks", False))
+
+
+def train_blocks_with(model: PreTrainedModel, forward: BlockForward, *, recompute: bool = False) -> None:
     """Compute the blocks with `forward` whenever they learn."""
+    vars(model).setdefault("_has_compiled_blocks", forward is not plain_forward)
+    if recompute:
+        forward = functools.partial(_checkpointed, forward)
     prefix, _ = find_blocks(model)
     blocks: Any = model.get_submodule(prefix)
     for block in blocks:

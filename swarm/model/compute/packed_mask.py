@@ -7,7 +7,8 @@ another way gets the same result from the mask's values.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import functools
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -16,6 +17,9 @@ from torch.nn.functional import scaled_dot_product_attention
 LONG_ROW = 512
 MEAN_TEXT, GPU_MEAN_TEXT = 32, 512
 """tokens that texts must have on average, or the many calls cost more than they save"""
+
+Attend = Callable[[Sequence[torch.Tensor], dict[str, Any]], torch.Tensor]
+"""(queries, keys and values; the other options of `scaled_dot_product_attention`) -> its result"""
 
 
 def with_texts(mask: torch.Tensor, segments: Sequence[Sequence[tuple[int, int]]]) -> torch.Tensor:
@@ -29,8 +33,13 @@ def with_texts(mask: torch.Tensor, segments: Sequence[Sequence[tuple[int, int]]]
     rows, _, _, length = mask.shape
     if length < LONG_ROW or rows * length < len(texts) * (MEAN_TEXT if mask.is_cpu else GPU_MEAN_TEXT):
         return mask
+    return with_attention(mask, functools.partial(_attend, texts))
+
+
+def with_attention(mask: torch.Tensor, attend: Attend) -> torch.Tensor:
+    """`mask` as a `PackedMask`. `attend` must give the same result as attention under the mask."""
     packed = mask.as_subclass(PackedMask)
-    packed.texts = texts
+    packed.attend = attend
     return packed
 
 
@@ -39,20 +48,19 @@ def without_texts(value: Any) -> Any:
 
 
 class PackedMask(torch.Tensor):
-    texts: list[tuple[int, int]]
-    """(prefix, length), row after row"""
+    attend: Attend
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         options = dict(kwargs or {})
         with torch._C.DisableTorchFunctionSubclass():  # whatever is made from the mask is a plain tensor
             if func is scaled_dot_product_attention and len(args) == 3 and not options.pop("is_causal", False):
-                return _attend(options.pop("attn_mask").texts, args, options)
+                return options.pop("attn_mask").attend(args, options)
             return func(*args, **(kwargs or {}))
 
 
 def _attend(texts: list[tuple[int, int]], tensors: Sequence[torch.Tensor], options: dict[str, Any]) -> torch.Tensor:
-    """`tensors`: queries, keys and values [rows, heads, length, size]."""
+    """`texts`: (prefix, length), row after row. `tensors`: queries, keys and values [rows, heads, length, size]."""
     lengths, found = [length for _, length in texts], []
     by_text = (torch.split(one.transpose(1, 2).flatten(0, 1), lengths) for one in tensors)
 

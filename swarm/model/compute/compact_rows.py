@@ -1,0 +1,114 @@
+"""The final hidden states at chosen positions of packed rows, computed without the work that they do not depend on.
+
+Each row becomes its prefix tree (token_tree.py), so a shared system prompt is computed once and padding not at all. The
+last block's MLP runs only at the chosen positions. Results and gradients are those of the full rows, up to rounding.
+Pipeline stages compute full rows, since their messages have a fixed shape.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import nn
+
+from swarm.model.compute.segment_attention import Segments
+from swarm.model.compute.token_tree import TokenTree, build_token_tree
+from swarm.model.compute.tree_attention import tree_mask
+from swarm.model.fragments import find_blocks
+from swarm.model.recompute import is_compiled
+
+TREE_FAMILIES = frozenset({
+    "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3", "qwen2",
+    "qwen3", "smollm3", "stablelm", "starcoder2",
+})
+"""families for which the tests show that trees give the same losses and gradients"""
+GPU_LENGTH_MULTIPLE = 8
+"""fused attention on a GPU copies a mask whose rows are not aligned"""
+
+
+def compact_hidden_states(
+    model: Any, tokens: torch.Tensor, segments: Segments | None, positions: torch.Tensor
+) -> torch.Tensor | None:
+    """The final hidden states [positions, width] of a whole model, or None if it must compute the full rows.
+
+    `tokens`: [rows, length]; `positions`: ascending indices into the flattened tokens. Both are on the CPU.
+    """
+    length = tokens.shape[1]
+    if segments is None or not len(positions) or not _are_causal_texts(segments) or not _takes_trees(model, length):
+        return None
+    needed: list[list[int]] = [[] for _ in segments]
+    for position in positions.tolist():
+        needed[position // length].append(position % length)
+    trees = [build_token_tree(*row) for row in zip(tokens.tolist(), segments, needed, strict=True) if row[2]]
+    longest = max(len(tree.ids) for tree in trees)
+    if model.device.type != "cpu":
+        longest = min(length, longest + -longest % GPU_LENGTH_MULTIPLE)
+    return _hidden_states(model, trees, longest)
+
+
+def _hidden_states(model: Any, trees: list[TokenTree], length: int) -> torch.Tensor:
+    def on_device(values: list[Any]) -> torch.Tensor:
+        return torch.tensor(values).to(model.device, non_blocking=True)
+
+    padded = [tree.padded(length) for tree in trees]
+    ids, depths, ends = on_device([[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")])
+    inputs = {}
+    if not all(tree.is_chain for tree in trees):
+        inputs = {"attention_mask": tree_mask(padded, ends, model.dtype), "position_ids": depths}
+    nodes = [row * length + node for row, tree in enumerate(trees) for node in tree.nodes]
+    block = model.get_submodule(find_blocks(model)[0])[-1]
+    # a block that is recomputed would run again in the backward pass, without the hooks
+    is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block)
+    with _only_at(block.mlp, on_device(sorted(set(nodes)))) if is_trimmed else nullcontext():
+        hidden: torch.Tensor = model.base_model(input_ids=ids, use_cache=False, **inputs)[0]
+    return hidden.flatten(0, 1).index_select(0, on_device(nodes))
+
+
+@contextmanager
+def _only_at(module: nn.Module, index: torch.Tensor) -> Iterator[None]:
+    """Makes a module that treats each token alone compute these tokens only, and return zeros for the others."""
+    shapes: list[torch.Size] = []
+
+    def select(_: nn.Module, args: tuple[torch.Tensor]) -> torch.Tensor:
+        shapes.append(args[0].shape)
+        return args[0].flatten(0, 1).index_select(0, index)[None]
+
+    def scatter(_: nn.Module, __: Any, output: torch.Tensor) -> torch.Tensor:
+        shape = shapes.pop()
+        return output.new_zeros(shape).flatten(0, 1).index_copy(0, index, output[0]).view(shape)
+
+    with module.register_forward_pre_hook(select), module.register_forward_hook(scatter):
+        yield
+
+
+def _are_causal_texts(segments: Segments) -> bool:
+    """False if a text has a prefix whose tokens see each other. Padding at the end of a row and forks have none."""
+    return all(
+        prefix <= 1 or not length or (prefix == length and index == len(row) - 1)
+        for row in segments for index, (prefix, length) in enumerate(row)
+    )
+
+
+def _takes_trees(model: Any, length: int) -> bool:
+    config = model.config
+    rope = getattr(config, "rope_parameters", None) or {}
+    # these kinds of rotary tables change with the largest position in a batch, once that exceeds their original size
+    is_rescaled = rope.get("rope_type") in ("dynamic", "longrope") and length > rope.get(
+        "original_max_position_embeddings", config.max_position_embeddings
+    )
+    return (
+        config.model_type in TREE_FAMILIES and not is_rescaled and not getattr(config, "alibi", False)
+        and length <= (getattr(config, "sliding_window", None) or length)
+        and not is_compiled(model)  # each new length would be compiled again
+        and not (model.training and _has_dropout(model))  # texts would share its random numbers
+    )
+
+
+def _has_dropout(model: nn.Module) -> bool:
+    return any(
+        isinstance(value, float) and value > 0 and (isinstance(module, nn.Dropout) or "drop" in name)
+        for module in model.modules() for name, value in vars(module).items()
+    )
