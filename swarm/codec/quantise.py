@@ -167,9 +167,7 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
         return values.cpu().numpy().tobytes()
     head, exact = _scales(blocks, num_fine, bits)
     divisor = torch.where(exact != 0, exact, torch.inf)  # a block whose scale was rounded to zero becomes zero
-    data = bytearray(encoded_bytes(num_fine, len(blocks) - num_fine, bits))
-    data[:len(head)] = head
-    body = torch.frombuffer(data, dtype=torch.uint8)[len(head):] if len(blocks) else torch.zeros(0, dtype=torch.uint8)
+    body = torch.empty(encoded_bytes(num_fine, len(blocks) - num_fine, bits) - len(head), dtype=torch.uint8)
     packed = body if values.device == CPU_DEVICE else torch.empty_like(body, device=values.device)
     work = torch.empty(min(_stride_blocks(values.device), len(blocks)), BLOCK_VALUES, device=values.device)
     for span, place, rounding in _strides(len(blocks), num_fine, bits, values.device):
@@ -183,7 +181,7 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
             torch.mul(whole, exact[span], out=decoded.view(-1, BLOCK_VALUES)[span])
     if packed is not body:
         to_host(packed, body)
-    return bytes(data)
+    return b"".join((head, body.numpy().data))
 
 
 def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:

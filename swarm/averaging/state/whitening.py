@@ -21,8 +21,10 @@ from swarm.averaging.state.policy import is_last_round
 from swarm.config import RunConfig
 
 WHITENED_COLUMNS = 512
-"""at most so many are whitened together, so that the time for a value does not grow with the model's width"""
-ROWS_AT_ONCE = 2048
+"""the most columns that are whitened together, so that the time per value does not grow with the model's width"""
+ROWS_AT_ONCE, GRAM_STRIP = 2048, 96
+SPARSE_ASPECT, SAMPLED_ROWS = 8, 61
+"""in a matrix with this many rows for each column, every 61st row is read to see whether most are zero"""
 DAMPING = 0.01
 """added to each squared singular value, as a share of their mean: directions in which nothing was learnt stay small"""
 
@@ -36,23 +38,61 @@ def is_whitened(run: RunConfig, tokens: int, history: ContributorHistory) -> boo
 
 def whitened(layout: FragmentLayout, values: torch.Tensor) -> torch.Tensor:
     """A copy of `values`, fp32 [numel], in which the matrices are whitened."""
-    values = values.clone()
-    for _, matrix in layout.views(values):
-        if matrix.dim() == 2:
-            tall = matrix if matrix.shape[0] >= matrix.shape[1] else matrix.T
-            for columns in tall.tensor_split(math.ceil(tall.shape[1] / WHITENED_COLUMNS), dim=1):
-                _whiten_columns(columns)
-    return values
+    result = values.clone()
+    for (_, source), (_, target) in zip(layout.views(values), layout.views(result), strict=True):
+        if source.dim() != 2:
+            continue
+        # in an embedding, only the rows of tokens that were trained on have changed
+        rows = _changed_rows(source) if source.shape[0] > SPARSE_ASPECT * source.shape[1] else None
+        if rows is not None:
+            changed = source[rows]
+            target[rows] = _whiten_matrix(changed, out=changed.clone())
+        elif source.shape[0] >= source.shape[1]:
+            _whiten_matrix(source, out=target)
+        else:
+            _whiten_matrix(source.T, out=target.T)
+    return result
 
 
-def _whiten_columns(tall: torch.Tensor) -> None:
-    gram = tall.T @ tall
+def _changed_rows(matrix: torch.Tensor) -> torch.Tensor | None:
+    """The indices of the rows that are not zero, or None if most rows are not."""
+    if matrix[::SAMPLED_ROWS].any(dim=1).float().mean() > 0.5:
+        return None
+    return ((matrix.amax(dim=1) != 0) | (matrix.amin(dim=1) != 0)).nonzero()[:, 0]
+
+
+def _whiten_matrix(matrix: torch.Tensor, *, out: torch.Tensor) -> torch.Tensor:
+    """Whitens groups of columns. `out` must be a copy of `matrix`: groups that cannot be whitened are not written."""
+    groups = math.ceil(matrix.shape[1] / WHITENED_COLUMNS)
+    for columns, target in zip(matrix.tensor_split(groups, dim=1), out.tensor_split(groups, dim=1), strict=True):
+        if (transform := _transform(columns)) is not None:
+            torch.mm(columns, transform, out=target)
+    return out
+
+
+def _transform(columns: torch.Tensor) -> torch.Tensor | None:
+    """The square matrix that whitens these columns from the right."""
+    gram = _lower_gram(columns)
     mean = float(gram.diagonal().mean())
     if not torch.finfo(gram.dtype).tiny < mean < math.inf:  # nothing was learnt, or the codec will refuse it
-        return
-    squares, directions = torch.linalg.eigh(gram.double() / mean)  # in fp32 it may not converge at a low rank
-    factors = (squares.clamp_(min=0) + DAMPING).rsqrt()
+        return None
+    gram.div_(mean).diagonal().add_(DAMPING)  # before the decomposition, which converges badly in fp32 at a low rank
+    try:
+        damped, directions = torch.linalg.eigh(gram)
+    except torch.linalg.LinAlgError:  # type: ignore[attr-defined]
+        damped, directions = (part.float() for part in torch.linalg.eigh(gram.double()))
+    squares, factors = damped.clamp_(min=DAMPING) - DAMPING, damped.rsqrt()
     factors *= (squares.sum() / (squares * factors**2).sum()).sqrt()
-    transform = (directions * factors).float() @ directions.T.float()
-    for rows in torch.split(tall, ROWS_AT_ONCE):
-        rows.copy_(rows @ transform)
+    transform: torch.Tensor = (directions * factors) @ directions.T
+    return transform
+
+
+def _lower_gram(columns: torch.Tensor) -> torch.Tensor:
+    """`columns.T @ columns`, with zeros in most places above the diagonal, which `eigh` does not read."""
+    width = columns.shape[1]
+    gram = columns.new_zeros(width, width)
+    for rows in torch.split(columns, ROWS_AT_ONCE):
+        for start in range(0, width, GRAM_STRIP):
+            end = start + GRAM_STRIP
+            gram[start:end, :end].addmm_(rows[:, start:end].T, rows[:, :end])
+    return gram

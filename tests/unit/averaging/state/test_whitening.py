@@ -46,6 +46,31 @@ def test_a_large_matrix_is_whitened_in_groups_of_columns(monkeypatch):
     torch.testing.assert_close(whitened(matrix), torch.cat([whitened(half) for half in matrix.chunk(2, 1)], 1))
 
 
+def in_fp64(tall):
+    left, singular, right = torch.linalg.svd(tall.double(), full_matrices=False)
+    even = singular / (singular**2 + whitening.DAMPING * singular.square().mean()).sqrt()
+    return (left * (even * singular.norm() / even.norm()) @ right).float()
+
+
+@pytest.mark.parametrize("matrix", [
+    drawn(300, 200) * torch.logspace(0, -3, 200), drawn(300, 3) @ drawn(3, 200),
+    drawn(2500, 100) * (torch.arange(2500) % 9 == 1)[:, None], drawn(2500, 100) * (torch.arange(2500) < 20)[:, None],
+], ids=["steep spectrum", "low rank", "sparse rows", "fewer changed rows than columns"])
+@pytest.mark.parametrize("converges", [True, False])
+def test_the_result_is_that_of_an_exact_decomposition(matrix, converges, monkeypatch):
+    eigh = torch.linalg.eigh
+
+    def only_in_fp64(gram):
+        if gram.dtype == torch.float32:
+            raise torch.linalg.LinAlgError("failed to converge")
+        return eigh(gram)
+
+    monkeypatch.setattr(torch.linalg, "eigh", eigh if converges else only_in_fp64)
+    wanted = in_fp64(matrix)
+    for found in (whitened(matrix), whitened(matrix.T.contiguous()).T):
+        assert (found - wanted).norm() < 2e-3 * wanted.norm()
+
+
 def test_tokens_that_were_not_seen_stay_zero():
     embedding = drawn(100, 8)
     embedding[20:] = 0

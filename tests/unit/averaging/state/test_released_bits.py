@@ -1,0 +1,70 @@
+"""What all peers must compute alike has the same bits as in the releases (I1).
+
+The digests were computed by commit 866728e. A change that makes one of these tests fail splits running swarms.
+"""
+
+import hashlib
+
+import pytest
+import torch
+
+from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import initial_state
+from swarm.codec import compress, quantise
+
+BLOCKS, FINE_BLOCKS = 1300, 30
+"""more than two strides of the codec, and an incomplete one"""
+ENCODED = {
+    1: "7ead6f34bf6c3a83",
+    2: "7fb27752a20d7997",
+    3: "f665e0358466d46a",
+    4: "8fba54af6b5079cf",
+    8: "a1901f09319f6e1a",
+    32: "460fd10f86552919",
+}
+STEPPED = {
+    "plain": "a2852475af5b6566",
+    "momentum": "83c47e76799c503f",
+    "sync": "5ff7401a29e2f756",
+}
+MODES = {
+    "plain": {"outer_momentum": 0.0, "outer_learning_rate": 0.7}, "momentum": {"outer_momentum": 0.9},
+    "sync": {"mode": "sync", "bits": 32},
+}
+
+
+def values_of(seed):
+    """From integers and exact operations, so they are the same on every machine. Blocks differ in size, some are 0."""
+    numbers = torch.arange(BLOCKS * 256) + seed
+    mixed = (numbers * numbers % 1_000_003 * 7919 % 2001 - 1000).view(BLOCKS, 256)
+    return (mixed * (torch.arange(BLOCKS) % 17)[:, None]).flatten().float() / 2**24
+
+
+def digest(*parts):
+    return hashlib.sha256(b"".join(parts)).hexdigest()[:16]
+
+
+def encoded_digest(bits):
+    values = values_of(0)
+    data = quantise.quantise_values(values, FINE_BLOCKS, bits)
+    compressed, said = compress.compress_and_dequantise(values, FINE_BLOCKS, bits)
+    decoded = compress.decompress_values(compressed, BLOCKS, FINE_BLOCKS, bits)
+    assert said.equal(decoded)
+    return digest(data, decoded.numpy().tobytes())
+
+
+def stepped_digest(run):
+    state = initial_state(0, values_of(1) * 1024, outer_step.num_buffers(run))
+    for seed in (2, 3, 4):
+        state = outer_step.advance(run, state, {"a": 300, "b": 200}, values_of(seed), torch.ones(BLOCKS * 256))
+    return digest(state.chunk_hashes)
+
+
+@pytest.mark.parametrize("bits", ENCODED)
+def test_values_are_encoded_and_decoded_as_released(bits):
+    assert encoded_digest(bits) == ENCODED[bits]
+
+
+@pytest.mark.parametrize("mode", STEPPED)
+def test_outer_steps_are_as_released(make_run, mode):
+    assert stepped_digest(make_run(**MODES[mode])) == STEPPED[mode]
