@@ -5,6 +5,7 @@
     scripts/bench.py loss       held-out loss by bits on the wire (about 20 minutes)
     scripts/bench.py yardstick  loss and right answers of a list of ideas for averaging, beside one process (hours)
     scripts/bench.py step       tokens a second of an inner step, beside a plain loop or an older commit (minutes)
+    scripts/bench.py throughput DATA   tokens per CPU-second of the default fine-tune, beside TRL (ten minutes)
     scripts/bench.py wan        tokens per second over WAN links, against the same peers with networking off
     scripts/bench.py traffic    bytes a token, against data parallelism in bf16, and the loss that it costs
     scripts/bench.py round      seconds of a round, against what the lines allow
@@ -66,6 +67,7 @@ from benches import (
     yardstick,
 )
 from benches import round as rounds
+from benches.throughput import compare as throughput
 
 from swarm.host.program import guarded, start
 
@@ -74,6 +76,7 @@ BENCHES = {
     for bench in (
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
+        throughput,
     )
 }
 

@@ -40,7 +40,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     if options.quick:
         options.case, options.way, options.turns, options.seconds = ["demo"], ["peer"], 1, 0.0
     with common.workspace() as folder:
-        older = {options.against: ("peer", _unpacked(options.against, folder))} if options.against else {}
+        older = {options.against: ("peer", unpacked(options.against, folder))} if options.against else {}
         rows = []
         for name in options.case:
             case = CASES[name]
@@ -50,7 +50,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     return {"device": options.device, "rows": rows}
 
 
-def _unpacked(commit: str, folder: Path) -> Path:
+def unpacked(commit: str, folder: Path) -> Path:
     packed = subprocess.run(["git", "archive", commit, "swarm", "peers"], cwd=ROOT, capture_output=True)
     if packed.returncode:
         raise ConfigError(f"there is no commit {commit}", why=packed.stderr.decode().strip())

@@ -1,0 +1,120 @@
+"""The inner steps and rounds of a peer with the default settings, as jobs of worker.py.
+
+The package `swarm` may be that of an older commit, so modules are imported by their released names.
+"""
+
+# ruff: noqa: I001 (released names are not files any more, so they would be sorted as third-party modules)
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from benches.throughput.worker import Turns
+from swarm.averaging.state.layout import fragment_layout
+from swarm.config import PeerConfig, RunConfig
+from swarm.data.local_files import LocalFiles
+from swarm.model.fragments import fragments_of
+from swarm.model.skeleton import build_skeleton
+from swarm.network.keys import Keypair
+from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.settings import choose_settings
+from swarm.testing import simulated_swarm
+from swarm.train.holding.held_model import build_held_model
+from swarm.train.life.first_part import plan_part
+from swarm.train.life.text import open_text
+from swarm.train.optim.inner import InnerOptimizer
+
+CPU = torch.device("cpu")
+SETTLE_S, LONGEST_ROUND_S = 3.0, 600
+"""of the simulated clock"""
+
+
+def default_run(model: str, file: str, *, lora: bool) -> RunConfig:
+    return choose_settings(choose_text(file), model, lora=lora, chat=False)[0]
+
+
+def round_tokens(run: RunConfig, peers: int) -> int:
+    """What each of these peers trains between two rounds."""
+    if not getattr(run.averaging, "adaptive", False):
+        return math.ceil(run.averaging.tokens_per_round / peers)
+    from swarm.averaging.state.scaling import LONE_ROUNDS
+
+    return max(run.averaging.tokens_per_round, run.train.total_tokens // LONE_ROUNDS if peers == 1 else 0)
+
+
+def take_steps(turns: Turns, *, model: str, file: str, lora: bool) -> None:
+    run = default_run(model, file, lora=lora)
+    mode = plan_part(run, PeerConfig(), CPU, statuses={}, peer_id="peer").planner.memory_mode
+    held, train = build_held_model(run), run.train
+    mode.prepare_model(held.model)
+    inner = InnerOptimizer(
+        held.model, held.fragments, run, optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences,
+        autocast=mode.autocast,
+    )
+    step_tokens = train.sequence_length * train.batch_sequences
+    with tempfile.TemporaryDirectory() as cache, contextlib.closing(open_text(
+        run, reader="peer", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=print, files=LocalFiles()
+    )) as text:
+        goes_on = turns.ready(
+            length=train.sequence_length, sequences=train.batch_sequences, max_round_s=run.averaging.max_round_s,
+            values=sum(layout.numel for layout in held.layouts.values()),
+            round_steps_alone=round_tokens(run, 1) / step_tokens,
+            round_steps_of_three=round_tokens(run, 3) / step_tokens,
+        )
+        while goes_on:
+            batch = text.next_batch(train.batch_sequences)
+            inner.forward_backward(batch)
+            inner.step(train.learning_rate)
+            padding = sum(length for row in batch.segments or () for prefix, length in row[-1:] if prefix == length)
+            goes_on = turns.done(batch.numel() - padding)
+
+
+def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, most_values: int) -> None:
+    run = default_run(model, file, lora=lora)
+    plan_part(run, PeerConfig(), CPU, statuses={}, peer_id="peer")  # it also sets how the process keeps freed memory
+    fragments = fragments_of(run, build_skeleton(run))
+    fragment = fragments[(len(fragments) - 1) // 2]
+    tensors = list(fragment.tensors)
+    while len(tensors) > 1 and sum(math.prod(tensor.shape) for tensor in tensors) > most_values:
+        tensors.pop()
+    layout = fragment_layout(replace(fragment, index=0, tensors=tuple(tensors)))
+
+    async def story() -> None:
+        world = simulated_swarm.World(run, layout, seed=0)
+        swarm = [simulated_swarm.Peer(world, Keypair(bytes([number + 1]) * 32)) for number in range(peers)]
+        drift = run.train.learning_rate * torch.randn(layout.numel + peers, generator=torch.Generator().manual_seed(0))
+
+        async def one_round() -> None:
+            version = swarm[0].head[0] + 1
+            for number, peer in enumerate(swarm):
+                for name, values in layout.views(drift[number:]):
+                    peer.parameters[name].data.add_(values)
+                peer.averager.trained(round_tokens(run, peers))
+            turns.restart_clock()
+            for _ in range(LONGEST_ROUND_S):
+                if all(peer.head[0] >= version for peer in swarm):
+                    break
+                await asyncio.sleep(1)
+            await asyncio.sleep(SETTLE_S)  # weights are written, and results checked
+            assert all(peer.head[0] == version and peer.rounds()[-1].contributors == peers for peer in swarm)
+
+        for peer in swarm:
+            peer.averager.start()
+            peer.start_beating()
+        await asyncio.sleep(SETTLE_S)
+        await one_round()  # the first has no error feedback, and is not whitened
+        goes_on = turns.ready()
+        while goes_on:
+            await one_round()
+            goes_on = turns.done(peers * layout.numel)
+
+    simulated_swarm.play(story())
+
+
+JOBS = {"steps": take_steps, "rounds": take_rounds}

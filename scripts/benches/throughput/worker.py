@@ -1,0 +1,67 @@
+"""One system of the throughput benchmark, in a process of its own: `worker.py peer|trl`.
+
+It answers each line of JSON with one. A job (an object) is prepared, and answered with facts about it. Then each "next"
+runs one step or round of it, and is answered with its CPU time and its count of tokens or values, until "stop".
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import sys
+import time
+from collections.abc import Sequence
+from typing import Any
+
+
+class Turns:
+    """The worker's end of the conversation."""
+
+    def __init__(self) -> None:
+        self._answers = os.fdopen(os.dup(sys.stdout.fileno()), "w")
+        os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # libraries print
+        self._began = 0.0
+
+    def ask(self, answer: object) -> Any:
+        """Answers the last request, and returns the next one: None at the end of the input."""
+        print(json.dumps(answer), file=self._answers, flush=True)
+        return json.loads(sys.stdin.readline() or "null")
+
+    def ready(self, **facts: float) -> bool:
+        """The job is prepared. Returns whether to take a turn."""
+        goes_on = bool(self.ask(facts) == "next")
+        self.restart_clock()
+        return goes_on
+
+    def restart_clock(self) -> None:
+        self._began = time.process_time()
+
+    def done(self, count: int) -> bool:
+        """A turn is over. Returns whether to take another."""
+        return self.ready(count=count, cpu_s=time.process_time() - self._began)
+
+
+def main(arguments: Sequence[str]) -> int:
+    import torch
+
+    torch.set_num_threads(1)
+    if arguments[0] == "trl":
+        from benches.throughput.trl_steps import JOBS
+    else:
+        from benches.throughput.peer_steps import JOBS
+    turns = Turns()
+    job = json.loads(sys.stdin.readline() or "null")
+    while job is not None:
+        JOBS[job.pop("job")](turns, **job)
+        gc.collect()
+        job = turns.ask(None)
+    return 0
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "trl":
+        sys.exit(main(sys.argv[1:]))
+    from swarm.program import start  # by its released name; it prepares the process as for any command
+
+    start(main)
