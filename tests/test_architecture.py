@@ -23,7 +23,7 @@ LAYERS = [
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
     "averaging": ["state", "commits", "reduce", "round", "sync", "spares"],
-    "data": ["base", "text", "examples", "files", "shared", "sources", "stream"],
+    "data": ["base", "text", "examples", "files", "shared", "sources", "stream", "rewards"],
     "participant": ["text"],
     "train": ["optim", "storage", "holding", "loop"],
 }

@@ -36,15 +36,24 @@ FORMATS = {
     "p3": TextFormat(TASK_COLUMNS),  # https://arxiv.org/abs/2110.08207
     "natural-instructions": TextFormat(TASK_COLUMNS, definition="definition", row_id="id"),  # arxiv.org/abs/2204.07705
     "cot": TextFormat(TASK_COLUMNS),
-    "chat": TextFormat(),  # its columns are in data/text/chat_rows.py
+    "chat": TextFormat(),  # its columns are in data/text/chat_columns.py
+    "pairs": TextFormat(),  # these two are in data/text/post_training_rows.py
+    "prompts": TextFormat(),
 }
 """What `sources.NAME.format` may be. To add a format, add a line: its rows are then read from .jsonl, .jsonl.zst and
 .parquet files and from data sets on the Hugging Face hub. If it also has .json files of its own structure, add a
 function that reads them to `JSON_READERS` in data/files/task_files.py. Name the format in `SourceConfig.format` below,
 which the manual shows."""
-CAUSAL_OBJECTIVES = ("causal", "answers")
-OBJECTIVES = (*CAUSAL_OBJECTIVES, "prefix", "ul2", "ul2r")
-MAX_SHOTS = 64
+CHAT_FORMATS = ("chat", "pairs", "prompts")
+POST_TRAINING_FORMATS = {"dpo": "pairs", "grpo": "prompts"}
+"""objective -> the format of its sources"""
+CAUSAL_OBJECTIVES = ("causal", "answers", *POST_TRAINING_FORMATS)
+OBJECTIVES = ("causal", "answers", "prefix", "ul2", "ul2r")
+"""those whose loss is the cross-entropy"""
+MAX_SHOTS, MAX_GROUP_SIZE = 64, 256
+BUILTIN_REWARDS = ("exact", "number", "regex", "json")
+REWARD_FILE = re.compile(r"[^\x00-\x1f]+\.py:[A-Za-z_]\w*")
+REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
 
 
 @dataclass(frozen=True)
@@ -80,8 +89,9 @@ class SourceConfig:
     format: str = "text"
     """What the rows or files hold: `text`; `p3` (tasks with `inputs` and `targets`); `natural-instructions` (the folder
     of its repository, or rows with `definition`, `inputs` and `targets`); `cot` (chains of thought: rows with
-    `inputs` and `targets`, or a JSON file of subject and text); or `chat` (chats, instructions, or prompts with their
-    completions). Default: found from the columns when the run is started"""
+    `inputs` and `targets`, or a JSON file of subject and text); `chat` (chats, instructions, or prompts with their
+    completions); `pairs` or `prompts` (for `dpo` and `grpo`). Default: found from the columns
+    when the run is started"""
     stdlib: bool = False
     """Train on the Python standard library and its documentation; only with `format: text`"""
     files: list[str] = field(default_factory=list)
@@ -123,10 +133,21 @@ class PhaseConfig:
     """Length in tokens of the whole swarm, so that all peers change phase together. The last phase may leave it out and
     then lasts until `train.total_tokens`"""
     objective: str = "causal"
-    """What the model learns from the text: `causal`, `answers`, `prefix`, `ul2` or `ul2r`. Of chats it learns only the
-    answers, with `causal` or `answers`"""
+    """What the model learns from the text: `causal`, `answers`, `prefix`, `ul2`, `ul2r`, or `dpo` or
+    `grpo`. Of chats it learns only the answers, with `causal` or `answers`"""
     mixture: dict[str, float] = field(default_factory=dict)
     """Share of the tokens for each source, such as `{tasks: 1, text: 3}`. Default: the same for every source"""
+    beta: float = 0.1
+    """With `dpo`: higher values keep the model closer to its base"""
+    reward: str = ""
+    """With `grpo`: `exact`, `number`, `regex`, `json`, or `FILE.py:FUNCTION` without a folder. Each peer names its own
+    copy of a file with `--reward`"""
+    reward_digest: str = ""
+    """With `grpo`: SHA-256 of the reward file"""
+    group_size: int = 8
+    """With `grpo`: answers that are sampled for each prompt"""
+    max_answer_tokens: int = 256
+    """With `grpo`: length at which a sampled answer is cut off"""
 
 
 def check_data(data: DataConfig) -> None:
@@ -157,7 +178,9 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
     for number, phase in enumerate(phases):
         at = f"phases[{number}]"
         name = phase.objective.partition(":")[0]
-        _need(name in OBJECTIVES, f"{at}.objective must be {one_of(OBJECTIVES)}", f"got {phase.objective[:60]!r}")
+        is_known = name in OBJECTIVES or phase.objective in POST_TRAINING_FORMATS
+        known = one_of([*OBJECTIVES, *POST_TRAINING_FORMATS])
+        _need(is_known, f"{at}.objective must be {known}", f"got {phase.objective[:60]!r}")
         unknown = [key for key in phase.mixture if key not in sources]
         there = f"sources are: {', '.join(sources)}" if sources else "the run has `data`, which is the only source"
         _need(not unknown, f"{at}.mixture names no source: {', '.join(map(repr, unknown))[:200]}", there)
@@ -166,9 +189,10 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
         _need(phase.tokens is None or phase.tokens > 0, f"{at}.tokens must be over 0")
         last = number == len(phases) - 1
         _need(last or phase.tokens is not None, f"{at}.tokens is missing", "only the last phase may leave it out")
-        chats = [key for key in phase.mixture or sources if sources[key].format == "chat"]
+        chats = [key for key in phase.mixture or sources if sources[key].format in CHAT_FORMATS]
         why = f"{', '.join(chats)} holds chats, whose prompts a model reads in one direction: use answers"
         _need(not chats or name in CAUSAL_OBJECTIVES, f"{at}.objective cannot be {name}", why)
+        _check_objective(phase, at, sources, is_alone=len(phases) == 1)
     counts = [phase.tokens for phase in phases if phase.tokens is not None]
     if len(counts) < len(phases):
         _need(
@@ -180,6 +204,39 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
         _need(sum(counts) == total_tokens, what, f"{sum(counts)} and {total_tokens}: leave the last phase's out")
     unused = [name for name in sources if phases and not any(name in (p.mixture or sources) for p in phases)]
     _need(not unused, f"sources.{', sources.'.join(unused)}: no phase mixes it", "leave it out, or give it a share")
+
+
+def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfig], *, is_alone: bool) -> None:
+    own_keys = {"dpo": ["beta"], "grpo": ["reward", "reward_digest", "group_size", "max_answer_tokens"]}
+    for objective, keys in own_keys.items():
+        for key in keys:
+            is_default = getattr(phase, key) == getattr(PhaseConfig, key)
+            _need(is_default or phase.objective == objective, f"{at}.{key} is only for the objective {objective}")
+    wanted = POST_TRAINING_FORMATS.get(phase.objective)
+    if wanted is None:
+        return
+    _need(is_alone, f"{at}.objective {phase.objective} must be the only phase", "start it from an exported model")
+    fits = {source.format for source in sources.values()} == {wanted}
+    _need(fits, f"{at}.objective {phase.objective} needs sources with format: {wanted}")
+    _need(0 < phase.beta <= 100, f"{at}.beta must be over 0 and at most 100")
+    _need(2 <= phase.group_size <= MAX_GROUP_SIZE, f"{at}.group_size must be 2 to {MAX_GROUP_SIZE}")
+    _need(phase.max_answer_tokens > 0, f"{at}.max_answer_tokens must be over 0")
+    if phase.objective == "grpo":
+        # friends are told to type this name, so it must mean nothing to a shell
+        is_file = re.fullmatch(r"\w[\w.-]{0,99}\.py:[A-Za-z_]\w{0,99}", phase.reward) is not None
+        why = f"got {phase.reward[:60]!r}; a file's name has no folder, and only letters, digits, _, - and ."
+        _need(is_file or phase.reward in BUILTIN_REWARDS, f"{at}.reward must be {REWARD_CHOICES}", why)
+        has_digest = re.fullmatch("[0-9a-f]{64}" if is_file else "", phase.reward_digest) is not None
+        _need(has_digest, f"{at}.reward_digest must be the SHA-256 of the reward file, if there is one")
+
+
+def check_post_training(phases: list[PhaseConfig], *, has_adapters: bool, sequence_length: int) -> None:
+    """What `dpo` and `grpo` need of the rest of a run config. Raises ConfigError that names the key."""
+    for phase in phases:
+        why = "its reference model is the base with the adapters off"
+        _need(phase.objective != "dpo" or has_adapters, "the objective dpo needs model.lora", why)
+        fits = phase.objective != "grpo" or phase.max_answer_tokens < sequence_length
+        _need(fits, "max_answer_tokens must be less than train.sequence_length", "a row holds a prompt and an answer")
 
 
 def one_of(names: Iterable[str]) -> str:

@@ -13,6 +13,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
+from swarm.config.data import POST_TRAINING_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.held_out_split import find_documents, split_documents
@@ -66,7 +67,8 @@ def make_held_out_batches(
     `objectives`: default: those of the run's phases; `files`: those of this machine that may be read (default: all).
     Raises ConfigError if the text is not on this machine."""
     if run.data is None or run.phases or objectives:
-        wanted = objectives or list(dict.fromkeys(phase.objective for phase in run.all_phases()))
+        own = (phase.objective for phase in run.all_phases())
+        wanted = objectives or list(dict.fromkeys("answers" if name in POST_TRAINING_FORMATS else name for name in own))
         return {
             (source, objective): batch for objective in wanted for source, batch in held_out_data.held_out_rows(
                 run, tokenizer, vocabulary=vocabulary, objective=objective, sequences=sequences, files=files

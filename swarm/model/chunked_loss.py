@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
 
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.segment_attention import IGNORED
@@ -32,13 +33,46 @@ def has_chunked_loss(model: Any) -> bool:
 def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
     """Mean loss of predicting each next token, in nats; 0 without targets. `targets`: token ids or IGNORED [batch,
     length], on the model's device. `inputs` are for its forward."""
-    following = functional.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
-    rows = (following != IGNORED).nonzero()[:, 0]  # this waits for a GPU, so it comes before the forward
-    hidden, head = model.base_model(**inputs)[0].flatten(0, 1), model.get_output_embeddings()
+    rows, ids = _predicting_rows(targets)
+    hidden, head = _hidden_states(model, rows, inputs), model.get_output_embeddings()
     loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
-        hidden.index_select(0, rows), head.weight, head.bias, following[rows], torch.is_grad_enabled()
+        hidden, head.weight, head.bias, ids, torch.is_grad_enabled()
     )
     return loss / max(1, len(rows))
+
+
+def target_log_probs(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
+    """The log-probability of each target, fp32 [targets], for any model. The arguments are those of `chunked_loss`.
+
+    Their gradients are not known yet, so the logits of all chunks but the last are computed again in the backward."""
+    rows, ids = _predicting_rows(targets)
+    if not has_chunked_loss(model):
+        return _log_probs(model(**inputs).logits.flatten(0, 1).index_select(0, rows), ids)
+    head = model.get_output_embeddings()
+
+    def of_chunk(hidden: torch.Tensor, chunk_ids: torch.Tensor) -> torch.Tensor:
+        return _log_probs(head(hidden), chunk_ids)
+
+    *chunks, last = zip(_hidden_states(model, rows, inputs).split(CHUNK_TARGETS), ids.split(CHUNK_TARGETS), strict=True)
+    return torch.cat([*(checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks), of_chunk(*last)])
+
+
+def _predicting_rows(targets: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """(flat positions that predict a target, the ids of these targets). It waits for a GPU, so it comes before the
+    forward."""
+    following = functional.pad(targets[:, 1:], (0, 1), value=IGNORED).flatten()
+    rows = (following != IGNORED).nonzero()[:, 0]
+    return rows, following[rows]
+
+
+def _hidden_states(model: Any, rows: torch.Tensor, inputs: dict[str, Any]) -> torch.Tensor:
+    """The input of the head at these flat positions, [rows, width]."""
+    hidden: torch.Tensor = model.base_model(**inputs)[0].flatten(0, 1)
+    return hidden.index_select(0, rows)
+
+
+def _log_probs(logits: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    return -functional.cross_entropy(logits.float(), ids, reduction="none")
 
 
 class _HeadLoss(torch.autograd.Function):

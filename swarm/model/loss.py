@@ -28,7 +28,7 @@ def held_out_loss(model: PreTrainedModel, batch: BatchLike, batch_sequences: int
     changes memory and speed, not the result, since the mean is over tokens.
     """
     rows = range(0, len(batch.tokens), batch_sequences)
-    with _evaluating(model):
+    with evaluating(model):
         return mean_loss(_loss_of(model, batch, slice(first, first + batch_sequences)) for first in rows)
 
 
@@ -99,7 +99,7 @@ def sample_text(
     how = {"do_sample": True, "temperature": temperature, "top_k": 0} if temperature > 0 else {"do_sample": False}
     generator: Any = model  # PreTrainedModel does not declare `generate`, but each causal LM has it
     devices = [model.device] if model.device.type == "cuda" else []
-    with _evaluating(model), torch.random.fork_rng(devices=devices):
+    with evaluating(model), torch.random.fork_rng(devices=devices):
         # not torch.manual_seed: it reseeds every GPU, and only this one's state comes back
         torch.default_generator.manual_seed(seed)
         for device in devices:
@@ -121,7 +121,8 @@ def sample_text(
 
 
 @contextmanager
-def _evaluating(model: PreTrainedModel) -> Iterator[None]:
+def evaluating(model: PreTrainedModel) -> Iterator[None]:
+    """No dropout and no gradients within the block."""
     training = model.training
     model.train(False)
     try:

@@ -23,7 +23,7 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from swarm.errors import ConfigError
-from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
+from swarm.model.chunked_loss import chunked_loss, has_chunked_loss, target_log_probs
 from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks, runs_after
 
@@ -61,11 +61,11 @@ class Stage(nn.Module):
     def forward(
         self, values: torch.Tensor, *, start: int | None = None, end: int | None = None,
         attention_mask: torch.Tensor | None = None, position_ids: torch.Tensor | None = None,
-        targets: torch.Tensor | None = None,
+        targets: torch.Tensor | None = None, per_target: bool = False,
     ) -> torch.Tensor:
         """`values`: token ids [batch, length] if `start` is 0, otherwise hidden states [batch, length, hidden]. Returns
         logits [batch, length, vocabulary] if `end` is the end of the model, otherwise hidden states. With `targets`
-        [batch, length], the last stage returns their mean loss instead.
+        [batch, length], the last stage returns their mean loss instead, or with `per_target` their log-probabilities.
 
         `start`, `end`: compute only blocks [start, end) of those that the stage holds (default: all). Modules are
         replaced during the call, so there can be only one call at a time.
@@ -84,6 +84,8 @@ class Stage(nn.Module):
         is_last = end == self.num_blocks
         whole: Any = self.model if is_last else self.model.base_model
         with _swapped(self._left_out(start, end)):
+            if targets is not None and per_target:
+                return target_log_probs(whole, targets, **inputs, use_cache=False)
             if targets is not None and has_chunked_loss(whole):
                 return chunked_loss(whole, targets, **inputs, use_cache=False)
             found = whole(**inputs, use_cache=False, return_dict=True)

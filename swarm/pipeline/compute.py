@@ -9,6 +9,9 @@ Where memory runs out, fewer sequences are computed at once from then on (oom_sp
 are kept. Each part is computed forward once more in its backward, so that only one part's graph exists at a time. The
 gradients are the same, except that dropout draws new masks. Graphs of recomputed blocks (model/recompute.py) are small,
 so those of all parts are kept while they fit.
+
+If the loss has a reference model, each stage also computes its blocks with the adapters off. These hidden states travel
+forward as further sequences after the microbatch's own, and have no gradient.
 """
 
 from __future__ import annotations
@@ -21,11 +24,18 @@ from typing import Any
 import torch
 from torch.func import functional_call
 
-from swarm.data.base.batch import count_row_targets
-from swarm.errors import PeerRefused
+from swarm.data.base.batch import Batch
+from swarm.errors import BadMessage, PeerRefused
 from swarm.model.compute.autocast import bf16_autocast
 from swarm.model.compute.segment_attention import Segments, attention_inputs, targets_of
 from swarm.model.fragments import FragmentSpec
+from swarm.model.objectives.training_loss import (
+    CROSS_ENTROPY,
+    Predictions,
+    TrainingLoss,
+    as_reference,
+    prepare_for_loss,
+)
 from swarm.model.stage import Stage
 from swarm.pipeline.gradients import MicrobatchGradients
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices
@@ -51,10 +61,13 @@ class _Graph:
     """the fragments that are computed, in their order"""
     inputs: torch.Tensor
     """token ids at fragment 0, else hidden states, on the stage's device"""
+    reference_inputs: torch.Tensor | None
+    """the same for the reference model, if the loss has one"""
     targets: torch.Tensor | None
     """token ids (or IGNORED), where the loss is computed here"""
-    segments: Segments | None
-    """None: each sequence is one causal segment"""
+    batch: Batch
+    """for its segments; only the shape of its tokens is meaningful"""
+    loss: TrainingLoss
     weights: _Weights
     tokens: int
     parts: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
@@ -65,16 +78,13 @@ class _Graph:
         """Are the inputs token ids, which have no gradient?"""
         return 0 in self.fragments
 
-    def num_targets(self, span: slice = slice(None)) -> int:
-        """The number of targets in these sequences."""
-        if self.segments is None:
-            sequences, length = self.inputs[span].shape[:2]
-            return sequences * (length - 1)
-        return sum(count_row_targets(row) for row in self.segments[span])
+    def count(self, span: slice = slice(None)) -> int:
+        """The number of terms in the mean loss of these sequences."""
+        return self.loss.count(self.batch.slice_rows(span))
 
     def share(self, span: slice) -> float:
         """The weight of these sequences in the microbatch's mean loss."""
-        return self.num_targets(span) / max(1, self.num_targets())
+        return self.count(span) / max(1, self.count())
 
 
 @dataclass
@@ -94,10 +104,13 @@ class StageCompute:
     def __init__(
         self, stage: Stage, fragments: dict[int, FragmentSpec], parameters: Mapping[str, torch.nn.Parameter], *,
         oom_splitter: OomSplitter | None = None, autocast: bool = False, keeps_parts: bool = False,
+        training_loss: TrainingLoss = CROSS_ENTROPY,
     ) -> None:
         """`fragments`: all that this peer holds, by index; `parameters`: their working weights, by name in the whole
         model. Both may change between two calls. `autocast`: compute in bfloat16. `keeps_parts`: there is room for the
-        graphs of all parts of a microbatch."""
+        graphs of all parts of a microbatch. Microbatches that do not train always get the cross-entropy."""
+        self.training_loss = training_loss
+        prepare_for_loss(stage.model, training_loss)
         self._autocast, self._keeps_parts = autocast, keeps_parts
         self._stage, self.fragments, self._parameters = stage, fragments, parameters
         self._weights: _Weights | None = None
@@ -126,7 +139,8 @@ class StageCompute:
         `inputs`: token ids [sequences, length] at fragment 0, else hidden states. `keep`: there will be a backward.
         `segments`: of each sequence; None: each sequence is one causal segment.
         """
-        graph = self._graph(start, end, inputs, None, segments, tokens=tokens)
+        graph = self._graph(start, end, inputs, None, segments, tokens=tokens, trains=keep)
+        inputs = graph.inputs
 
         def compute(at_once: int) -> torch.Tensor:
             graph.parts, parts = [], sequence_slices(len(inputs), at_once)
@@ -137,20 +151,24 @@ class StageCompute:
             outputs = (self._run(graph, span, graph.inputs[span], learns=keep, grad=False) for span in parts)
             return torch.cat([part.to(torch.float32) for part in outputs])
 
+        def compute_reference(at_once: int) -> torch.Tensor:
+            return torch.cat([self._reference(graph, span).float() for span in sequence_slices(len(inputs), at_once)])
+
+        reference = None if graph.reference_inputs is None else self.oom_splitter.run(len(inputs), compute_reference)
         result = self.oom_splitter.run(len(inputs), compute)
         if keep:
             graph.weights.users += 1
             self._graphs[key] = graph
-        return result
+        return result if reference is None else torch.cat([result, reference])
 
     def loss(
         self, key: Hashable, inputs: torch.Tensor, ids: torch.Tensor, *, start: int, end: int, keep: bool = True,
         segments: Segments | None = None,
     ) -> tuple[float, torch.Tensor | None]:
-        """The last stage's forward and backward at once. Returns the mean loss in nats a target, and the gradient of
+        """The last stage's forward and backward at once. Returns the mean loss, and the gradient of
         the inputs in fp32 on the stage's device; None at fragment 0 and without `keep`. `ids`: the microbatch's token
         ids [sequences, length]; `segments` say which of them are targets. A loss over no target is 0."""
-        graph = self._graph(start, end, inputs, targets_of(ids, segments), segments, tokens=ids.numel())
+        graph = self._graph(start, end, inputs, targets_of(ids, segments), segments, tokens=ids.numel(), trains=keep)
         if keep:
             graph.weights.users += 1
             result = self._back(key, graph, None)
@@ -170,7 +188,7 @@ class StageCompute:
     ) -> torch.Tensor:
         """The last stage's logits [sequences, positions, vocabulary] of the last `positions` of each sequence, in fp32
         on the CPU. Nothing is kept."""
-        graph = self._graph(start, end, inputs, None, segments, tokens=0)
+        graph = self._graph(start, end, inputs, None, segments, tokens=0, trains=False)
 
         def compute(at_once: int) -> torch.Tensor:
             parts = sequence_slices(len(inputs), at_once)
@@ -213,23 +231,29 @@ class StageCompute:
     def replace_stage(self, stage: Stage) -> None:
         """Use another stage from now on. Graphs in flight keep the one that they were built on, and their gradients
         count."""
+        prepare_for_loss(stage.model, self.training_loss)
         self._stage, self._weights = stage, None
 
     # -- how it is done ---------------------------------------------------------------------------------------------
 
     def _graph(
         self, start: int, end: int, inputs: torch.Tensor, targets: torch.Tensor | None,
-        segments: Segments | None, *, tokens: int,
+        segments: Segments | None, *, tokens: int, trains: bool,
     ) -> _Graph:
-        """Raises PeerRefused where the stage has changed since the microbatch arrived."""
+        """Raises PeerRefused where the stage has changed since the microbatch arrived, and BadMessage for one that
+        does not suit the loss."""
         fragments = {index: self.fragments[index] for index in range(start, end) if index in self.fragments}
         blocks = [fragment.blocks for fragment in fragments.values()]
         if len(blocks) < end - start or blocks[0][0] < self._stage.start or blocks[-1][1] > self._stage.end:
             raise PeerRefused(f"fragments {start}:{end} are no longer served here")
-        return _Graph(
-            fragments, self._to_device(inputs), None if targets is None else targets.to(self.device),
-            segments, self._current_weights(), tokens,
-        )
+        loss, inputs, reference = self.training_loss if trains else CROSS_ENTROPY, self._to_device(inputs), None
+        if loss.has_reference:
+            inputs, reference = inputs.chunk(2) if start else (inputs, inputs)
+        batch = Batch(torch.empty(inputs.shape[:2], device="meta"), tuple(map(tuple, segments or ())) or None)
+        if not loss.accepts(batch):
+            raise BadMessage("a microbatch that does not suit the run's objective")
+        targets = None if targets is None else targets.to(self.device)
+        return _Graph(fragments, inputs, reference, targets, batch, loss, self._current_weights(), tokens)
 
     def _back(self, key: Hashable, graph: _Graph, gradient: torch.Tensor | None) -> _BackwardResult:
         """The backward of a microbatch, whose gradients then wait under `key`. `gradient`: of the outputs; None: the
@@ -261,7 +285,7 @@ class StageCompute:
             result = self.oom_splitter.run(len(graph.inputs), compute)
         finally:
             graph.weights.users -= 1
-        self.gradients.add_pending(key, result.gradients, tokens=graph.tokens, targets=graph.num_targets())
+        self.gradients.add_pending(key, result.gradients, tokens=graph.tokens, targets=graph.count())
         return result
 
     @contextmanager
@@ -306,16 +330,33 @@ class StageCompute:
     ) -> torch.Tensor:
         """The stage's outputs for these sequences of a microbatch; where there are targets, their mean loss. Without
         `learns` there is no dropout."""
-        stage, held = graph.weights.stage, list(graph.fragments.values())
-        how: dict[str, Any] = {"start": held[0].blocks[0], "end": held[-1].blocks[1]}
-        inside = {f"model.{name}": leaf for name, leaf in graph.weights.leaves.items()}
-        if graph.segments is not None:
-            how |= attention_inputs(graph.segments[span], dtype=self._dtype, device=self.device)
-        if graph.targets is not None and graph.num_targets(span):
-            how["targets"] = graph.targets[span]
+        stage = graph.weights.stage
         with torch.set_grad_enabled(grad), _dropout(stage, learns), bf16_autocast(self.device, self._autocast):
-            outputs: torch.Tensor = functional_call(stage, inside, (inputs,), how)
-            return outputs if graph.targets is None or "targets" in how else outputs.sum() * 0.0
+            if graph.targets is None:
+                return self._call_stage(graph, span, inputs)
+            if not graph.count(span):
+                return self._call_stage(graph, span, inputs).sum() * 0.0
+            targets = graph.targets[span]
+            return graph.loss(Predictions(
+                cross_entropy=lambda: self._call_stage(graph, span, inputs, targets=targets),
+                log_probs=lambda: self._call_stage(graph, span, inputs, targets=targets, per_target=True),
+                reference_log_probs=lambda: self._reference(graph, span, targets=targets, per_target=True),
+            ), graph.batch.slice_rows(span))
+
+    def _reference(self, graph: _Graph, span: slice, **options: Any) -> torch.Tensor:
+        assert graph.reference_inputs is not None
+        with as_reference(graph.weights.stage), bf16_autocast(self.device, self._autocast):
+            return self._call_stage(graph, span, graph.reference_inputs[span], **options)
+
+    def _call_stage(self, graph: _Graph, span: slice, inputs: torch.Tensor, **options: Any) -> torch.Tensor:
+        """`Stage.forward` with the weights of this graph."""
+        held, segments = list(graph.fragments.values()), graph.batch.segments
+        options |= {"start": held[0].blocks[0], "end": held[-1].blocks[1]}
+        if segments is not None:
+            options |= attention_inputs(segments[span], dtype=self._dtype, device=self.device)
+        leaves = {f"model.{name}": leaf for name, leaf in graph.weights.leaves.items()}
+        outputs: torch.Tensor = functional_call(graph.weights.stage, leaves, (inputs,), options)
+        return outputs
 
     def _to_device(self, values: torch.Tensor) -> torch.Tensor:
         """The values on the stage's device; hidden states also in the type of its weights."""

@@ -72,7 +72,7 @@ class MicrobatchRequest(Strict):
         if self.logits and self.train:
             raise ValueError("logits are not trained on")
         if not self.logits and self.length < 2:
-            raise ValueError("one token says nothing of a next one")
+            raise ValueError("a sequence needs at least 2 tokens")
         if self.segments and not self.sequences <= self.segments <= self.tokens:
             raise ValueError("a sequence has at least one segment, a segment at least one token")
         return self

@@ -18,7 +18,7 @@ import torch
 from swarm.codec import quantise
 from swarm.codec.quantise import BLOCK_VALUES, CPU_DEVICE
 from swarm.config import RunConfig
-from swarm.data.base.batch import Batch, Segment
+from swarm.data.base.batch import Batch, Segment, is_valid_row
 from swarm.errors import BadMessage, PeerRefused
 from swarm.pipeline.messages import Bits, MicrobatchRequest
 
@@ -50,19 +50,19 @@ def encode_batch(batch: Batch, *, vocabulary: int) -> bytes:
 
 def decode_segments(data: bytes, shape: tuple[int, int]) -> tuple[tuple[Segment, ...], ...]:
     """The segments of each row. `shape`: [sequences, length]. Raises BadMessage unless they make such rows."""
-    flat = np.frombuffer(data, dtype="<i4").astype(np.int64).reshape(-1, 2)
-    prefixes, lengths = flat[:, 0], flat[:, 1]
-    ends = np.cumsum(lengths)
-    last = np.searchsorted(ends, shape[1] * np.arange(1, shape[0] + 1))  # the last segment of each row
-    if (
-        (lengths < 1).any() or (abs(prefixes) > lengths).any() or ends[-1] != shape[0] * shape[1]
-        or (ends[last] != shape[1] * np.arange(1, shape[0] + 1)).any()
-        or prefixes[0] < 0 or (prefixes[last[:-1] + 1] < 0).any()  # a row begins with a text of its own
-    ):
+    rows: list[tuple[Segment, ...]] = []
+    row: list[Segment] = []
+    filled = 0
+    flat = np.frombuffer(data, dtype="<i4").reshape(-1, 2).tolist()
+    for prefix, length in flat:
+        row.append((prefix, length))
+        filled += length
+        if filled >= shape[1]:
+            rows.append(tuple(row))
+            row, filled = [], 0
+    if row or len(rows) != shape[0] or not all(is_valid_row(one, shape[1]) for one in rows):
         raise BadMessage("segments that do not make its rows", why=f"{len(flat)} in {shape[0]} rows of {shape[1]}")
-    pairs: list[Segment] = [(prefix, length) for prefix, length in flat.tolist()]
-    starts = [0, *(int(index) + 1 for index in last)]
-    return tuple(tuple(pairs[start:end]) for start, end in zip(starts[:-1], starts[1:], strict=True))
+    return tuple(rows)
 
 
 def encode_tokens(tokens: torch.Tensor, *, vocabulary: int) -> bytes:
@@ -108,16 +108,19 @@ def values_bytes(shape: tuple[int, ...], bits: int) -> int:
 
 
 def decode_microbatch(
-    microbatch: MicrobatchRequest, body: bytes, *, vocabulary: int, hidden: int, device: torch.device = CPU_DEVICE
+    microbatch: MicrobatchRequest, body: bytes, *, vocabulary: int, hidden: int, device: torch.device = CPU_DEVICE,
+    has_reference: bool = False,
 ) -> tuple[Batch, torch.Tensor | None]:
-    """A request's batch and its hidden states on `device`; None at fragment 0. Raises BadMessage."""
+    """A request's batch and its hidden states on `device`; None at fragment 0. With `has_reference`, those of the
+    reference model follow as further sequences of a microbatch that trains. Raises BadMessage."""
     size = (microbatch.sequences, microbatch.length)
     ids = microbatch.segments * SEGMENT_BYTES
     values = ids + tokens_bytes(size, vocabulary=vocabulary)
     tokens = decode_tokens(body[ids:values], size, vocabulary=vocabulary)
     batch = Batch(tokens, decode_segments(body[:ids], size) if ids else None)
     if microbatch.start:
-        return batch, decode_values(body[values:], (*size, hidden), microbatch.bits, device=device)
+        shape = (size[0] * (2 if has_reference and microbatch.train else 1), size[1], hidden)
+        return batch, decode_values(body[values:], shape, microbatch.bits, device=device)
     if len(body) > values:
         raise BadMessage("hidden states before the first fragment")
     return batch, None

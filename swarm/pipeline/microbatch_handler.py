@@ -235,7 +235,8 @@ class MicrobatchHandler:
         return self._entries.get(
             request.key
         ) or self._begin(request, is_own=is_own, read=lambda: microbatch_codec.decode_microbatch(
-            request, body, vocabulary=self.shape.vocabulary, hidden=self.shape.hidden, device=self._compute.device
+            request, body, vocabulary=self.shape.vocabulary, hidden=self.shape.hidden, device=self._compute.device,
+            has_reference=self._compute.training_loss.has_reference,
         ))
 
     def _begin(self, request: MicrobatchRequest, read: ReadMicrobatch, *, is_own: bool) -> _Entry:

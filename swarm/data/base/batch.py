@@ -7,6 +7,10 @@ it. So nothing is learnt from a segment (n, n): it is padding.
 
 With a negative prefix, a segment goes on with the text of the one before it, under causal attention. Its first -prefix
 tokens are given and not predicted. So a chat is (0, 1), (-question, question + answer), (-question, ..), and so on.
+
+A fork, (keep, 0), has no tokens: the segment after it continues only the first `keep` tokens of the text. So a prompt
+of 10 tokens with answers of 3 and 4 is (0, 1), (-9, 12), (9, 0), (-1, 5). The second answer repeats the last token of
+the prompt, because a target is predicted from the token before it in the row.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from dataclasses import dataclass
 import torch
 
 Segment = tuple[int, int]
-"""(prefix, length) in tokens, -length <= prefix <= length, length >= 1. The first of a row has no negative prefix"""
+"""(prefix, length) in tokens, -length <= prefix <= length, length >= 1; or a fork. See `is_valid_row`"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -26,6 +30,10 @@ class Batch:
     """int64 [sequences, length]"""
     segments: tuple[tuple[Segment, ...], ...] | None = None
     """the segments of each row, whose lengths add up to the row's. None: each row is one causal segment"""
+    weights: tuple[tuple[float, ...], ...] | None = None
+    """of each row, one for each of its `answer_lengths`, for losses that weight answers"""
+    records: tuple[str, ...] | None = None
+    """of each row, the sample as JSON, where the row stands for a prompt whose answers are yet to be sampled"""
 
     def __post_init__(self) -> None:
         if self.segments is None:
@@ -34,8 +42,7 @@ class Batch:
             raise ValueError(f"{len(self.tokens)} rows, and segments of {len(self.segments)}")
         length = self.tokens.shape[1]
         for row in self.segments:
-            fit = all(abs(prefix) <= size >= 1 for prefix, size in row)
-            if sum(size for _, size in row) != length or not fit or row[0][0] < 0:
+            if not is_valid_row(row, length):
                 raise ValueError(f"segments {row} do not make a row of {length} tokens")
 
     def __len__(self) -> int:
@@ -54,6 +61,12 @@ class Batch:
         return sum(count_row_targets(row) for row in self.segments)
 
     @property
+    def answer_lengths(self) -> list[list[int]]:
+        """Of each row, the number of targets in each segment that has any."""
+        rows = self.segments or [((0, self.tokens.shape[1]),)] * len(self)
+        return [[count for segment in row if (count := count_row_targets([segment]))] for row in rows]
+
+    @property
     def num_segments(self) -> int:
         """Segments in all rows together; 0 if each row is one causal segment."""
         return sum(len(row) for row in self.segments or ())
@@ -63,7 +76,25 @@ class Batch:
         return [self.slice_rows(slice(first, first + sequences)) for first in range(0, len(self), sequences)]
 
     def slice_rows(self, rows: slice) -> Batch:
-        return Batch(self.tokens[rows], None if self.segments is None else self.segments[rows])
+        return Batch(
+            self.tokens[rows], self.segments and self.segments[rows], self.weights and self.weights[rows],
+            self.records and self.records[rows],
+        )
+
+
+def is_valid_row(row: Sequence[Segment], length: int) -> bool:
+    """Whether the segments make a row of `length` tokens. Only a causal text can be forked."""
+    text, is_causal, is_forked = 0, True, False
+    for prefix, size in row:
+        if size == 0 and 0 < prefix <= text and is_causal and not is_forked:
+            text, is_forked = prefix, True
+        elif size < max(1, abs(prefix)) or (not text if prefix < 0 else is_forked):
+            return False
+        elif prefix < 0:
+            text, is_forked = text + size, False
+        else:
+            text, is_causal = size, prefix == 0
+    return not is_forked and sum(size for _, size in row) == length
 
 
 def count_row_targets(row: Sequence[Segment]) -> int:

@@ -8,17 +8,20 @@ from typing import Protocol
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
+from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.sample import Objective, TrainingExample
 from swarm.data.examples.chat_examples import ChatExamples
 from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
 from swarm.data.examples.objectives import make_objective
+from swarm.data.examples.post_training import PairRows, PromptRows
+from swarm.data.examples.row_packing import PackedRow
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
 
 
 class ExampleMaker(Protocol):
-    def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
-        """The examples of these groups. The same `rng` state gives the same examples."""
+    def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample | PackedRow]:
+        """The examples of these groups, or finished rows. The same `rng` state gives the same examples."""
 
 
 class WordedExamples:
@@ -42,7 +45,11 @@ def make_example_maker(
 ) -> ExampleMaker:
     """`length`: tokens of a row. Raises ConfigError for an objective that the length or the vocabulary does not
     allow."""
+    if objective == "dpo":
+        return PairRows(tokenizer, length=length, end=special.end, warn=warn)
+    if objective == "grpo":
+        return PromptRows(length=length, end=special.end)
     learnt = make_objective(objective, sequence_length=length, special=special)
-    if format_name == "chat":
+    if format_name in CHAT_FORMATS:
         return ChatExamples(tokenizer, length=length, end=special.end, train_on_inputs=train_on_inputs, warn=warn)
     return WordedExamples(learnt, tokenizer)

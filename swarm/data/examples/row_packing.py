@@ -23,6 +23,8 @@ class PackedRow(NamedTuple):
     tokens: Ids
     """int32 [sequence_length]"""
     segments: tuple[Segment, ...]
+    record: str = ""
+    """see `Batch.records`"""
 
 
 @dataclass
@@ -102,4 +104,5 @@ def to_batch(rows: Sequence[PackedRow]) -> Batch:
     text."""
     tokens = torch.from_numpy(np.stack([row.tokens for row in rows])).long()
     plain = all(len(row.segments) == 1 and row.segments[0][0] <= 1 for row in rows)
-    return Batch(tokens, None if plain else tuple(row.segments for row in rows))
+    records = tuple(row.record for row in rows) if rows[0].record else None
+    return Batch(tokens, None if plain else tuple(row.segments for row in rows), records=records)

@@ -40,6 +40,17 @@ def with_found_formats(run: RunConfig) -> RunConfig:
     return replace(run, data=None, sources=found)
 
 
+def holds_pairs(source: SourceConfig) -> bool:
+    """Whether most of the files of a source of chats are preference pairs."""
+    pairs, votes = replace(source, format="pairs", streaming=True), 0
+    paths = [path for _, path in find_paths(source, LocalFiles()) if ending(path) in ("", *ROW_READERS)]
+    for path in sorted(paths, key=lambda path: path.stat().st_size, reverse=True)[:FILES_PROBED]:
+        if not _ABOUT_THE_DATA.fullmatch(path.name):
+            is_read = _reading_of(partial(read_samples, path, path.name, pairs), pairs) is not None
+            votes += path.stat().st_size * (1 if is_read else -1)
+    return votes > 0
+
+
 def _with_found_format(source: SourceConfig) -> SourceConfig:
     if source.format != "text" or source.stdlib:
         return source

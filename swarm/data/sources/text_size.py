@@ -46,6 +46,8 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
                     measured = written[:SAMPLE_CHARS]
                     sample_chars += len(part) * len(measured) // max(1, len(written))
                     sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text
+    if run.all_phases()[0].objective == "grpo":  # each prompt counts as one row
+        return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
     tokens_per_char = sample_tokens / max(1, sample_chars)
     return TextSize(documents, round(chars * tokens_per_char), round(longest * tokens_per_char))
 
@@ -54,8 +56,10 @@ def _written_chat(text: str, template: ChatTemplate | None) -> str:
     """The chat as the model sees it; as it is, where it is empty or the template refuses it."""
     try:
         chat = json.loads(text)
+        rejected = chat.get("rejected")  # it shares the prompt
         if "completion" in chat:
-            return str(chat["prompt"] + chat["completion"])
-        return text if template is None else "".join(written.text for written in template.write(chat))
+            return str(chat["prompt"] + chat["completion"] + (rejected["completion"] if rejected else ""))
+        written = text if template is None else "".join(part.text for part in template.write(chat))
+        return written + (str(rejected["messages"][-1]["content"]) if rejected else "")
     except (ValueError, KeyError, TemplateError):
         return text

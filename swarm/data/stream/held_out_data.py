@@ -16,6 +16,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
+from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.base.seeded_rng import seeded_rng
@@ -106,7 +107,7 @@ def held_out_chats(
     """Source of chats -> the first `most` of its held-out ones, as in chat_rows.py. Errors are those above."""
     found = {
         name: [json.loads(sample.text) for sample in islice(_held(SampleSource(name, source, files=files)), most)]
-        for name, source in run.named_sources().items() if source.format == "chat"
+        for name, source in run.named_sources().items() if source.format in CHAT_FORMATS
     }
     return {name: chats for name, chats in found.items() if chats}
 

@@ -24,6 +24,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import PhaseConfig, RunConfig
+from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed
 from swarm.data.examples.row_packing import PackedRow, to_batch
@@ -255,7 +256,7 @@ def open_mixture(
         name: SampleSource(name, source, cache=cache, warn=warn, files=files)
         for name, source in run.named_sources().items() if name not in without
     }
-    if PLAIN in str(tokenizer.chat_template) and any(source.format == "chat" for source in run.sources.values()):
+    if PLAIN in str(tokenizer.chat_template) and any(source.format in CHAT_FORMATS for source in run.sources.values()):
         warn("the tokenizer has no chat template: chats are written as User: and Assistant:, and so is the export's")
     for found in samples.values():
         if found.source.hub is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
@@ -38,6 +38,13 @@ def format_samples(batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: i
             yield from _marked(f"  {'learnt' if is_learnt else 'given':<6} | ", str(text), width)
             first += length
         yield ""
+
+
+def format_answers(prompt: str, answers: Iterable[tuple[str, str]], *, width: int) -> Iterator[str]:
+    """Lines with a prompt and its answers, each of which has a label."""
+    for label, text in (("prompt", prompt), *answers):
+        yield from _marked(f"  {label:<11} | ", text, width)
+    yield ""
 
 
 def parts_of_first(segments: Sequence[Segment]) -> list[tuple[bool, int]]:

@@ -181,8 +181,8 @@ def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrain
     return dataclasses.replace(settings, open_shards=OPEN_TASKS, window_rows=TASK_ROWS)
 
 
-def pack_rows(examples: Iterable[TrainingExample], *, length: int, pad: int) -> list[PackedRow]:
-    """Rows of `length` tokens; `pad` fills the rest of a row."""
+def pack_rows(examples: Iterable[TrainingExample | PackedRow], *, length: int, pad: int) -> list[PackedRow]:
+    """Rows of `length` tokens; `pad` fills the rest of a row. Finished rows stay as they are."""
     packer = Packer(length, pad)
-    rows = [row for example in examples for row in packer.add(example)]
+    rows = [row for one in examples for row in ([one] if isinstance(one, PackedRow) else packer.add(one))]
     return rows + packer.flush()

@@ -3,6 +3,7 @@ also the place to add a format."""
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 import shlex
@@ -16,6 +17,13 @@ from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalise_
 from swarm.data.text.chat_columns import ChatColumns, find_chat_columns, find_field
 from swarm.data.text.chat_rows import to_chat
 from swarm.data.text.messages import REASONING
+from swarm.data.text.post_training_rows import (
+    find_prompt_columns,
+    find_rejected_column,
+    prompt_text,
+    to_pair,
+    to_prompt,
+)
 from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
@@ -49,12 +57,16 @@ class Columns:
     chat: ChatColumns | None = None
     is_task: bool = False
     """the question and answer of `chat` are read as a task"""
+    rejected: str = ""
+    """of a preference pair, whose chosen answer is in `chat`"""
+    kept: tuple[str, ...] = ()
+    """all columns of a prompt, which a reward function may read"""
     remark: str = field(default="", compare=False)
     """names the columns that are ignored"""
 
     def names(self) -> list[str]:
         if self.chat is not None:
-            return [*self.chat.names(), *filter(None, [self.task])]
+            return list(self.kept) or [*self.chat.names(), *filter(None, [self.task, self.rejected])]
         parts = (self.text, self.prompt, self.task, self.definition, self.row_id, self.is_correct)
         return [name for name in parts if name]
 
@@ -94,6 +106,8 @@ def _describe_ignored(ignored: Sequence[str], columns: Columns, fields: Sequence
     names = _listed([repr(name) for name in ignored])
     remark = f"the column {names} is ignored" if len(ignored) == 1 else f"the columns {names} are ignored"
     candidates = _without_metadata(ignored)
+    if columns.chat is not None and find_rejected_column(ignored):
+        return f"{remark}: to learn the preferences, use --lora without --chat (format: pairs)"
     if columns.chat is not None or columns.prompt or not candidates:
         return remark
     if find_chat_columns(fields, text_field="text", prompt_field=None) is not None:
@@ -117,7 +131,11 @@ def _find_columns(
     wanted = FORMATS[format_name]
     if format_name == "text" and prompt_field is None and (text := find_field(text_field, fields)):
         return Columns(text)
+    if format_name == "prompts":
+        return _prompt_columns(fields, where, text_field, prompt_field)
     chat = find_chat_columns(fields, text_field=text_field, prompt_field=prompt_field)
+    if format_name == "pairs":
+        return _pair_columns(chat, fields, where)
     if not wanted.prompt_and_answer:
         if chat is not None and format_name == "chat":
             return Columns("", chat=chat)
@@ -138,6 +156,26 @@ def _find_columns(
     prompt, answer = pair
     row_id, is_correct = (name if name in fields else "" for name in (wanted.row_id, "is_correct"))
     return Columns(answer, prompt, task, definition, row_id, is_correct)
+
+
+def _pair_columns(chat: ChatColumns | None, fields: Sequence[str], where: str) -> Columns:
+    rejected = find_rejected_column(fields)
+    if chat is None or not chat.answer or not rejected:
+        raise ConfigError(
+            f"{where}: these are not preference pairs", why=f"the fields are: {_listed(fields)}",
+            do="give each row the columns prompt, chosen and rejected",
+        )
+    return Columns("", chat=replace(chat, verdict=""), rejected=rejected)
+
+
+def _prompt_columns(fields: Sequence[str], where: str, text_field: str, prompt_field: str | None) -> Columns:
+    chat = find_prompt_columns(fields, text_field=text_field, prompt_field=prompt_field)
+    if chat is None:
+        raise ConfigError(
+            f"{where}: these are not prompts", why=f"the fields are: {_listed(fields)}",
+            do="name the columns of the prompt and the answer with --prompt-field and --text-field",
+        )
+    return Columns("", chat=chat, kept=tuple(fields))
 
 
 def _no_columns(
@@ -172,6 +210,13 @@ def to_sample(
     told what is not learnt. Raises ConfigError for a value that is not text."""
     if columns.remark:
         note(columns.remark)
+    if columns.chat is not None and columns.kept:
+        return Sample(name, _as_json(to_prompt(columns.chat, row, where, note)), CHAT)
+    if columns.chat is not None and columns.rejected:
+        pair = to_pair(columns.chat, columns.rejected, row, where, note)
+        # named by its prompt, so that all pairs of one prompt are held out together
+        name = name if pair is None else f"pair {hashlib.sha256(prompt_text(pair).encode()).hexdigest()[:16]}"
+        return Sample(name, _as_json(pair), CHAT)
     if columns.chat is not None:
         chat = to_chat(columns.chat, row, where, note)
         if not columns.is_task:
@@ -198,6 +243,10 @@ def to_sample(
     if columns.row_id and row.get(columns.row_id):
         name = f"{task}/{row[columns.row_id]}"  # the id alone is unique in its task at most
     return Sample(name, get(columns.text), get(columns.prompt), task, definition)
+
+
+def _as_json(record: dict[str, Any] | None) -> str:
+    return json.dumps(record, ensure_ascii=False, default=str).encode("utf-8", "replace").decode() if record else ""
 
 
 def _as_task(chat_json: str, name: str, task: str) -> Sample:

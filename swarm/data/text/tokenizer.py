@@ -16,6 +16,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
+from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.sample import Ids
 from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
@@ -41,7 +42,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
     token, or if there are more tokens than rows; NetworkError if the hub cannot be asked.
     """
     tokenizer = byte_tokenizer() if run.tokenizer == BYTES else _load(run, base)
-    has_chats = any(source.format == "chat" for source in run.sources.values())
+    has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
         tokenizer.chat_template = plain_template(start=bool(start_ids(tokenizer)))
     # added tokens, such as padding, do not count: many models have no row for them, and text does not need them

@@ -3,9 +3,9 @@
 A segment is (prefix, length): its first `prefix` tokens see each other, as in prefix-LM, UL2R
 (https://arxiv.org/abs/2210.11399) and GPT-JT; the tokens after it are causal. No token sees another text, and
 positions count from 0 in each, so that each text is computed as it would be alone. A segment with a negative prefix
-goes on with the text of the one before it: all of it is causal, and its first -prefix tokens are not predicted. If each
-row is one causal text, no mask is made: models do that by themselves, and faster. families.json lists the models that
-obey the masks.
+goes on with the text of the one before it: all of it is causal, and its first -prefix tokens are not predicted. After a
+fork, (keep, 0), it goes on with only the first `keep` tokens of that text. If each row is one causal text, no mask is
+made: models do that by themselves, and faster. families.json lists the models that obey the masks.
 """
 
 from __future__ import annotations
@@ -40,14 +40,19 @@ def are_causal(segments: Segments | None) -> bool:
     return segments is None or all(map(_is_one_causal_text, segments))
 
 
+def has_forks(segments: Segments) -> bool:
+    return any(not length for row in segments for _, length in row)
+
+
 def attention_inputs(
     segments: Segments | None, *, dtype: torch.dtype, device: torch.device | str = "cpu"
 ) -> dict[str, Any]:
     """`attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal."""
     if segments is None or are_causal(segments):
         return {}
+    mask = segment_mask(segments, dtype=dtype, device=device)
     return {
-        "attention_mask": with_texts(segment_mask(segments, dtype=dtype, device=device), segments),
+        "attention_mask": mask if has_forks(segments) else with_texts(mask, segments),
         "position_ids": _TokenPositions(segments, device).offsets,
     }
 
@@ -78,6 +83,8 @@ def segment_mask(
     order = torch.arange(length, device=device)
     sees = (order[None, :] <= order[:, None])[None] | positions.shared[:, None, :]
     sees &= positions.numbers[:, :, None] == positions.numbers[:, None, :]
+    if has_forks(segments):
+        sees &= order[None, :, None] < torch.tensor([_visible_until(row) for row in segments], device=device)[:, None]
     return torch.zeros(sees.shape, dtype=dtype, device=device).masked_fill_(~sees, torch.finfo(dtype).min)[:, None]
 
 
@@ -102,6 +109,23 @@ def _is_one_causal_text(row: Sequence[tuple[int, int]]) -> bool:
     return first <= 1 and all(prefix < 0 for prefix, _ in others)
 
 
+def _visible_until(row: Sequence[tuple[int, int]]) -> list[int]:
+    """For each token, the place in the row from which a fork hides it; the row's length if none does."""
+    until = [sum(length for _, length in row)] * sum(length for _, length in row)
+    text: list[int] = []
+    place = 0
+    for prefix, length in row:
+        if not length:
+            for hidden in text[prefix:]:
+                until[hidden] = place
+            del text[prefix:]
+        elif prefix >= 0:
+            text.clear()
+        text += range(place, place + length)
+        place += length
+    return until
+
+
 class _TokenPositions:
     """For each token, [rows, length]: `numbers` of its text, `offsets` in it, whether it is `shared`, so that all
     tokens of the text see it, and whether it is `given`, so that it is not predicted."""
@@ -110,10 +134,12 @@ class _TokenPositions:
         flat = torch.tensor([segment for row in segments for segment in row], device=device)  # [segments, 2]
         prefixes, lengths = flat[:, 0], flat[:, 1]
         segment = torch.repeat_interleave(torch.arange(len(flat), device=device), lengths)
-        text = ((prefixes >= 0).cumsum(0) - 1)[segment]
+        is_branch = prefixes >= 0  # a new text, or a fork
+        text, branch = ((is_branch & (lengths > 0)).cumsum(0) - 1)[segment], (is_branch.cumsum(0) - 1)[segment]
         starts = lengths.cumsum(0) - lengths
         places = torch.arange(len(segment), device=device)
-        offsets, inside = places - starts[prefixes >= 0][text], places - starts[segment]
+        origins = (starts - prefixes * (lengths == 0))[is_branch]
+        offsets, inside = places - origins[branch], places - starts[segment]
         shape = len(segments), -1
         self.numbers, self.offsets = text.view(shape), offsets.view(shape)
         self.shared = (inside < prefixes[segment]).view(shape)

@@ -18,6 +18,7 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.events import Warning
 from swarm.model.architecture import max_positions
+from swarm.model.objectives.training_loss import loss_of
 from swarm.network.network import Network
 from swarm.pipeline import microbatch_codec, transport
 from swarm.pipeline.answer_checks import AnswerChecks
@@ -77,7 +78,7 @@ async def start_pipeline_service(
     compute = StageCompute(
         held.stage, {f.index: f for f in held.fragments}, inner.parameters,
         oom_splitter=OomSplitter(max_sequences=mode.forward_sequences or None, warn=warn), autocast=mode.autocast,
-        keeps_parts=mode.keeps_parts,
+        keeps_parts=mode.keeps_parts, training_loss=loss_of(run),
     )
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint, network.directory)

@@ -12,11 +12,10 @@ import torch
 
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
-from swarm.model.chunked_loss import chunked_loss, has_chunked_loss
 from swarm.model.compute.autocast import bf16_autocast
-from swarm.model.compute.segment_attention import model_inputs, targets_of
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
+from swarm.model.objectives.training_loss import loss_of, predictions_of, prepare_for_loss
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.optim.optimizers import OptimizerSet
 
@@ -31,24 +30,27 @@ class InnerOptimizer(OptimizerSet):
         know. `at_once`: sequences of a microbatch, at most; 0: the whole batch. `autocast`: compute in bfloat16."""
         super().__init__(run, warn=warn, bits=optimizer_bits)
         self._model, self._between, self._autocast = model, between, autocast
-        # a wrapper around the model, as of data parallelism, must see each forward
-        self._is_chunked = isinstance(model, CausalModel) and has_chunked_loss(model)
+        self.loss = loss_of(run)
+        prepare_for_loss(model, self.loss)
         parameters = dict(model.named_parameters())
         for fragment in fragments:
             self.add(fragment, parameters)
         self._oom_splitter = OomSplitter(max_sequences=at_once or run.train.batch_sequences, warn=warn)
 
     def forward_backward(self, batch: Batch) -> float:
-        """Mean loss (nats a token) over the targets of `batch`; leaves its gradient in the parameters. Raises
-        torch.OutOfMemoryError where not even one sequence fits."""
+        """The mean loss of `batch`; leaves its gradient in the parameters. Raises torch.OutOfMemoryError if not even
+        one sequence fits."""
         return self._oom_splitter.run(len(batch), lambda at_once: self._forward_backward(batch, at_once))
+
+    def close(self) -> None:
+        """Abort work that may take long, and release what it needs. Any thread may call it."""
 
     def _forward_backward(self, batch: Batch, at_once: int) -> float:
         self.zero_grad()
-        total = torch.zeros((), device=self._model.device)
+        total, count = torch.zeros((), device=self._model.device), self.loss.count(batch)
         for microbatch in batch.split(at_once):
             self._between()
-            share = microbatch.num_targets / max(1, batch.num_targets)
+            share = self.loss.count(microbatch) / max(1, count)
             if not share:
                 continue
             loss = self._loss(microbatch) * share
@@ -57,10 +59,6 @@ class InnerOptimizer(OptimizerSet):
         return float(total)
 
     def _loss(self, microbatch: Batch) -> torch.Tensor:
-        tokens = microbatch.tokens.to(self._model.device)
-        targets, inputs = targets_of(tokens, microbatch.segments), model_inputs(self._model, microbatch.segments)
-        with bf16_autocast(tokens.device, self._autocast):
-            if self._is_chunked:
-                return chunked_loss(self._model, targets, input_ids=tokens, **inputs)
-            loss: torch.Tensor = self._model(input_ids=tokens, labels=targets, **inputs).loss
-        return loss
+        predictions = predictions_of(self._model, microbatch)
+        with bf16_autocast(self._model.device, self._autocast):
+            return self.loss(predictions, microbatch)

@@ -1,0 +1,118 @@
+"""Training examples for DPO and GRPO, from the samples of text/post_training_rows.py."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from itertools import takewhile
+from typing import Any
+
+import numpy as np
+from jinja2 import TemplateError
+from transformers import PreTrainedTokenizerBase
+
+from swarm.data.examples.answer_rows import Continuation, pack_groups, packed_length
+from swarm.data.examples.few_shot import SampleGroup
+from swarm.data.examples.row_packing import PackedRow
+from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
+from swarm.errors import ConfigError, one_line
+
+Pair = tuple[Continuation, Continuation]
+"""(chosen, rejected)"""
+
+
+class AnswerEncoder:
+    """Tokenises prompts and answers as they are in supervised training and at inference."""
+
+    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, warn: Callable[[str], None] = lambda text: None) -> None:
+        self._tokenizer, self._warn, self._warned = tokenizer, warn, set[str]()
+        self.template = ChatTemplate(tokenizer, note=self.warn_once)
+
+    def warn_once(self, text: str) -> None:
+        if text not in self._warned:
+            self._warned.add(text)
+            self._warn(text)
+
+    def pair(self, record: dict[str, Any]) -> Pair | None:
+        """The prompt is the messages that both chats begin with. None, with a warning, if a chat cannot be used."""
+        both = zip(record.get("messages", ()), record["rejected"].get("messages", ()), strict=False)
+        shared = len(list(takewhile(lambda messages: messages[0] == messages[1], both)))
+        chosen, rejected = (self._encode(chat, given=shared) for chat in (record, record["rejected"]))
+        return (chosen, rejected) if chosen and rejected else None
+
+    def prompt(self, record: dict[str, Any]) -> Continuation | None:
+        """The prompt with its answer, or with a placeholder. None, with a warning, if it cannot be used."""
+        answer = record["answer"] or "?"
+        if "completion" in record:
+            return self._encode({**record, "completion": answer}, given=0)
+        messages = [*record["messages"][:-1], {"role": "assistant", "content": answer}]
+        return self._encode({**record, "messages": messages}, given=len(messages) - 1)
+
+    def _encode(self, chat: dict[str, Any], *, given: int) -> Continuation | None:
+        """`given`: the number of messages that belong to the prompt."""
+        if "completion" in chat:
+            (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer)
+            (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
+            ids, start = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id], len(prompt)
+        else:
+            messages = [{**one, "weight": 0} for one in chat["messages"][:given]] + chat["messages"][given:]
+            try:
+                texts = self.template.write({"messages": messages, "tools": chat.get("tools")})
+            except TemplateError as error:
+                self.warn_once(f"chats that the tokenizer's chat template refuses are left out: {one_line(error)}")
+                return None
+            ids, spans = self.template.tokens.encode_answers(*texts[-1]) if texts else ([], ())
+            start = spans[0][0] if spans else 0
+        if not 0 < start < len(ids):
+            self.warn_once("rows without a prompt, or without an answer of their own, are left out")
+            return None
+        return Continuation(tuple(ids[:start]), tuple(ids[start:]))
+
+
+class PairRows:
+    """An ExampleMaker for DPO. It packs its rows itself, since a pair must stay in one row."""
+
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, warn: Callable[[str], None]
+    ) -> None:
+        self._encoder, self._length, self._pad = AnswerEncoder(tokenizer, warn=warn), length, end
+
+    def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
+        """Raises ConfigError if none of these pairs can be learnt."""
+        encoded = (self._encoder.pair(json.loads(group.samples[-1].text)) for group in groups)
+        pairs = [self._shortened(pair) for pair in encoded if pair is not None]
+        if groups and not pairs:
+            raise ConfigError(
+                "none of these pairs can be learnt", why="they have no prompt, or the chat template refuses them",
+                do="check the roles and the order of their messages",
+            )
+        return pack_groups(pairs, length=self._length, pad=self._pad)
+
+    def _shortened(self, pair: Pair) -> Pair:
+        """A pair that is too long loses the middle of its prompt, down to half of the row, and then its ends."""
+        if packed_length(pair) <= self._length:
+            return pair
+        self._encoder.warn_once(
+            f"pairs that are longer than sequence_length ({self._length:,}) lose the middle of their prompt or the end "
+            "of their answers. To learn them whole, raise train.sequence_length"
+        )
+        (prompt, chosen), (_, rejected) = pair
+        kept = max(self._length // 2, self._length - 1 - len(chosen) - len(rejected))
+        if len(prompt) > kept:
+            prompt = prompt[: kept // 2] + prompt[kept // 2 - kept :]
+        room = self._length - 1 - len(prompt)
+        most = max(room // 2, room - min(len(chosen), len(rejected)))
+        return Continuation(prompt, chosen[:most]), Continuation(prompt, rejected[:most])
+
+
+class PromptRows:
+    """An ExampleMaker for GRPO. Each prompt counts as one row, whose tokens are placeholders until it is sampled.
+
+    So the work of a peer is weighted by its prompts, and not by the length of the answers."""
+
+    def __init__(self, *, length: int, end: int) -> None:
+        self._empty = PackedRow(np.full(length, end, dtype=np.int32), ((0, length),))
+
+    def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
+        return (self._empty._replace(record=group.samples[-1].text) for group in groups)

@@ -1,0 +1,182 @@
+"""Scores sampled answers with a run's reward function.
+
+A run config names a built-in function, or a file by its digest. Code runs only if the user of this machine has named
+the file. It runs in a child process (worker.py), so that a function that hangs or crashes cannot take the peer along.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future, wait
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Any, NamedTuple
+
+import psutil
+
+from swarm.config import PhaseConfig
+from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
+from swarm.errors import ConfigError, SwarmError
+
+REWARD_TIMEOUT_S = 120.0
+"""for loading the file, and for the answers of one step"""
+
+
+class RewardError(SwarmError):
+    """The reward function raised an exception, hung, or returned something other than rewards."""
+
+
+@dataclass(frozen=True)
+class RewardSource:
+    """A built-in function, or a function in a file of this machine."""
+
+    function: str
+    path: Path | None = None
+    code: bytes = b""
+
+    @classmethod
+    def read(cls, option: str) -> RewardSource:
+        """`option`: the value of --reward. Nothing is executed. Raises ConfigError."""
+        if option in BUILTIN_REWARDS:
+            return cls(option)
+        if not REWARD_FILE.fullmatch(option):
+            raise ConfigError(f"--reward must be {REWARD_CHOICES}", why=f"got {option!r}")
+        file, _, function = option.rpartition(":")
+        path = Path(file).expanduser().absolute()
+        try:
+            return cls(function, path, path.read_bytes())
+        except OSError as error:
+            raise ConfigError(
+                f"cannot read the reward file {file}", why=error.strerror or "", do="check --reward"
+            ) from None
+
+    @property
+    def name(self) -> str:
+        """The name in a run config, which does not reveal the folder."""
+        return self.function if self.path is None else f"{self.path.name}:{self.function}"
+
+    @property
+    def digest(self) -> str:
+        return "" if self.path is None else hashlib.sha256(self.code).hexdigest()
+
+
+def reward_source(phase: PhaseConfig, option: str | None) -> RewardSource:
+    """The reward of a run on this machine. `option`: the value of --reward. Raises ConfigError unless they agree."""
+    is_builtin = phase.reward in BUILTIN_REWARDS
+    if option is None and not is_builtin:
+        raise ConfigError(
+            f"this run needs your copy of its reward function, {phase.reward}", why="code is never sent between peers",
+            do=f"get the file from the person who started the run, read it, and add --reward {phase.reward}",
+        )
+    source = RewardSource.read(option or phase.reward)
+    if source.function != phase.reward.rpartition(":")[2] or is_builtin != (source.path is None):
+        raise ConfigError(
+            f"the reward of this run is {phase.reward}, not {source.name}", why="all peers must use the same one",
+            do="leave out --reward" if is_builtin else f"use --reward {phase.reward}",
+        )
+    if source.digest != phase.reward_digest:
+        raise ConfigError(
+            f"{source.path} differs from the reward file of this run",
+            why=f"its SHA-256 is {source.digest}, and the run needs {phase.reward_digest}",
+            do="use an unchanged copy of the file that the run was started with",
+        )
+    return source
+
+
+class Completion(NamedTuple):
+    record: dict[str, Any]
+    """the row of the data, as `to_prompt` in data/text/post_training_rows.py writes it"""
+    text: str
+    ids: Sequence[int]
+
+
+class Reward:
+    """Starts its process at the first use. Only one thread may score; any thread may call `close`."""
+
+    def __init__(self, source: RewardSource, *, timeout_s: float = REWARD_TIMEOUT_S) -> None:
+        self.source, self._timeout_s = source, timeout_s
+        self._process: subprocess.Popen[bytes] | None = None
+        self._lock, self._is_closed = threading.Lock(), False
+
+    def start(self) -> None:
+        """Load the function. Raises RewardError."""
+        with self._lock:
+            if self._process is not None or self._is_closed:
+                return
+            self._process = subprocess.Popen(
+                [sys.executable, str(Path(__file__).with_name("worker.py"))], stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE, start_new_session=True,  # Ctrl+C is for the peer, which finishes its round
+            )
+        source = self.source
+        self._ask(name=source.function, path=source.path and str(source.path), source=source.code.decode("latin-1"))
+
+    def score(self, completions: Sequence[Completion]) -> list[float | None]:
+        """One reward per completion; None where the function does not apply. Raises RewardError."""
+        self.start()
+        if self.source.path is not None:
+            return self._ask(arguments=_trl_arguments(completions))
+        texts, answers = [one.text for one in completions], [one.record["answer"] for one in completions]
+        return self._ask(arguments={"completions": texts, "answers": answers})
+
+    def close(self) -> None:
+        """End the process and its children. A call of `score` that is waiting raises RewardError."""
+        with self._lock:
+            process, self._process, self._is_closed = self._process, None, True
+        if process is None:
+            return
+        with contextlib.suppress(psutil.Error):
+            for child in psutil.Process(process.pid).children(recursive=True):
+                child.kill()
+        with contextlib.suppress(OSError), process:  # closes its pipes, and waits
+            process.kill()
+
+    def _ask(self, **request: Any) -> list[float | None]:
+        process, reply = self._process, Future[bytes]()
+        if process is None:
+            raise self._failure("was stopped")
+        line = json.dumps({**request, "timeout_s": self._timeout_s}).encode() + b"\n"
+        # pipes have no timeouts on all platforms
+        threading.Thread(target=_exchange, args=(process.stdin, process.stdout, line, reply), daemon=True).start()
+        if not wait([reply], self._timeout_s).done:
+            raise self._failure(f"did not return within {self._timeout_s:g} s")
+        if not reply.result().endswith(b"\n"):
+            raise self._failure("ended its process")
+        found = json.loads(reply.result())
+        if "error" in found:
+            raise self._failure("failed", found["error"])
+        return list(found["rewards"])
+
+    def _failure(self, what: str, why: str = "") -> RewardError:
+        self.close()
+        do = "correct that row of the data" if self.source.path is None else "correct the function"
+        return RewardError(f"the reward {self.source.name} {what}", why=why, do=f"{do}; --check tries it out")
+
+
+def _exchange(requests: IO[bytes], replies: IO[bytes], line: bytes, reply: Future[bytes]) -> None:
+    try:
+        requests.write(line)
+        requests.flush()
+        reply.set_result(replies.readline())
+    except (OSError, ValueError):
+        reply.set_result(b"")
+
+
+def _trl_arguments(completions: Sequence[Completion]) -> dict[str, list[Any]]:
+    """The keyword arguments that TRL's GRPOTrainer passes: lists of messages for rows with those, otherwise strings."""
+    records = [one.record for one in completions]
+    columns = dict.fromkeys(name for record in records for name in record["row"])
+    return {
+        **{name: [record["row"].get(name) for record in records] for name in columns},
+        "prompts": [record["asked"] for record in records],
+        "completions": [
+            text if isinstance(record["asked"], str) else [{"role": "assistant", "content": text}]
+            for record, text, _ in completions
+        ],
+        "completion_ids": [list(one.ids) for one in completions],
+    }

@@ -1,0 +1,1 @@
+"""Training losses, and the sampling that reinforcement learning needs."""

@@ -1,0 +1,97 @@
+"""Samples many answers at once with a key-value cache.
+
+Sequences that are equal so far share a row of the cache. So the tokens that all prompts begin with are computed once,
+each prompt is computed once, and answers cost a row of their own only from the token at which they differ.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from swarm.model.loss import evaluating
+
+
+@dataclass
+class SampledAnswer:
+    ids: list[int] = field(default_factory=list)
+    """with the stop token, if the model wrote one"""
+    nats: float = 0.0
+    """negative log-probability of all its tokens"""
+
+
+def sample_answers(
+    model: Any, prompts: Sequence[Sequence[int]], *, per_prompt: int, max_tokens: int, stops: Collection[int],
+    num_tokens: int, generator: torch.Generator | None, between: Callable[[], None] = lambda: None,
+) -> list[list[SampledAnswer]]:
+    """`per_prompt` answers to each of the non-empty `prompts`, at temperature 1; greedy without a `generator`.
+
+    `num_tokens`: size of the tokenizer, since further rows of the vocabulary decode to nothing. `between` is called
+    before each token, and may raise to abort."""
+    groups = [[SampledAnswer() for _ in range(per_prompt)] for _ in prompts]
+    live = [(row, answer) for row, group in enumerate(groups) for answer in group]
+    with evaluating(model):
+        decoder = _Decoder(model)
+        logits = decoder.read_prompts(prompts)
+        for length in range(1, max_tokens + 1):
+            between()
+            log_probs = logits[:, :num_tokens].float().log_softmax(1)[[row for row, _ in live]]
+            if generator is None:
+                chosen = log_probs.argmax(1, keepdim=True)
+            else:  # a model that has diverged shows in `nats`
+                chosen = torch.multinomial(log_probs.exp().nan_to_num(1.0), 1, generator=generator)
+            drawn = zip(live, chosen[:, 0].tolist(), log_probs.gather(1, chosen)[:, 0].tolist(), strict=True)
+            rows: dict[tuple[int, int], int] = {}
+            live = []
+            for (row, answer), token, log_prob in drawn:
+                answer.ids.append(token)
+                answer.nats -= log_prob
+                if token not in stops and length < max_tokens:
+                    live.append((rows.setdefault((row, token), len(rows)), answer))
+            if not live:
+                break
+            logits = decoder.extend([row for row, _ in rows], [[token] for _, token in rows])
+    return groups
+
+
+class _Decoder:
+    """A model with its cache. Its methods return the logits [rows, vocabulary] after each row."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = model
+        self._cache: Any = None
+        self._mask = torch.zeros(1, 0, dtype=torch.long, device=model.device)
+        accepted = inspect.signature(model.forward).parameters
+        self._options = {"logits_to_keep": 1} if "logits_to_keep" in accepted else {}
+        self._cache_name = "cache" if "cache" in accepted else "past_key_values"  # renamed within transformers 5
+
+    def read_prompts(self, prompts: Sequence[Sequence[int]]) -> torch.Tensor:
+        shared = len(os.path.commonprefix([tuple(prompt[:-1]) for prompt in prompts]))  # noqa: RUF071 - tokens
+        # only attention can skip padding that follows the shared tokens
+        kinds = set(getattr(self._model.config.get_text_config(), "layer_types", None) or ())
+        if len(prompts) == 1 or kinds - {"full_attention"}:
+            shared = 0
+        if shared:
+            self.extend([0], [prompts[0][:shared]])
+        return self.extend([0] * len(prompts), [prompt[shared:] for prompt in prompts])
+
+    def extend(self, parents: list[int], tokens: Sequence[Sequence[int]]) -> torch.Tensor:
+        """Row i becomes the earlier row `parents[i]`, followed by `tokens[i]`."""
+        width, cache = max(map(len, tokens)), self._cache
+        ids = self._mask.new_tensor([[0] * (width - len(row)) + list(row) for row in tokens])
+        mask = self._mask.new_tensor([[0] * (width - len(row)) + [1] * len(row) for row in tokens])
+        if cache is not None and parents != list(range(len(self._mask))):
+            cache.reorder_cache(self._mask.new_tensor(parents))
+        self._mask = torch.cat([self._mask[parents], mask], dim=1)
+        output = self._model(
+            input_ids=ids, attention_mask=self._mask, position_ids=(self._mask.cumsum(1)[:, -width:] - 1).clamp(min=0),
+            use_cache=True, **{self._cache_name: cache}, **self._options,
+        )
+        self._cache = output[self._cache_name]
+        logits: torch.Tensor = output.logits[:, -1]
+        return logits

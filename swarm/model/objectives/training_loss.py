@@ -1,0 +1,191 @@
+"""Training losses, as functions of the log-probabilities of a batch's targets.
+
+Whole models (train/optim/inner.py) and pipeline stages (pipeline/compute.py) call the same `TrainingLoss`. To add
+one, write a class with its interface and return it from `loss_of`.
+
+Each segment of a row that has targets is an *answer* (data/base/batch.py). Batches are split only between rows, so
+answers that a loss compares with each other are packed into one row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from swarm.config import RunConfig
+from swarm.errors import ConfigError
+from swarm.model.chunked_loss import chunked_loss, has_chunked_loss, target_log_probs
+from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
+from swarm.model.lora import LoraLinear
+from swarm.model.model_builder import CausalModel
+
+
+class LossBatch(BatchLike, Protocol):
+    """The part of swarm.data's Batch that losses read."""
+
+    @property
+    def num_targets(self) -> int: ...
+
+    @property
+    def answer_lengths(self) -> list[list[int]]: ...
+
+    @property
+    def weights(self) -> Sequence[Sequence[float]] | None: ...
+
+
+@dataclass(frozen=True)
+class Predictions:
+    """What a model predicts for a batch. Each call is a forward pass."""
+
+    cross_entropy: Callable[[], torch.Tensor]
+    """`-log_probs().mean()`, computed in less time and memory"""
+    log_probs: Callable[[], torch.Tensor]
+    """fp32 [targets], row after row"""
+    reference_log_probs: Callable[[], torch.Tensor]
+    """the same with the adapters off, and without a gradient"""
+
+
+class TrainingLoss(Protocol):
+    @property
+    def has_reference(self) -> bool:
+        """Whether it calls `reference_log_probs`, for which each stage must compute the reference model as well."""
+
+    def accepts(self, batch: LossBatch) -> bool:
+        """Whether the batch has the structure that this loss needs."""
+
+    def count(self, batch: LossBatch) -> int:
+        """The number of terms that the loss is the mean of. Parts of a batch are weighted by it."""
+
+    def __call__(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
+        """The mean loss of a batch whose `count` is not 0."""
+
+
+class CrossEntropyLoss:
+    """Mean negative log-likelihood of the targets, in nats per token."""
+
+    has_reference = False
+
+    def accepts(self, batch: LossBatch) -> bool:
+        return True
+
+    def count(self, batch: LossBatch) -> int:
+        return batch.num_targets
+
+    def __call__(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
+        return predictions.cross_entropy()
+
+
+@dataclass(frozen=True)
+class DpoLoss:
+    """Direct preference optimization (https://arxiv.org/abs/2305.18290). Answers alternate: chosen, rejected."""
+
+    beta: float
+    has_reference = True
+
+    def accepts(self, batch: LossBatch) -> bool:
+        return all(len(row) % 2 == 0 for row in batch.answer_lengths)
+
+    def count(self, batch: LossBatch) -> int:
+        return sum(map(len, batch.answer_lengths)) // 2
+
+    def __call__(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
+        return -functional.logsigmoid(self.margins(predictions, batch)).mean()
+
+    def margins(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
+        """For each pair, the implicit reward of the chosen answer minus that of the rejected one."""
+        reference = predictions.reference_log_probs()  # first, so that no graph is in memory during this pass
+        answers = (predictions.log_probs() - reference).split([size for row in batch.answer_lengths for size in row])
+        log_ratios = torch.stack([answer.sum() for answer in answers])
+        return self.beta * (log_ratios[0::2] - log_ratios[1::2])
+
+
+class PolicyGradientLoss:
+    """GRPO (https://arxiv.org/abs/2402.03300) with one update per batch of samples, so that nothing needs clipping.
+
+    The weight of an answer is its advantage. The loss is a mean over tokens and has no KL term, as by default in TRL.
+    """
+
+    has_reference = False
+
+    def accepts(self, batch: LossBatch) -> bool:
+        return batch.weights is not None
+
+    def count(self, batch: LossBatch) -> int:
+        return batch.num_targets
+
+    def __call__(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
+        assert batch.weights is not None
+        rows = zip(batch.weights, batch.answer_lengths, strict=True)
+        answers = (pair for row in rows for pair in zip(*row, strict=True))
+        log_probs = predictions.log_probs()
+        advantages = log_probs.new_tensor([weight for weight, size in answers for _ in range(size)])
+        return -(advantages * (log_probs - log_probs.detach()).exp()).mean()
+
+
+CROSS_ENTROPY = CrossEntropyLoss()
+
+
+def loss_of(run: RunConfig) -> TrainingLoss:
+    phase = run.all_phases()[0]  # dpo and grpo are the only phase of their runs
+    losses: dict[str, TrainingLoss] = {"dpo": DpoLoss(phase.beta), "grpo": PolicyGradientLoss()}
+    return losses.get(phase.objective, CROSS_ENTROPY)
+
+
+def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
+    """Turn dropout off for losses that compare a forward pass with another one: the reference's or the sampler's.
+
+    Raises ConfigError for a model that cannot compute several answers after one prompt."""
+    if isinstance(loss, CrossEntropyLoss):
+        return
+    if not takes_positions(model):
+        raise ConfigError(
+            f"model_type {model.config.model_type!r} cannot learn from preferences or rewards",
+            why="it takes no position ids, which answers that share a prompt need", do="use another model",
+        )
+    for module in model.modules():
+        if isinstance(module, nn.Dropout):
+            module.p = 0.0
+        if isinstance(getattr(module, "attention_dropout", None), float):
+            module.attention_dropout = 0.0
+
+
+@contextmanager
+def as_reference(model: nn.Module) -> Iterator[None]:
+    """Within the block the model computes what its frozen base does, without a gradient."""
+    scales = {module: module.scale for module in model.modules() if isinstance(module, LoraLinear)}
+    try:
+        for module in scales:
+            module.scale = 0.0
+        with torch.no_grad():
+            yield
+    finally:
+        for module, scale in scales.items():
+            module.scale = scale
+
+
+def predictions_of(model: Any, batch: BatchLike) -> Predictions:
+    """The predictions of a whole model."""
+    tokens = batch.tokens.to(model.device)
+    targets, inputs = targets_of(tokens, batch.segments), {"input_ids": tokens, **model_inputs(model, batch.segments)}
+
+    def cross_entropy() -> torch.Tensor:
+        # a wrapper around the model, as of data parallelism, must see each forward
+        if isinstance(model, CausalModel) and has_chunked_loss(model):
+            return chunked_loss(model, targets, **inputs)
+        loss: torch.Tensor = model(labels=targets, **inputs).loss
+        return loss
+
+    def log_probs() -> torch.Tensor:
+        return target_log_probs(model, targets, **inputs, use_cache=False)
+
+    def reference_log_probs() -> torch.Tensor:
+        with as_reference(model):
+            return log_probs()
+
+    return Predictions(cross_entropy, log_probs, reference_log_probs)

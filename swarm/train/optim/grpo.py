@@ -1,0 +1,131 @@
+"""Inner steps of GRPO: sample a group of answers for each prompt, score them, and reinforce the better ones."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import threading
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+
+from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
+from swarm.data.base.text_stream import TextClosed
+from swarm.data.examples.answer_rows import Continuation, weighted_batch
+from swarm.data.rewards.reward import RewardError
+from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
+from swarm.errors import ConfigError
+from swarm.model.compute.autocast import bf16_autocast
+from swarm.model.fragments import FragmentSpec
+from swarm.model.model_builder import CausalModel
+from swarm.train.optim.inner import InnerOptimizer
+
+ADVANTAGE_EPSILON = 1e-4
+RECENT_GROUPS = 64
+MAX_UNUSABLE_PROMPTS = 1_000
+"""in a row"""
+NO_SIGNAL_WARNING = (
+    "all answers to a prompt get the same reward, so the model learns nothing. Use prompts that it sometimes gets "
+    "right and sometimes wrong, or a reward with partial credit"
+)
+
+
+class RolloutStats(NamedTuple):
+    reward: float | None
+    answer_tokens: float
+    no_signal: float
+    """share of the groups whose rewards are all equal"""
+
+    @classmethod
+    def of(cls, groups: Sequence[Sequence[Rollout]]) -> RolloutStats:
+        rollouts = [rollout for group in groups for rollout in group]
+        rewards = [rollout.reward for rollout in rollouts if rollout.reward is not None]
+        return cls(
+            round(statistics.fmean(rewards), 4) if rewards else None,
+            round(statistics.fmean(len(rollout.ids) for rollout in rollouts), 1),
+            round(statistics.fmean(not has_signal(group) for group in groups), 3),
+        )
+
+
+class GrpoOptimizer(InnerOptimizer):
+    def __init__(
+        self, model: CausalModel, fragments: Sequence[FragmentSpec], run: RunConfig, sampler: RolloutSampler,
+        **options: Any,
+    ) -> None:
+        """`options`: as for `InnerOptimizer`. `between` is not called: no round may change the weights between sampling
+        and the gradient."""
+        super().__init__(model, fragments, run, **{**options, "between": self._check_open})
+        self._sampler, self._is_closed = sampler, threading.Event()
+        self._generator = torch.Generator(model.device).manual_seed(run.seed)
+        self._recent: deque[list[Rollout]] = deque(maxlen=RECENT_GROUPS)
+        self._unusable, self._entropy, self._has_warned = 0, 0.0, False
+        self.stats: RolloutStats | None = None
+        """of the recent steps; any thread may read it"""
+
+    def forward_backward(self, batch: Batch) -> float:
+        """Leaves the policy gradient for the prompts of `batch` in the parameters. Returns the cross-entropy of the
+        model's own samples, since the value of GRPO's loss says nothing. Raises RewardError, and TextClosed after
+        `close`."""
+        groups = self._sample(batch)
+        rollouts = [rollout for group in groups for rollout in group]
+        if rollouts:
+            self._entropy = sum(one.nats for one in rollouts) / sum(len(one.ids) for one in rollouts)
+            self._record(groups)
+        answers = advantage_batch(groups, max_length=self._train.sequence_length, pad=self._sampler.end)
+        if answers is not None:
+            super().forward_backward(answers)
+        else:  # a model that has diverged gives no signal either, and must not look healthy
+            self.zero_grad()
+            for parameter in self.parameters.values():
+                parameter.grad = torch.full_like(parameter, 0.0 if math.isfinite(self._entropy) else math.nan)
+        return self._entropy
+
+    def close(self) -> None:
+        self._is_closed.set()
+        self._sampler.close()
+
+    def _check_open(self) -> None:
+        if self._is_closed.is_set():
+            raise TextClosed
+
+    def _sample(self, batch: Batch) -> list[list[Rollout]]:
+        prompts = self._sampler.read_prompts(batch.records or ())
+        self._unusable = 0 if prompts else self._unusable + len(batch)
+        if self._unusable >= MAX_UNUSABLE_PROMPTS:
+            raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
+        try:
+            with bf16_autocast(self._model.device, self._autocast):
+                return self._oom_splitter.run(max(1, len(prompts)), lambda at_once: self._sampler.sample(
+                    self._model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
+                ))
+        except RewardError:
+            self._check_open()
+            raise
+
+    def _record(self, groups: list[list[Rollout]]) -> None:
+        self._recent += groups
+        self.stats = RolloutStats.of(self._recent)
+        if len(self._recent) == RECENT_GROUPS and self.stats.no_signal == 1 and not self._has_warned:
+            self._has_warned = True
+            self._warn(NO_SIGNAL_WARNING)
+
+
+def advantage_batch(groups: Sequence[Sequence[Rollout]], *, max_length: int, pad: int) -> Batch | None:
+    """The answers, weighted by their advantages; None if no group has a signal.
+
+    An advantage is a reward's distance from the mean of its group, in standard deviations. Equal answers are computed
+    once and groups without a signal not at all. The weights make up for that, so the gradient is that of all samples.
+    """
+    weights: defaultdict[Continuation, float] = defaultdict(float)
+    for group in filter(has_signal, groups):
+        rewards = [(rollout, rollout.reward) for rollout in group if rollout.reward is not None]
+        mean, deviation = (measure([value for _, value in rewards]) for measure in (statistics.fmean, statistics.stdev))
+        for rollout, reward in rewards:
+            weights[Continuation(rollout.prompt.ids, rollout.ids)] += (reward - mean) / (deviation + ADVANTAGE_EPSILON)
+    if not weights:
+        return None
+    share = sum(len(one.answer) for one in weights) / sum(len(one.ids) for group in groups for one in group)
+    return weighted_batch([*weights], [share * weight for weight in weights.values()], max_length=max_length, pad=pad)

@@ -1,0 +1,50 @@
+"""A tiny model with adapters, and runs that train it on pairs or prompts."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from swarm.config import LoraConfig, ModelConfig, PhaseConfig, RunConfig, SourceConfig, TrainConfig
+from swarm.config.data import POST_TRAINING_FORMATS
+from swarm.train.holding.held_model import HeldModel, build_held_model
+
+END = 256
+LLAMA = {
+    "model_type": "llama", "num_hidden_layers": 3, "hidden_size": 16, "intermediate_size": 32, "vocab_size": 257,
+    "num_attention_heads": 2, "max_position_embeddings": 256, "initializer_range": 0.3, "attention_dropout": 0.0,
+    "bos_token_id": END, "eos_token_id": END,
+}
+RANK, ALPHA = 2, 4.0
+
+
+def run_of(objective: str, *, file: object = "rows.jsonl", model: dict[str, Any] = LLAMA, **phase: Any) -> RunConfig:
+    return RunConfig(
+        name="test", fragments=3, model=ModelConfig(config=model, lora=LoraConfig(RANK, ALPHA, base="fp32")),
+        sources={"rows": SourceConfig(POST_TRAINING_FORMATS[objective], files=[str(file)], held_out_percent=20)},
+        phases=[PhaseConfig(objective=objective, **phase)], format=3,
+        train=TrainConfig(sequence_length=64, batch_sequences=4, clip_norm=0.0, ramp_steps=1, weight_decay=0.0),
+    )
+
+
+def trained_model(run: RunConfig, part: tuple[int, int] | None = None) -> HeldModel:
+    """With adapters that are not zero, so that the model differs from its reference."""
+    held = build_held_model(run, part=part)
+    for name, parameter in held.model.named_parameters():
+        if "lora_b" in name:
+            generator = torch.Generator().manual_seed(sum(name.encode()))
+            parameter.data = 0.05 * torch.randn(parameter.shape, generator=generator)
+    return held
+
+
+def gradients_of(held: HeldModel) -> dict[str, torch.Tensor]:
+    return {name: p.grad.clone() for name, p in held.model.named_parameters() if p.grad is not None}
+
+
+def write_rows(file: Path, rows: Iterable[dict[str, Any]]) -> Path:
+    file.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return file
