@@ -13,7 +13,8 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.data.base.batch import Batch
 from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.loop.stage_steps import StageSteps, scale_gradients, target_density
+from swarm.train.loop.stage_steps import StageSteps
+from swarm.train.loop.updates import scale_gradients, target_density
 
 RUN = RunConfig(
     name="test", fragments=2, data=DataConfig(stdlib=True), train=TrainConfig(sequence_length=12, batch_sequences=2),
