@@ -173,6 +173,18 @@ class Left(Event):
     reason: str
 
 
+@dataclass(frozen=True)
+class Failed(Event):
+    """The error with which the peer ends. Only `--ui json` prints it; stderr has the same as text."""
+
+    kind: ClassVar[str] = "error"
+    type: str
+    """name of its class in `swarm.errors`"""
+    what: str
+    why: str = ""
+    do: str = ""
+
+
 Listener = Callable[[Event], None]
 
 

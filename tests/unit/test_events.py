@@ -32,6 +32,7 @@ ONE_OF_EACH = [
     events.Validation(swarm_tokens=1, loss=2.0, samples=[{"prompt": "a", "text": "b"}]),
     events.Complete(summary=["done"], next_steps={"try it": "swarm chat"}),
     Left(reason="finished"),
+    events.Failed(type="ConfigError", what="there is no file"),
 ]  # fmt: skip
 
 
