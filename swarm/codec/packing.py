@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 
 
@@ -30,6 +31,8 @@ class Width:
 
 
 EIGHT, FOUR, TWO = Width(8, -127, 127), Width(4, -7, 8), Width(2, -1, 2)
+_FOURS = (((np.arange(256)[:, None] >> np.arange(0, 8, 2)) & 3) + TWO.lowest).astype(np.float32)
+"""the four 2-bit integers of each byte"""
 
 
 def pack_ints(whole: torch.Tensor, width: Width, out: torch.Tensor) -> None:
@@ -53,6 +56,9 @@ def unpack_ints(packed: torch.Tensor, width: Width, out: torch.Tensor) -> None:
     valid; with 8 bits the result may also be -128."""
     if width is EIGHT:
         out.copy_(packed.view(torch.int8))
+        return
+    if width is TWO and out.is_cpu and out.is_contiguous():  # one pass instead of eight
+        np.take(_FOURS, packed.numpy().reshape(-1), axis=0, out=out.numpy().reshape(-1, 4), mode="clip")
         return
     if width is FOUR:
         pairs = packed.to(torch.int16)

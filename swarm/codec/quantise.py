@@ -17,10 +17,8 @@ an eighth, and blocks under 2^-17 become zero). The sender adds all of these err
 Decoding uses the same elementary operations everywhere, one conversion from int to float and one rounded
 multiplication, so all peers get the same bits (I1).
 
-Speed on one core, in GB of fp32 a CPU-second (`scripts/bench.py codec`): 2 bits encode 1.5, decode 5.0; 4 bits 1.8 and
-3.5. bitsandbytes' CPU kernels: nf4 encode 0.11, decode 14; 8 bits 0.39 and 3.3. On a GPU the values are quantised and
-packed there, and only bytes are copied to main memory: 2, 4 and 8 bits encode 8.7, 4.8 and 3.0 GB a second, and decode
-44, 28 and 15 (one H200, `bench.py codec --device cuda`).
+On a GPU the values are quantised and packed there, and only bytes are copied to main memory. `scripts/bench.py codec`
+measures the speed.
 """
 
 from __future__ import annotations
@@ -71,7 +69,7 @@ for 5 % of values that are not zero, and for pseudo-gradients of the demo (one f
     0.5 and 1.5 times root mean square  1.00  3.27  4.84  0.29   and grows with each round, as clipped values return
     -1..1, reach 1                      1.26  1.90  0.64  0.82
 """
-STRIDE_BLOCKS, GPU_STRIDE_BLOCKS = 512, 2**16
+STRIDE_BLOCKS, GPU_STRIDE_BLOCKS = 2048, 2**16
 """blocks that are processed together; see `_stride_blocks`"""
 MAX_MAGNITUDE = 1e30
 """of a unit and of an fp32 value, so that sums of received values stay finite"""
@@ -206,8 +204,8 @@ def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torc
 
 
 def _stride_blocks(device: torch.device) -> int:
-    """Blocks that are processed together. On a CPU they fit into the cache: allocating larger temporary tensors, page
-    by page, costs four times the arithmetic. A GPU is fastest with all blocks at once."""
+    """Blocks that are processed together. On a CPU they fit into the last-level cache; with fewer, the calls cost as
+    much as the arithmetic. A GPU is fastest with all blocks at once."""
     return STRIDE_BLOCKS if device == CPU_DEVICE else GPU_STRIDE_BLOCKS
 
 

@@ -78,3 +78,11 @@ def test_a_width_says_how_many_go_into_a_byte() -> None:
     assert [width.per_byte for width in (TWO, FOUR, EIGHT)] == [4, 2, 1]
     for width in (TWO, FOUR):
         assert width.highest - width.lowest + 1 == 2**width.bits
+
+
+def test_the_table_of_a_cpu_gives_what_the_shifts_of_other_devices_give() -> None:
+    packed = torch.arange(256, dtype=torch.uint8).view(4, 64)
+    by_table, by_shifts = torch.empty(4, 256), torch.empty(256, 4).T
+    unpack_ints(packed, TWO, by_table)
+    unpack_ints(packed, TWO, by_shifts)
+    assert by_table.equal(by_shifts)

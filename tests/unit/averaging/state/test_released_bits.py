@@ -13,7 +13,6 @@ from swarm.averaging.state.global_state import initial_state
 from swarm.codec import compress, quantise
 
 BLOCKS, FINE_BLOCKS = 1300, 30
-"""more than two strides of the codec, and an incomplete one"""
 ENCODED = {
     1: "7ead6f34bf6c3a83",
     2: "7fb27752a20d7997",
@@ -61,7 +60,9 @@ def stepped_digest(run):
 
 
 @pytest.mark.parametrize("bits", ENCODED)
-def test_values_are_encoded_and_decoded_as_released(bits):
+@pytest.mark.parametrize("stride", [500, quantise.STRIDE_BLOCKS])
+def test_values_are_encoded_and_decoded_as_released(bits, stride, monkeypatch):
+    monkeypatch.setattr(quantise, "STRIDE_BLOCKS", stride)
     assert encoded_digest(bits) == ENCODED[bits]
 
 
