@@ -94,9 +94,12 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
 def find_blocks(model: PreTrainedModel) -> tuple[str, int]:
     """(name of the list of blocks, how many): "transformer.h", 28. Raises ConfigError if the model has none."""
     wanted = getattr(model.config.get_text_config(), "num_hidden_layers", None)
-    for name, module in model.named_modules():  # outermost first, so that a list inside a block is not taken
-        if isinstance(module, nn.ModuleList) and len(module) == wanted and any(True for _ in module.parameters()):
-            return name, len(module)
+    found = [  # outermost first, so that a list inside a block is not taken
+        name for name, module in model.named_modules()
+        if isinstance(module, nn.ModuleList) and len(module) == wanted and any(True for _ in module.parameters())
+    ]
+    if found:  # a vision tower can have as many layers as the language model
+        return next((name for name in found if "language_model" in name), found[0]), int(wanted or 0)
     raise ConfigError(
         f"cannot find the blocks of this {model.config.model_type} model",
         why=f"it has no list of {wanted} layers",
@@ -196,7 +199,7 @@ def _by_token_names(model: PreTrainedModel) -> set[str]:
     return {
         f"{prefix}.{name}"
         for prefix, module in model.named_modules() if module in ends
-        for name, _ in module.named_parameters(recurse=False)
+        for name, _ in module.named_parameters(recurse=False) if name in ("weight", "bias")
     }
 
 

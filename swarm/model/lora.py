@@ -5,9 +5,10 @@ compute
 
     y = W x + bias + alpha / rank * B A x        A [rank, in] drawn from the run's seed, B [out, rank] zero at first
 
-So at the start the model computes what its base does. Embeddings, norms, biases and the head are frozen as well. For
-the rest of the program a fragment consists of its A and B only: they are placed, averaged, hashed, checkpointed and
-downloaded. Each peer gets its part of the base from the source or from other peers, and checks its digest against
+So at the start the model computes what its base does. The layers are in `adapters/`. Fused experts get adapters too if
+the run sets `expert_rank`. Norms, biases, the embedding and the head are frozen, except the rows of the run's `tokens`.
+For the rest of the program a fragment consists of what is trained: only that is placed, averaged, hashed, checkpointed
+and downloaded. Each peer gets its part of the base from the source or from other peers, and checks its digest against
 the run config.
 
 All peers have the same values of the base (rounded to bfloat16 unless the base is fp32). Each peer chooses the
@@ -16,114 +17,87 @@ precision in which it computes with them.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import hashlib
-import math
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import nn
-from torch.nn import functional
 from transformers import PreTrainedModel
 
 from swarm.config import LoraConfig
 from swarm.errors import ConfigError
-from swarm.model import frozen_matrix
+from swarm.model.adapters import token_rows
+from swarm.model.adapters.experts import LoraStack, adapt_experts, fused_names, restore_experts
+from swarm.model.adapters.linear import FrozenLayer, is_linear
+from swarm.model.adapters.linear import LoraLinear as LoraLinear
 from swarm.model.fragments import find_blocks
-from swarm.model.frozen_matrix import Matrix
 from swarm.model.weight_init import module_seed
 
-
-class LoraLinear(nn.Module):
-    """A linear layer with a frozen matrix, with or without an adapter."""
-
-    def __init__(self, layer: nn.Linear, lora: LoraConfig, *, rank: int) -> None:
-        """`rank` 0: no adapter. Call `draw_adapter` to set the initial values of an adapter."""
-        super().__init__()
-        self.out_features, self.in_features = layer.weight.shape
-        self.scale = lora.alpha / rank if rank else 0.0
-        matrix = frozen_matrix.freeze_matrix(layer.weight, lora.base)
-        self.register_buffer("base", matrix.values)
-        self.register_buffer("base_scales", matrix.scales)
-        self.bias = layer.bias
-        device = layer.weight.device
-        self.lora_a = nn.Parameter(torch.zeros(rank, self.in_features, device=device)) if rank else None
-        self.lora_b = nn.Parameter(torch.zeros(self.out_features, rank, device=device)) if rank else None
-
-    @property
-    def matrix(self) -> Matrix:
-        values, scales = self.base, self.base_scales
-        assert isinstance(values, torch.Tensor) and (scales is None or isinstance(scales, torch.Tensor))
-        return Matrix(values, scales, (self.out_features, self.in_features))
-
-    @property
-    def num_frozen(self) -> int:
-        """Number of weights in the matrix, for `fragments.cut`."""
-        return self.out_features * self.in_features
-
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        found = frozen_matrix.linear(inputs, self.matrix, self.bias)
-        if self.lora_a is None or self.lora_b is None:
-            return found
-        low = functional.linear(inputs, self.lora_a.to(inputs.dtype))
-        return found + functional.linear(low, self.lora_b.to(inputs.dtype)) * self.scale
-
-    def draw_adapter(self, seed: int) -> None:
-        """Set A to uniform values within 1 / sqrt(in), as PyTorch does for a linear layer, and B to zero."""
-        if self.lora_a is None or self.lora_b is None or self.lora_a.is_meta:
-            return
-        bound = 1 / math.sqrt(self.in_features)
-        with torch.no_grad():
-            self.lora_a.uniform_(-bound, bound, generator=torch.Generator().manual_seed(seed))
-            self.lora_b.zero_()
-
-    def merged(self) -> torch.Tensor:
-        """W + alpha / rank * B A, fp32 on the CPU."""
-        values = frozen_matrix.values_of(self.matrix, torch.float32).to("cpu")
-        if self.lora_a is None or self.lora_b is None:
-            return values
-        a, b = (parameter.detach().to("cpu", torch.float32) for parameter in (self.lora_a, self.lora_b))
-        return values + (b @ a) * self.scale
+TRAINED_NAMES = ("lora_a", "lora_b", token_rows.PARAMETER)
 
 
 def adapt(model: PreTrainedModel, lora: LoraConfig, seed: int) -> None:
-    """Freeze `model` and add adapters, in place. It can be the model of a stage, and in fp32 or on the meta device.
+    """Freeze `model` and add adapters, in place. It can be the model of a stage, and on the meta device.
 
-    Raises ConfigError if no layer has the name of a target.
+    Raises ConfigError if a model with all its blocks has no layer with the name of a target, or no row of a token.
     """
     prefix, _ = find_blocks(model)
-    layers = dict(_linears(model, prefix))
-    targets = set(lora.targets) or {name.rpartition(".")[2] for name in layers}
-    found = {name.rpartition(".")[2] for name in layers}
-    if not targets or targets - found:
-        raise ConfigError(
-            f"no linear layer {', '.join(sorted(targets - found)) or 'at all'} in the blocks of this "
-            f"{model.config.model_type} model",
-            why=f"there are: {', '.join(sorted(found))}" if found else "its blocks have no torch.nn.Linear",
-            do="change model.lora.targets in the run config" if found else "train all weights: leave out model.lora",
-        )
-    for name, layer in layers.items():
+    if all(any(True for _ in block.parameters()) for block in model.get_submodule(prefix).children()):
+        _check_targets(model, lora)
+    for name, module in list(_in_blocks(model)):
         parent, _, key = name.rpartition(".")
-        rank = lora.rank if key in targets else 0
-        adapted = LoraLinear(layer, lora, rank=rank)
-        adapted.train(layer.training)
-        setattr(model.get_submodule(parent), key, adapted)
-    draw_adapters(model, seed)
+        if is_linear(module):
+            adapted = LoraLinear(module, lora, rank=lora.rank if not lora.targets or key in lora.targets else 0)
+            setattr(model.get_submodule(parent), key, adapted.train(module.training))
+        elif lora.expert_rank is not None and fused_names(module):
+            adapt_experts(module, lora)
+    if lora.tokens:
+        _add_token_rows(model, lora.tokens)
     for parameter in _frozen_parameters(model):
         parameter.requires_grad_(False)
         if lora.base != "fp32" and parameter.is_floating_point():
             parameter.data = parameter.data.to(torch.bfloat16).to(parameter.dtype)
+    draw_adapters(model, seed)
+
+
+def target_names(model: PreTrainedModel, lora: LoraConfig) -> set[str]:
+    """All names that `lora.targets` can have for a model without adapters."""
+    names = {name.rpartition(".")[2] for name, module in _in_blocks(model) if is_linear(module)}
+    if lora.expert_rank:
+        names |= {key for _, module in _in_blocks(model) for key in fused_names(module)}
+    return names
 
 
 def draw_adapters(model: nn.Module, seed: int) -> None:
-    """Give all adapters their values at the start of a run with this seed."""
+    """Give all that is trained its values at the start of a run with this seed."""
     for name, module in model.named_modules():
-        if isinstance(module, LoraLinear):
+        if isinstance(module, FrozenLayer):
             module.draw_adapter(module_seed(seed, f"{name}.lora_a"))
+        elif token_rows.has_token_rows(module):
+            token_rows.reset_token_rows(module)
+
+
+@contextlib.contextmanager
+def adapters_off(model: nn.Module) -> Iterator[None]:
+    """Within this context the model computes what its frozen base does."""
+    layers: list[Any] = [
+        module for module in model.modules()
+        if (isinstance(module, FrozenLayer) or token_rows.has_token_rows(module)) and module.is_enabled
+    ]
+    for layer in layers:
+        vars(layer)["is_enabled"] = False
+    try:
+        yield
+    finally:
+        for layer in layers:
+            vars(layer)["is_enabled"] = True
 
 
 def is_adapted(model: nn.Module) -> bool:
-    return any(isinstance(module, LoraLinear) for module in model.modules())
+    return any(isinstance(module, FrozenLayer) for module in model.modules())
 
 
 def is_frozen_matrix_name(name: str) -> bool:
@@ -133,7 +107,8 @@ def is_frozen_matrix_name(name: str) -> bool:
 
 def largest_matrix(model: nn.Module) -> int:
     """Number of weights in the largest matrix that is decoded for each product; 0 if there is none."""
-    return max((module.num_frozen for module in model.modules() if isinstance(module, LoraLinear)), default=0)
+    layers = (module for module in model.modules() if isinstance(module, FrozenLayer))
+    return max((layer.out_features * layer.in_features for layer in layers), default=0)
 
 
 def cast_frozen_parameters(model: nn.Module, dtype: torch.dtype) -> None:
@@ -158,44 +133,75 @@ def frozen_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """(name, tensor) of all parameters that are not trained, and of the compact matrices."""
     yield from ((name, parameter) for name, parameter in model.named_parameters() if not parameter.requires_grad)
     for name, module in model.named_modules():
-        if isinstance(module, LoraLinear):
+        if isinstance(module, FrozenLayer):
             yield from ((f"{name}.{key}", buffer) for key, buffer in module.named_buffers())
 
 
+def merged_tensor(model: nn.Module, name: str) -> torch.Tensor:
+    """The tensor that the plain model has under this name once adapters are merged, on the CPU. `model` can be that of
+    a stage that holds it. Merged tensors are fp32; the others keep their type and may share memory with the model."""
+    path, _, key = name.rpartition(".")
+    module = model.get_submodule(path)
+    if key == "weight" and isinstance(module, FrozenLayer):
+        return module.merged()
+    if key == "weight" and token_rows.has_token_rows(module):
+        return token_rows.merged_table(module)
+    found = getattr(module, key)
+    return found.merged() if isinstance(found, LoraStack) else torch.Tensor.detach(found).to("cpu")
+
+
 def merge_adapters(model: PreTrainedModel) -> PreTrainedModel:
-    """The same model without adapters, plain Hugging Face modules with fp32 weights on the CPU, for export.
+    """The same model without adapters, plain Hugging Face modules with fp32 weights on the CPU.
 
     A model without adapters is returned as it is. Needs memory for all weights in fp32.
     """
     if not is_adapted(model):
         return model
-    places = [(name, module) for name, module in model.named_modules() if isinstance(module, LoraLinear)]
+    places = [(name, module) for name, module in model.named_modules() if isinstance(module, FrozenLayer)]
     # the matrices are left out of the copy, so that they are not in memory twice
     memo = {id(module): nn.Identity() for _, module in places}
     plain: PreTrainedModel = copy.deepcopy(model, memo)
     for name, module in places:
-        layer = nn.Linear(module.in_features, module.out_features, bias=module.bias is not None, device="meta")
-        layer.weight = nn.Parameter(module.merged())
-        if module.bias is not None:
-            layer.bias = nn.Parameter(module.bias.detach().to("cpu", torch.float32))
         parent, _, key = name.rpartition(".")
-        setattr(plain.get_submodule(parent), key, layer)
+        if isinstance(module, LoraLinear):
+            setattr(plain.get_submodule(parent), key, module.as_plain())
+        else:
+            restore_experts(plain.get_submodule(parent), key, module.merged())
+    for layer in filter(token_rows.has_token_rows, plain.modules()):
+        token_rows.merge_token_rows(layer)
     nn.Module.to(plain, device="cpu", dtype=torch.float32)
     plain.requires_grad_(True)
     plain.train(model.training)
     return plain
 
 
-def _linears(model: nn.Module, prefix: str) -> Iterator[tuple[str, nn.Linear]]:
-    """(name, module) of the linear layers in the blocks."""
-    for name, module in model.named_modules():
-        if isinstance(module, nn.Linear) and name.startswith(prefix + "."):
-            yield name, module
+def _check_targets(model: PreTrainedModel, lora: LoraConfig) -> None:
+    found = target_names(model, lora)
+    missing = set(lora.targets) - found
+    if missing or not found:
+        raise ConfigError(
+            f"no linear layer {', '.join(sorted(missing)) or 'at all'} in the blocks of this "
+            f"{model.config.model_type} model",
+            why=f"there are: {', '.join(sorted(found))}" if found else "its blocks have no torch.nn.Linear",
+            do="change model.lora.targets in the run config" if found else "train all weights: leave out model.lora",
+        )
+
+
+def _add_token_rows(model: PreTrainedModel, tokens: list[int]) -> None:
+    for layer in (model.get_input_embeddings(), model.get_output_embeddings()):  # type: ignore[no-untyped-call]
+        if isinstance(layer, (nn.Embedding, nn.Linear)):  # a stage has placeholders for the ends that it does not hold
+            if max(tokens) >= len(layer.weight):
+                raise ConfigError(
+                    f"the model has no token {max(tokens)}", why=f"its vocabulary has {len(layer.weight)} rows",
+                    do="change model.lora.tokens in the run config",
+                )
+            token_rows.add_token_rows(layer, tokens)
+
+
+def _in_blocks(model: PreTrainedModel) -> Iterator[tuple[str, nn.Module]]:
+    prefix, _ = find_blocks(model)
+    return ((name, module) for name, module in model.named_modules() if name.startswith(prefix + "."))
 
 
 def _frozen_parameters(model: nn.Module) -> Iterator[nn.Parameter]:
-    adapters = {
-        id(parameter) for module in model.modules() if isinstance(module, LoraLinear)
-        for parameter in (module.lora_a, module.lora_b)
-    }
-    return (parameter for parameter in model.parameters() if id(parameter) not in adapters)
+    return (tensor for name, tensor in model.named_parameters() if name.rpartition(".")[2] not in TRAINED_NAMES)

@@ -204,9 +204,9 @@ def test_targets_that_are_not_there_are_named_with_those_that_are() -> None:
     with pytest.raises(ConfigError, match="no linear layer query_proj") as caught:
         build_skeleton(lora_run(targets=["q_proj", "query_proj"]))
     assert "fc_in" in caught.value.why and "model.lora.targets" in caught.value.do
-    with pytest.raises(ConfigError, match="no linear layer") as caught:
-        build_skeleton(lora_run("gpt2"))
-    assert "torch.nn.Linear" in caught.value.why
+    with pytest.raises(ConfigError, match="the model has no token 260") as caught:
+        build_skeleton(lora_run(tokens=[3, 260]))
+    assert "model.lora.tokens" in caught.value.do
 
 
 def test_a_block_without_anything_to_train_is_refused() -> None:

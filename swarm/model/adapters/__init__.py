@@ -1,0 +1,1 @@
+"""The layers that LoRA puts into a model (`swarm/model/lora.py`)."""

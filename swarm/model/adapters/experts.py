@@ -1,0 +1,121 @@
+"""Adapters for a mixture of experts, whose matrices transformers keeps in fused tensors [experts, out, in].
+
+Each expert has an adapter of its own. Experts are computed one at a time, so only one matrix is ever decoded, and the
+backward pass never needs the gradient of a whole fused tensor. A and B have PEFT's layout: A is [experts * rank, in]
+and B is [out, rank * experts].
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from swarm.config import LoraConfig
+from swarm.model import frozen_matrix
+from swarm.model.adapters.linear import FrozenLayer, adapted_linear
+from swarm.model.frozen_matrix import Matrix
+
+Factors = Sequence[tuple[torch.Tensor | None, torch.Tensor | None]]
+"""(A, B) of each expert"""
+
+
+class LoraStack(FrozenLayer):
+    """Replaces one fused tensor."""
+
+    def __init__(self, weight: torch.Tensor, lora: LoraConfig, *, rank: int, is_transposed: bool) -> None:
+        matrices = weight.detach().mT if is_transposed else weight.detach()
+        values, scales = _freeze(matrices, lora.base)
+        count, rows, columns = matrices.shape
+        super().__init__(
+            values, scales, (count, rows, columns), rank=rank, scale=lora.alpha / lora.rank, is_transposed=is_transposed
+        )
+
+    def matrix(self, expert: int) -> Matrix:
+        scales = None if self.base_scales is None else self.base_scales[expert]
+        return Matrix(self.base[expert], scales, (self.out_features, self.in_features))
+
+    def factors(self) -> Factors:
+        """Unbound all at once: indexing would give each expert a gradient of the full size."""
+        if self.lora_a is None or self.lora_b is None or not self.is_enabled:
+            return [(None, None)] * self.num_matrices
+        a = self.lora_a.view(self.num_matrices, -1, self.in_features)
+        b = self.lora_b.view(self.out_features, -1, self.num_matrices).permute(2, 0, 1).contiguous()
+        return list(zip(a.unbind(), b.unbind(), strict=True))
+
+    def merged(self) -> torch.Tensor:
+        return torch.stack([self._merged(self.matrix(expert), a, b) for expert, (a, b) in enumerate(self.factors())])
+
+
+def fused_names(module: nn.Module) -> tuple[str, ...]:
+    """The names of the two fused tensors if the module implements the experts interface of transformers."""
+    if not hasattr(module, "_apply_gate") or not hasattr(module, "has_gate"):
+        return ()
+    return "gate_up_proj" if module.has_gate else "up_proj", "down_proj"
+
+
+def adapt_experts(module: Any, lora: LoraConfig) -> None:
+    """Replace the fused tensors of a module in place."""
+    for key in fused_names(module):
+        rank = (lora.expert_rank or 0) if not lora.targets or key in lora.targets else 0
+        weight = module._parameters.pop(key)
+        module.add_module(key, LoraStack(weight, lora, rank=rank, is_transposed=module.is_transposed))
+    module.__class__ = _adapted_class(type(module))
+
+
+def restore_experts(module: Any, key: str, weight: torch.Tensor) -> None:
+    """Put a plain fused tensor back in place of a `LoraStack`."""
+    del module._modules[key]
+    module.register_parameter(key, nn.Parameter(weight))
+    if type(module).forward is _forward:
+        module.__class__ = type(module).__base__
+
+
+@functools.cache
+def _adapted_class(kind: type) -> type:
+    """A subclass, as in `torch.nn.utils.parametrize`, which keeps the family's own gating and biases."""
+    return type(f"Lora{kind.__name__}", (kind,), {"forward": _forward})
+
+
+def _forward(
+    self: Any, hidden_states: torch.Tensor, top_k_index: torch.Tensor, top_k_weights: torch.Tensor
+) -> torch.Tensor:
+    """[tokens, width] -> [tokens, width]. The other two are [tokens, experts per token]."""
+    up, down = fused_names(self)
+    experts, order = top_k_index.flatten().sort(stable=True)
+    counts = torch.bincount(experts, minlength=getattr(self, up).num_matrices).tolist()
+    tokens = order // top_k_index.shape[-1]
+    inner = _project(self, up, hidden_states[tokens], counts)
+    outputs = _project(self, down, self._apply_gate(inner) if self.has_gate else self.act_fn(inner), counts)
+    if getattr(self, "has_post_expert_norm", False):
+        outputs = self._apply_post_expert_norm(outputs, experts)
+    weighted = (outputs * top_k_weights.flatten()[order, None]).to(hidden_states.dtype)
+    return weighted[order.argsort()].view(*top_k_index.shape, -1).sum(1)
+
+
+def _project(module: Any, key: str, inputs: torch.Tensor, counts: list[int]) -> torch.Tensor:
+    """`inputs` are sorted by expert; `counts`: how many each expert has."""
+    stack: LoraStack = getattr(module, key)
+    biases = getattr(module, f"{key}_bias") if module.has_bias else [None] * stack.num_matrices
+    return torch.cat([
+        adapted_linear(part, stack.matrix(expert), biases[expert], a, b, stack.scale)
+        for expert, (part, (a, b)) in enumerate(zip(torch.split(inputs, counts), stack.factors(), strict=True))
+        if len(part)
+    ])
+
+
+def _freeze(matrices: torch.Tensor, kind: str) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """(values, scales) with one row for each matrix."""
+    first = frozen_matrix.freeze_matrix(matrices[0].contiguous(), kind)
+    if first.scales is None:
+        same = matrices.to(first.values.dtype)
+        return same.contiguous() if same.stride(0) else same, None  # a trial step shares one matrix between all experts
+    values, scales = (like.new_empty(len(matrices), *like.shape) for like in (first.values, first.scales))
+    for expert, matrix in enumerate([] if matrices.is_meta else matrices):
+        frozen = frozen_matrix.freeze_matrix(matrix.contiguous(), kind)
+        assert frozen.scales is not None
+        values[expert], scales[expert] = frozen.values, frozen.scales
+    return values, scales

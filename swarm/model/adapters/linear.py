@@ -1,0 +1,126 @@
+"""Linear layers with a frozen matrix in a compact format (`frozen_matrix.py`) and an optional adapter."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+from transformers.pytorch_utils import Conv1D
+
+from swarm.config import LoraConfig
+from swarm.model import frozen_matrix
+from swarm.model.frozen_matrix import Matrix
+
+EQUIVALENT_CLASSES = ("FalconLinear",)
+"""subclasses of `nn.Linear` that override `forward` but compute the same"""
+
+
+def adapted_linear(
+    inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None, a: torch.Tensor | None, b: torch.Tensor | None,
+    scale: float,
+) -> torch.Tensor:
+    """W x + bias + scale * B A x. Without `a` and `b`, only the frozen product."""
+    found = frozen_matrix.linear(inputs, matrix, bias)
+    if a is None or b is None:
+        return found
+    return found + functional.linear(functional.linear(inputs, a.to(inputs.dtype)), b.to(inputs.dtype)) * scale
+
+
+def is_linear(module: nn.Module) -> bool:
+    """Whether a `LoraLinear` can replace the module. Some routers inherit from `nn.Linear` but compute more."""
+    kind = type(module)
+    return kind.forward in (nn.Linear.forward, Conv1D.forward) or kind.__name__ in EQUIVALENT_CLASSES
+
+
+class FrozenLayer(nn.Module):
+    """One or several frozen matrices [out_features, in_features], each with an adapter unless `rank` is 0."""
+
+    base: torch.Tensor
+    base_scales: torch.Tensor | None
+
+    def __init__(self, values: torch.Tensor, scales: torch.Tensor | None, shape: tuple[int, int, int], *, rank: int,
+                 scale: float, is_transposed: bool) -> None:
+        """`shape`: (matrices, out_features, in_features). `is_transposed`: the model stores them as [in, out]."""
+        super().__init__()
+        self.num_matrices, self.out_features, self.in_features = shape
+        self.scale, self.is_transposed, self.is_enabled = scale if rank else 0.0, is_transposed, True
+        self.register_buffer("base", values)
+        self.register_buffer("base_scales", scales)
+        width = rank * self.num_matrices
+        self.lora_a = nn.Parameter(torch.zeros(width, self.in_features, device=values.device)) if rank else None
+        self.lora_b = nn.Parameter(torch.zeros(self.out_features, width, device=values.device)) if rank else None
+
+    @property
+    def num_frozen(self) -> int:
+        """Number of frozen weights, for `fragments.cut`."""
+        return self.num_matrices * self.out_features * self.in_features
+
+    def draw_adapter(self, seed: int) -> None:
+        """Set A to uniform values within 1 / sqrt(in), as PyTorch does for a linear layer, and B to zero."""
+        if self.lora_a is None or self.lora_b is None or self.lora_a.is_meta:
+            return
+        bound = 1 / math.sqrt(self.in_features)
+        with torch.no_grad():
+            self.lora_a.uniform_(-bound, bound, generator=torch.Generator().manual_seed(seed))
+            self.lora_b.zero_()
+
+    def merged(self) -> torch.Tensor:
+        """W + scale * B A in the layout of the original parameter, fp32 on the CPU."""
+        raise NotImplementedError
+
+    def _merged(self, matrix: Matrix, a: torch.Tensor | None, b: torch.Tensor | None) -> torch.Tensor:
+        values = frozen_matrix.values_of(matrix, torch.float32).to("cpu")
+        if a is not None and b is not None:
+            a, b = (factor.detach().to("cpu", torch.float32) for factor in (a, b))
+            values = values + (b @ a) * self.scale
+        return (values.T if self.is_transposed else values).contiguous()
+
+
+class LoraLinear(FrozenLayer):
+    """Replaces an `nn.Linear`, or a `Conv1D` of GPT-2, which is a linear layer with a transposed matrix."""
+
+    def __init__(self, layer: Any, lora: LoraConfig, *, rank: int) -> None:
+        """`rank` 0: no adapter. Call `draw_adapter` to set the initial values of an adapter."""
+        is_transposed = isinstance(layer, Conv1D)
+        matrix = frozen_matrix.freeze_matrix(layer.weight.T.contiguous() if is_transposed else layer.weight, lora.base)
+        super().__init__(
+            matrix.values, matrix.scales, (1, *matrix.shape), rank=rank, scale=lora.alpha / lora.rank,
+            is_transposed=is_transposed,
+        )
+        self.bias = layer.bias
+
+    @property
+    def matrix(self) -> Matrix:
+        return Matrix(self.base, self.base_scales, (self.out_features, self.in_features))
+
+    @property
+    def weight(self) -> torch.Tensor:
+        """The adapted matrix, for models that read it instead of calling the layer (Mamba). It is computed on every
+        access, and gradients reach the adapter through it."""
+        like = self.lora_a if self.lora_a is not None else self.bias
+        values = frozen_matrix.values_of(self.matrix, torch.float32 if like is None else like.dtype)
+        if self.is_enabled and self.lora_a is not None and self.lora_b is not None:
+            values = values + (self.lora_b @ self.lora_a) * self.scale
+        return values.T if self.is_transposed else values
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        a = self.lora_a if self.is_enabled else None
+        return adapted_linear(inputs, self.matrix, self.bias, a, self.lora_b, self.scale)
+
+    def merged(self) -> torch.Tensor:
+        return self._merged(self.matrix, self.lora_a, self.lora_b)
+
+    def as_plain(self) -> nn.Module:
+        """The original kind of layer with the merged weights."""
+        with torch.device("meta"):
+            layer: Any = (
+                Conv1D(self.out_features, self.in_features) if self.is_transposed  # type: ignore[no-untyped-call]
+                else nn.Linear(self.in_features, self.out_features)
+            )
+        layer.weight = nn.Parameter(self.merged())
+        layer.bias = None if self.bias is None else nn.Parameter(self.bias.detach().to("cpu", torch.float32))
+        assert isinstance(layer, nn.Module)
+        return layer
