@@ -136,15 +136,17 @@ def match_folder(source: str, config: PreTrainedConfig) -> None:
     """
     stored = read_config(Path(source).expanduser())
     theirs = from_values(stored) if stored["model_type"] == config.model_type else None
-    if theirs is None or theirs.num_hidden_layers != config.num_hidden_layers:
-        layers = "" if theirs is None else f" with {theirs.num_hidden_layers} layers"
+    text = config.get_text_config()
+    if theirs is None or theirs.get_text_config().num_hidden_layers != text.num_hidden_layers:
+        layers = "" if theirs is None else f" with {theirs.get_text_config().num_hidden_layers} layers"
         raise ConfigError(
             f"the weights in {source} are of another model",
             why=f"they are {stored['model_type']}{layers}, the run trains {config.model_type}"
-            f" with {config.num_hidden_layers}",
+            f" with {text.num_hidden_layers}",
             do="use the folder that the run was made from",
         )
-    config.tie_word_embeddings = theirs.tie_word_embeddings
+    for ours, other in ((config, theirs), (text, theirs.get_text_config())):
+        ours.tie_word_embeddings = getattr(other, "tie_word_embeddings", False)
 
 
 def weights_mismatch_error(source: str, names: Sequence[str]) -> ConfigError:

@@ -16,6 +16,7 @@ import huggingface_hub.utils
 import torch
 from huggingface_hub import cached_assets_path, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from safetensors import safe_open
+from safetensors.torch import load
 
 from swarm.errors import one_line
 
@@ -63,6 +64,28 @@ class HubFile:
         with safe_open(path, framework="pt", device="cpu", backend="pread") as file:
             tensor: torch.Tensor = file.get_tensor(TENSOR)
         return tensor
+
+    def get_slice(self, name: str) -> _Rows:
+        return _Rows(self._url, self._header["begin"], self._header["tensors"][name])
+
+
+class _Rows:
+    """Consecutive rows of a tensor, which are fetched each time and not kept."""
+
+    def __init__(self, url: str, begin: int, entry: dict[str, Any]) -> None:
+        self._url, self._begin, self._entry = url, begin, entry
+
+    def get_shape(self) -> list[int]:
+        return list(self._entry["shape"])
+
+    def __getitem__(self, rows: slice) -> torch.Tensor:
+        (start, end), (count, *rest) = self._entry["data_offsets"], self._entry["shape"]
+        first, last, _ = rows.indices(count)
+        at, row_bytes = self._begin + start, (end - start) // count
+        content = _fetch(self._url, at + first * row_bytes, at + last * row_bytes)
+        entry = {**self._entry, "shape": [last - first, *rest], "data_offsets": [0, len(content)]}
+        header = json.dumps({TENSOR: entry}).encode()
+        return load(len(header).to_bytes(8, "little") + header + content)[TENSOR]
 
 
 def open_large(source: str, name: str, *, revision: str | None = None) -> HubFile | None:

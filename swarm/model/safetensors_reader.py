@@ -169,6 +169,24 @@ def read_tensors(
     return found
 
 
+def stored_names(checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel) -> dict[str, list[str]]:
+    """Name in the model -> names of the stored tensors that it is made of. `whole`: the model's skeleton."""
+    parts = _parts(checkpoint.file_of, whole, whole.state_dict(keep_vars=True))
+    return {name: [key for key, _ in part.keys] for name, part in parts.items()}
+
+
+def read_stored(checkpoint: SafetensorsCheckpoint, key: str, rows: slice | None = None) -> torch.Tensor:
+    """A tensor, or some of its rows, by its name in the files and in its own type. Raises ConfigError and
+    NetworkError."""
+    with ExitStack() as stack:
+        file = checkpoint.open(checkpoint.file_of[key], stack)
+        try:
+            tensor: torch.Tensor = file.get_tensor(key) if rows is None else file.get_slice(key)[rows]
+        except (OSError, SafetensorError) as error:
+            raise _broken(checkpoint.source, error) from None
+    return tensor
+
+
 def _values(
     part: _Part, name: str, files: dict[str, Any], checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel
 ) -> dict[str, torch.Tensor]:

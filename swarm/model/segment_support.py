@@ -1,7 +1,8 @@
-"""Which models can learn from rows that hold several texts, or prompts whose tokens see each other ("segments").
+"""Which models can keep apart the texts of a row by a mask, and which can learn from bidirectional prefixes.
 
 Other models would not fail. They would learn the wrong thing, since their tokens see other texts or the answers that
-they are to predict. So a run that needs segments (prefix-LM, UL2, packed tasks) is checked before anything is built.
+they are to predict. So their texts are computed separately (`support/unpacking.py`), and a run that needs prefixes
+(prefix-LM, UL2) is refused before anything is built.
 """
 
 from __future__ import annotations
@@ -12,31 +13,47 @@ from pathlib import Path
 
 from transformers import PreTrainedConfig
 
+from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
 FAMILIES = Path(__file__).with_name("families.json")
 """written by scripts/families.py, which tries every family"""
 ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
 """kinds of layers that obey a mask; others (convolutions, state-space layers) carry on what came before"""
+PREFIX_OBJECTIVES = ("prefix", "ul2", "ul2r")
+
+
+def longest_packed_row(config: PreTrainedConfig) -> int | None:
+    """The most tokens that a row may have for a mask to keep its segments apart. None: any number; 0: a mask cannot."""
+    text = config.get_text_config()
+    kinds = set(getattr(text, "layer_types", None) or ())
+    is_listed = bool({config.model_type, text.model_type} & packed_families())
+    if not is_listed or kinds - ATTENTION or getattr(text, "alibi", False):
+        return 0
+    return _attention_window(text, kinds) or None
+
+
+def check_objectives(run: RunConfig, config: PreTrainedConfig) -> None:
+    """Raises ConfigError if a phase of the run needs prefixes, and a model of this config cannot compute them."""
+    if any(phase.objective in PREFIX_OBJECTIVES for phase in run.phases):
+        check_segments(config, sequence_length=run.train.sequence_length)
 
 
 def check_segments(config: PreTrainedConfig, *, sequence_length: int) -> None:
-    """Raises ConfigError if a model of this config would not compute each segment of a row as it would alone."""
-    text = config.get_text_config()
-    kinds = set(getattr(text, "layer_types", None) or ())
-    if not {config.model_type, text.model_type} & packed_families() or kinds - ATTENTION:
+    """Raises ConfigError if a model of this config would not compute a row with prefixes as its mask says."""
+    longest = longest_packed_row(config)
+    if longest == 0:
         raise ConfigError(
-            f"model_type {config.model_type!r} cannot learn from prefixes or packed texts",
-            why="it ignores masks of other shapes than its own, or keeps a state from one text to the next",
-            do="use the objective causal on plain text, or a model such as gptj, gpt_neox, llama or qwen3"
+            f"model_type {config.model_type!r} cannot learn from prefixes",
+            why="it ignores masks of other shapes than its own, or keeps a state from one token to the next",
+            do="use the objective causal or answers, or a model such as gptj, gpt_neox, llama or qwen3"
             " (docs/model-families.md)",
         )
-    window = _attention_window(text, kinds)
-    if window and window < sequence_length:
+    if longest is not None and longest < sequence_length:
         raise ConfigError(
-            f"the model's attention reaches back {window} tokens, and sequences have {sequence_length}",
-            why="the mask of a prefix or of packed texts takes the place of that window",
-            do=f"set train.sequence_length to {window} or less",
+            f"the model's attention reaches back {longest} tokens, and sequences have {sequence_length}",
+            why="the mask of a prefix takes the place of that window",
+            do=f"set train.sequence_length to {longest} or less",
         )
 
 

@@ -18,6 +18,8 @@ from swarm.config import RunConfig
 from swarm.model.architecture import INVALID, architecture, invalid_config_error
 from swarm.model.compute.gelu import use_fast_gelu
 from swarm.model.lora import adapt
+from swarm.model.support.balancing import record_routers
+from swarm.model.support.unpacking import unpack_when_needed
 
 _auto: Any = AutoModelForCausalLM  # its methods have no types
 
@@ -50,8 +52,11 @@ def skeleton_from_config(config: PreTrainedConfig) -> Skeleton:
 
 
 def ready_to_train(model: PreTrainedModel) -> None:
-    """Set fp32, train mode, no cache, and the faster GELU."""
+    """Set fp32, train mode, no cache, the faster GELU, and what the family needs for packed rows and balanced
+    experts."""
     use_fast_gelu(model)
+    unpack_when_needed(model)
+    record_routers(model)
     nn.Module.to(model, dtype=torch.float32)
     model.config.use_cache = False  # a cache of keys and values is memory that training never reads
     model.train()

@@ -33,7 +33,7 @@ def test_a_family_that_does_not_is_not_listed(name: str) -> None:
 
 @pytest.mark.parametrize("name", ["gpt_neo", "bloom", "mamba", "qwen3_next", "nemotron_h"])
 def test_its_run_ends_in_an_error_that_says_what_to_do(name: str) -> None:
-    with pytest.raises(ConfigError, match=f"'{name}' cannot learn from prefixes or packed texts") as caught:
+    with pytest.raises(ConfigError, match=f"'{name}' cannot learn from prefixes") as caught:
         check_segments(AutoConfig.for_model(name), sequence_length=128)
     assert "gptj" in caught.value.do and caught.value.why
 

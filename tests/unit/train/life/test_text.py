@@ -115,7 +115,7 @@ def test_a_model_that_ignores_masks_cannot_learn_from_packed_rows(kind, book, tm
     )
     check_model(plain)
     run = dataclasses.replace(plain, data=None, sources={"book": SourceConfig(files=[book])})
-    with pytest.raises(ConfigError, match="cannot learn from prefixes or packed texts"):
+    with pytest.raises(ConfigError, match="cannot learn from prefixes"):
         check_model(run)
     with pytest.raises(ConfigError, match="cannot learn"):
         opened(run, tmp_path)

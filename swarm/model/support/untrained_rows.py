@@ -1,0 +1,58 @@
+"""Finds tokens that a model has never learnt, from a few rows of its checkpoint.
+
+Such a token never occurred in training. In the embedding its row has decayed to almost zero, or still has the value
+that all new rows were given. In the head it has received the same gradient as all other unused tokens, so their rows
+are almost equal. (Land and Bartolo 2024, https://arxiv.org/abs/2405.05417)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+import torch
+
+from swarm.model.safetensors_reader import SafetensorsCheckpoint, read_stored, stored_names
+from swarm.model.skeleton import Skeleton
+
+WINDOW_ROWS = 64
+"""rows that are read at a time. Unused tokens are neighbours of each other, or at the end of the vocabulary"""
+CLOSE = 0.3
+"""distance to zero or to another row below which a row counts as untrained, relative to that of ordinary tokens"""
+
+
+def untrained_tokens(checkpoint: SafetensorsCheckpoint, whole: Skeleton, candidates: Collection[int]) -> list[int]:
+    """The candidates whose row in the embedding or in the head is untrained. Raises ConfigError and NetworkError."""
+    model: Any = whole.model
+    ends, stored = (model.get_input_embeddings(), model.get_output_embeddings()), stored_names(checkpoint, model)
+    found: set[int] = set()
+    for name, layer in model.named_modules():
+        if layer in ends and (keys := stored.get(f"{name}.weight")):  # the files of a tied model have only one
+            rows = len(layer.weight)
+            tokens = [token for token in candidates if token < rows]
+            is_embedding_only = layer is ends[0] and whole.tied is None
+            found |= _untrained(checkpoint, keys[0], tokens, rows=rows, may_vanish=is_embedding_only)
+    return sorted(found)
+
+
+def _untrained(
+    checkpoint: SafetensorsCheckpoint, key: str, tokens: list[int], *, rows: int, may_vanish: bool
+) -> set[int]:
+    def read(start: int) -> torch.Tensor:
+        return read_stored(checkpoint, key, slice(start, min(rows, start + WINDOW_ROWS))).float()
+
+    starts = sorted({token // WINDOW_ROWS * WINDOW_ROWS for token in (*tokens, max(0, rows - WINDOW_ROWS), rows - 1)})
+    ids = [token for start in starts for token in range(start, min(rows, start + WINDOW_ROWS))]
+    index_of = {token: index for index, token in enumerate(ids)}
+    nearby, ordinary = torch.cat([read(start) for start in starts]), read(rows // 4)
+    usual_distance, usual_norm = _nearest(ordinary, ordinary).median(), ordinary.norm(dim=1).median()
+    own = nearby[[index_of[token] for token in tokens]]
+    is_untrained = _nearest(own, nearby) < CLOSE * usual_distance
+    if may_vanish:
+        is_untrained |= own.norm(dim=1) < CLOSE * usual_norm
+    return {token for token, verdict in zip(tokens, is_untrained.tolist(), strict=True) if verdict}
+
+
+def _nearest(some: torch.Tensor, rows: torch.Tensor) -> torch.Tensor:
+    """The distance of each of `some`, which are among `rows`, to the nearest other row."""
+    return torch.cdist(some, rows).kthvalue(min(2, len(rows)), dim=1).values

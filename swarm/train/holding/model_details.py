@@ -1,0 +1,189 @@
+"""What the peer that starts a run finds out about its model, and writes into the run config.
+
+These details change which tensors are trained or handed on, so all peers must agree on them. A config without them
+keeps its meaning: stored runs and runs of older formats train what they always did.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from swarm.config import LoraConfig, RunConfig, canonical_json, run_from_json
+from swarm.config.reader import load_yaml
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.shards import find_shards
+from swarm.data.text.cell_values import Note
+from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.template_traits import TemplateTraits
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import ConfigError
+from swarm.events import Check, Warning
+from swarm.model.adapters.experts import fused_names
+from swarm.model.architecture import architecture, from_values, match_folder, read_config
+from swarm.model.fragments import embedding_rows, find_blocks
+from swarm.model.lora import target_names
+from swarm.model.model_builder import CausalModel
+from swarm.model.safetensors_reader import SafetensorsCheckpoint
+from swarm.model.skeleton import skeleton_from_config
+from swarm.model.support.extras import extras_digest, pack_extras
+from swarm.model.support.trial import trial_step
+from swarm.model.support.untrained_rows import untrained_tokens
+from swarm.units import printable
+
+DETAILS_FORMAT = 3
+SAMPLES_SEARCHED = 5_000
+"""of each source, for the added tokens that it uses"""
+MAX_TOKEN_ROWS = 256
+"""so that the run config fits into its record"""
+REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"), "out_proj")
+"""family -> a layer whose adapter PEFT would not load, since fused kernels bypass it"""
+
+
+def run_to_start(
+    run: RunConfig, file: Path | None, home: Path, *, folder: str | None, files: LocalFiles,
+    emit: Callable[[Check | Warning], object],
+) -> RunConfig:
+    """The run that a peer with this home folder starts from the settings `run`, which are those of the run `file`.
+
+    It has the details of its model, unless the home folder has that run without them, or the file names a format whose
+    peers would not understand them. The other arguments and the errors are those of `with_model_details`."""
+    if _is_stored(run, home):
+        return run
+    notes: list[str] = []
+    detailed = with_model_details(run, folder=folder, files=files, say=notes.append)
+    if run.format < DETAILS_FORMAT and file is not None and "format" in load_yaml(file):
+        if lacking := _differences(run, detailed):
+            emit(Warning(f"a run of format {run.format} {lacking}. To avoid that, remove `format` from the run file"))
+        return run
+    for note in notes:
+        emit(Check("model", note, 0.0))
+    return detailed
+
+
+def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles, say: Note) -> RunConfig:
+    """A new run with the details of its model, after a trial step.
+
+    `folder`: where its weights are, unless they are on the hub or random. `say` gets what the user should know. Raises
+    ConfigError for a model that cannot be trained as the run says, and NetworkError."""
+    if folder is not None:
+        match_folder(folder, architecture(run))
+    model = skeleton_from_config(architecture(run)).model
+    if run.model.lora is not None:
+        run = _with_lora(run, _with_expert_rank(run.model.lora, model, say))
+    trial = trial_step(run)
+    if not trial.has_stages:
+        say(f"a {model.config.model_type} model cannot be cut into stages, so each peer must hold all of it")
+        run = replace(run, fragments=1)
+    if (lora := run.model.lora) is not None:
+        names = target_names(model, lora)
+        left_out = names & {*trial.unused_targets, REFUSED_BY_PEFT.get(model.config.model_type)}
+        if left_out and not lora.targets:
+            lora = replace(lora, targets=sorted(names - left_out))
+        elif named := sorted(left_out & set(lora.targets)):
+            say(f"PEFT ignores or refuses adapters on {', '.join(named)} of this model: export it merged")
+        if lora.tokens is None and (tokens := _tokens_to_train(run, folder, files, say)):
+            lora = replace(lora, tokens=tokens)
+        run = _with_lora(run, lora)
+    return run if folder is None or run.model.source is not None else _with_folder_details(run, folder)
+
+
+def _is_stored(run: RunConfig, home: Path) -> bool:
+    def settings(one: RunConfig) -> bytes:
+        return canonical_json(replace(
+            one, initial_digests=[], base_digests=[], tokenizer_digest="", text_digest="", nonce="", access=None,
+            format=DETAILS_FORMAT, tokenizer=one.tokenizer.removeprefix("./"),
+        ))
+
+    for file in home.glob(f"runs/{run.name}-*/run.json"):
+        with contextlib.suppress(OSError, ConfigError):
+            if settings(run_from_json(file.read_bytes())) == settings(run):
+                return True
+    return False
+
+
+def _differences(run: RunConfig, detailed: RunConfig) -> str:
+    """What goes wrong in a run without the details."""
+    before, after = run.model.lora or LoraConfig(), detailed.model.lora or LoraConfig()
+    return ", and ".join(text for text, applies in (
+        ("trains no adapters of the experts", before.expert_rank != after.expert_rank),
+        ("cannot learn the untrained tokens that it uses", before.tokens != after.tokens),
+        ("has adapters that PEFT does not load", before.targets != after.targets),
+        ("loses the buffers, towers or processor files of its model", bool(detailed.extras_digest)),
+        ("is wrong at peers that hold a part of this model", run.fragments != detailed.fragments),
+    ) if applies)
+
+
+def _with_lora(run: RunConfig, lora: LoraConfig) -> RunConfig:
+    return replace(run, model=replace(run.model, lora=lora))
+
+
+def _with_expert_rank(lora: LoraConfig, model: CausalModel, say: Note) -> LoraConfig:
+    blocks = model.get_submodule(find_blocks(model)[0])
+    if not any(fused_names(module) for module in blocks.modules()):
+        if any("expert" in type(module).__name__.lower() and tensor.ndim == 3
+               for module in blocks.modules() for tensor in module.parameters(recurse=False)):
+            say(f"the experts of a {model.config.model_type} model get no adapters, only its other layers do")
+        return lora
+    if lora.expert_rank is not None:
+        return lora
+    per_token = getattr(model.config.get_text_config(), "num_experts_per_tok", None)
+    return replace(lora, expert_rank=max(1, lora.rank // (per_token if isinstance(per_token, int) else 1)))
+
+
+def _with_folder_details(run: RunConfig, folder: str) -> RunConfig:
+    """Peers that join never see the folder, so the config names its dtype and its extras."""
+    assert run.model.config is not None
+    dtype = from_values(read_config(Path(folder).expanduser())).dtype
+    if dtype in (torch.bfloat16, torch.float16):
+        config = {**run.model.config, "dtype": str(dtype).removeprefix("torch.")}
+        run = replace(run, model=replace(run.model, config=config))
+    extras = pack_extras(run, folder)
+    return replace(run, extras_digest=extras_digest(extras), extras_bytes=len(extras))
+
+
+def _tokens_to_train(run: RunConfig, folder: str | None, files: LocalFiles, say: Note) -> list[int]:
+    """The tokens that the run uses and that its base has never learnt."""
+    source, config = folder or run.model.source, architecture(run)
+    if source is None:
+        return []
+    if folder is not None:
+        match_folder(folder, config)
+    whole = skeleton_from_config(config)
+    rows = embedding_rows(whole.model)
+    tokenizer = load_tokenizer(run, rows=rows)
+    added = {token: one.content for token, one in tokenizer.added_tokens_decoder.items()}
+    used = _used_tokens(run, tokenizer, added, files)
+    checkpoint = SafetensorsCheckpoint(source, revision=None if folder else run.model.revision)
+    found = untrained_tokens(checkpoint, whole, used)
+    if any(phase.objective in ("ul2", "ul2r") for phase in run.phases):  # these tokens are unused by definition
+        special = SpecialTokens.of(tokenizer, rows)
+        found = list(dict.fromkeys([*found, *special.modes, *special.sentinels]))
+    if found:
+        names = ", ".join(printable(added.get(token, str(token))) for token in found[:5]) + ", ..." * (len(found) > 5)
+        rest = f" (the first {MAX_TOKEN_ROWS} of {len(found):,})" if len(found) > MAX_TOKEN_ROWS else ""
+        say(f"the model has never learnt {names}, so their rows in the embedding and the head are trained too{rest}")
+    return found[:MAX_TOKEN_ROWS]
+
+
+def _used_tokens(run: RunConfig, tokenizer: Any, added: dict[int, str], files: LocalFiles) -> list[int]:
+    """The end-of-text token, and the added tokens in the chat template or in the first samples. Vocabularies reserve
+    thousands of others, whose rows would only cost traffic."""
+    texts = [str(tokenizer.eos_token)]
+    for source in run.named_sources().values():
+        if source.format == "chat":
+            texts += [str(tokenizer.chat_template), TemplateTraits(tokenizer).two_turns]
+        if source.files:
+            with contextlib.suppress(ConfigError):  # reading the text reports it
+                samples = (sample for shard in find_shards(source, files=files) for sample in shard.samples())
+                texts += [sample.prompt + sample.text for sample in itertools.islice(samples, SAMPLES_SEARCHED)]
+    pattern = re.compile("|".join(map(re.escape, sorted(added.values(), key=len, reverse=True))))
+    found = {match for text in texts for match in pattern.findall(text)}
+    return sorted(token for token, content in added.items() if content in found)

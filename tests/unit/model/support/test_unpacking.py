@@ -1,0 +1,60 @@
+"""Models that a mask cannot control compute each text of a packed row alone, whole or in stages."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+import families
+import pytest
+import torch
+
+from swarm.model.compute.segment_attention import attention_inputs, model_inputs
+from swarm.model.skeleton import ready_to_train, untie
+from swarm.model.stage import Stage
+
+IDS = torch.randint(3, 64, (2, 12), generator=torch.Generator().manual_seed(1))
+SEGMENTS = (((0, 1), (-1, 2), (0, 9)), ((0, 8), (0, 2), (2, 2)))
+SPANS = ((0, 0, 3), (0, 3, 12), (1, 0, 8), (1, 8, 10))
+
+
+def prepared(name: str, **changes: Any) -> Any:
+    model = families.make(name, **changes)
+    untie(model)
+    ready_to_train(model)
+    return model
+
+
+@pytest.mark.parametrize(("name", "changes"), [
+    ("lfm2", {"layer_types": ["conv", "full_attention"] * 2}), ("gemma3_text", {"sliding_window": 4}), ("opt", {}),
+])
+def test_logits_and_gradients_are_those_of_each_text_alone(name: str, changes: dict[str, Any]) -> None:
+    model = prepared(name, **changes)
+    stages = [Stage(copy.deepcopy(model), *blocks) for blocks in ((0, 1), (1, 4))]
+    how = attention_inputs(SEGMENTS, dtype=torch.float32)
+    alone = torch.cat([model(input_ids=IDS[row : row + 1, start:end]).logits[0] for row, start, end in SPANS])
+    wanted = torch.autograd.grad(alone.square().sum(), model.get_input_embeddings().weight)[0]
+    for logits, first in (
+        (model(input_ids=IDS, **model_inputs(model, SEGMENTS)).logits, model),
+        (stages[1](stages[0](IDS, **how), **how), stages[0].model),
+    ):
+        found = torch.cat([logits[row, start:end] for row, start, end in SPANS])
+        torch.testing.assert_close(found, alone)
+        gradient = torch.autograd.grad(found.square().sum(), first.get_input_embeddings().weight)[0]
+        torch.testing.assert_close(gradient, wanted, rtol=1e-4, atol=1e-4)
+
+
+def test_little_padding_is_computed() -> None:
+    model, shapes = prepared("bloom"), []
+    model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape)))
+    model(input_ids=IDS, **model_inputs(model, SEGMENTS))
+    assert shapes == [(2, 9), (2, 3)]
+
+
+def test_a_row_within_the_window_stays_packed() -> None:
+    model, shapes = prepared("mistral", sliding_window=12), []
+    model.get_input_embeddings().register_forward_pre_hook(lambda _, inputs: shapes.append(tuple(inputs[0].shape)))
+    how = model_inputs(model, SEGMENTS)
+    assert "position_ids" in how
+    model(input_ids=IDS, **how)
+    assert shapes == [(2, 12)]
