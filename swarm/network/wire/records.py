@@ -15,7 +15,7 @@ import functools
 import json
 import math
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, ClassVar, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, TypeVar
 
 from pydantic import (
     BaseModel,
@@ -148,6 +148,10 @@ class TextStatus(Strict):
     readings: Annotated[dict[Annotated[str, Field(max_length=60)], TextReading], Field(max_length=MAX_TEXT_READINGS)]
 
 
+Duty = Literal["training", "following", "applying", "waiting"]
+"""what a peer does if the run has more peers than seats (averaging/seats/standby.py)"""
+
+
 class Status(Strict):
     """What one peer says of itself."""
 
@@ -182,10 +186,24 @@ class Status(Strict):
     """peers whose work was wrong when this one did it again (reputation.py)"""
     text: TextStatus | None = None
     """None: the run shares no text, or this peer does not train"""
+    duty: Duty = "training"
+    notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
+    """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
+
+    @property
+    def stands_by(self) -> bool:
+        """Whether it has no seat, and does not train for that reason."""
+        return self.duty != "training"
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether it does not even follow the rounds. Its heads are old states that it can still serve."""
+        return self.duty in ("applying", "waiting")
 
     def as_format_1(self) -> Status:
         """Without the keys that peers of format 1 refuse."""
-        return self.model_copy(update={"formats": [1, 1], "abstains": [], "caught": [], "text": None})
+        later = ("formats", "abstains", "caught", "text", "duty", "notices")
+        return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     def head(self, fragment: int) -> Head | None:
         """The head of a fragment; None: this peer does not hold it."""
