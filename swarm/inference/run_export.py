@@ -52,7 +52,7 @@ def export_adapter(found: GlobalWeights, out: Path) -> None:
     tokenizer = _tokenizer(found, found.held.model)
     facts = model_card_facts(found, found.held.model, load_tokenizer(run, base=found.base), is_adapter=True)
     files = {
-        **adapter_files(found.parameters(), lora, base=run.model.source, revision=run.model.revision),
+        **adapter_files(found.parameters(), run),
         RUN_FILE: canonical_json(run), model_card.FILE: model_card.render_model_card(facts).encode(),
     }
     with new_folder(out) as folder:

@@ -35,10 +35,10 @@ def base_file(folder: Path, fragment: int) -> Path:
 
 def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:
     """For each fragment, its frozen tensors by name, without values. Empty for a model whose checkpoint also has
-    buffers: the digests do not cover those, so they cannot be taken from a stranger."""
+    buffers, unless the run's extras have them: the digests of the base do not cover those."""
     model = build_skeleton(run)
     block_of, frozen = block_of_each(model), dict(frozen_tensors(model))
-    if dict(model.named_buffers()).keys() & model.state_dict().keys() - frozen.keys():
+    if not run.extras_digest and dict(model.named_buffers()).keys() & model.state_dict().keys() - frozen.keys():
         return []
     return [
         {name: tensor for name, tensor in frozen.items() if block_of[name] in range(*fragment.blocks)}

@@ -1,41 +1,92 @@
 """The adapters of a run (`lora.py`) as files in PEFT's layout, which PEFT, vLLM and llama.cpp load on top of the base.
 
-https://huggingface.co/docs/peft/developer_guides/checkpoint describes it. PEFT computes the same as `LoraLinear`.
+https://huggingface.co/docs/peft/developer_guides/checkpoint describes it. PEFT computes the same as our layers.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from safetensors.torch import save
+from torch import nn
 
-from swarm.config import LoraConfig
+from swarm.config import RunConfig
+from swarm.model.adapters import token_rows
+from swarm.model.adapters.experts import LoraStack
+from swarm.model.adapters.linear import LoraLinear
+from swarm.model.architecture import architecture
+from swarm.model.skeleton import build_skeleton
+from swarm.model.support.extras import composite_prefixes, renamed
 
 CONFIG_FILE, WEIGHTS_FILE = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."
 """what PEFT puts before the names of the model's own modules"""
 PEFT_NAMES = {"lora_a": "lora_A.weight", "lora_b": "lora_B.weight"}
+PEFT_ROWS = "token_adapter.trainable_tokens_delta"
 
 
-def adapter_files(
-    parameters: Mapping[str, torch.Tensor], lora: LoraConfig, *, base: str | None, revision: str | None = None
-) -> dict[str, bytes]:
-    """Name -> content. `parameters`: those of all adapters, by their names in the model; `base`: hub id of the frozen
-    model, None if it is not on the hub."""
-    tensors, layers = {}, set()
-    for name, values in parameters.items():
-        layer, _, part = name.rpartition(".")
-        tensors[f"{PREFIX}{layer}.{PEFT_NAMES[part]}"] = values.to("cpu", torch.float32).contiguous().clone()
-        layers.add(layer.rpartition(".")[2])
-    config = {
-        "base_model_name_or_path": base, "bias": "none", "fan_in_fan_out": False, "inference_mode": True,
-        "lora_alpha": int(lora.alpha) if lora.alpha == int(lora.alpha) else lora.alpha,
-        "lora_dropout": 0.0, "modules_to_save": None, "peft_type": "LORA", "r": lora.rank,
-        "revision": revision, "target_modules": sorted(layers), "task_type": "CAUSAL_LM", "use_rslora": False,
+def adapter_files(parameters: Mapping[str, torch.Tensor], run: RunConfig) -> dict[str, bytes]:
+    """Name -> content. `parameters`: all that the run trains, by their names in the model."""
+    lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
+    assert lora is not None
+    prefixes, tensors = composite_prefixes(architecture(run)), {}
+    trained = list(dict.fromkeys(name.rpartition(".")[0] for name in parameters))
+    linears = [name for name in trained if isinstance(modules[name], LoraLinear)]
+    stacks = [name for name in trained if isinstance(modules[name], LoraStack)]
+    for layer in (*linears, *stacks):
+        stored = renamed(_wrapper_name(layer, modules) if layer in stacks else layer, prefixes)
+        tensors |= {f"{stored}.{theirs}": parameters[f"{layer}.{ours}"] for ours, theirs in PEFT_NAMES.items()}
+    config: dict[str, Any] = {
+        "base_model_name_or_path": run.model.source, "bias": "none", "inference_mode": True,
+        "fan_in_fan_out": any(modules[name].is_transposed for name in linears),
+        "lora_alpha": _number(lora.alpha), "lora_dropout": 0.0, "modules_to_save": None, "peft_type": "LORA",
+        "r": lora.rank, "revision": run.model.revision, "target_modules": _targets(linears, modules, prefixes),
+        "task_type": "CAUSAL_LM", "use_rslora": False,
     }
+    if stacks:
+        config["target_parameters"] = targets = sorted({".".join(name.split(".")[-2:]) for name in stacks})
+        if lora.expert_rank != lora.rank:
+            patterns, alpha = list(map(re.escape, targets)), lora.alpha * (lora.expert_rank or 0) / lora.rank
+            config["rank_pattern"] = dict.fromkeys(patterns, lora.expert_rank)
+            config["alpha_pattern"] = dict.fromkeys(patterns, _number(alpha))
+    tables = [name for name, module in modules.items() if token_rows.has_token_rows(module)]
+    for repeats, table in enumerate(tables):
+        # In a model with a tied head, PEFT uses the embedding's rows for both unless their lists of tokens differ.
+        ids, rows = list(lora.tokens or ()), parameters[f"{table}.{token_rows.PARAMETER}"]
+        config.setdefault("trainable_token_indices", {})[table.rpartition(".")[2]] = ids + ids[:repeats]
+        tensors[f"{renamed(table, prefixes)}.{PEFT_ROWS}"] = torch.cat([rows, rows[:repeats]])
+    stored_tensors = {PREFIX + name: one.to("cpu", torch.float32).contiguous().clone() for name, one in tensors.items()}
     return {
         CONFIG_FILE: (json.dumps(config, indent=2, sort_keys=True) + "\n").encode(),
-        WEIGHTS_FILE: save(tensors, metadata={"format": "pt"}),
+        WEIGHTS_FILE: save(stored_tensors, metadata={"format": "pt"}),
     }
+
+
+def _targets(linears: list[str], modules: Mapping[str, nn.Module], prefixes: Mapping[str, str]) -> list[str]:
+    """The last parts of the names; whole names where other modules have the same last part, as in a vision tower."""
+    if prefixes:  # PEFT then refuses the language model alone, on which it would not find the adapters' names
+        return sorted(renamed(name, prefixes) for name in linears)
+    adapted = set(linears)
+    others = {
+        name.rpartition(".")[2] for name, module in modules.items()
+        if name not in adapted and not isinstance(module, LoraStack)
+    }
+    return sorted({name if (key := name.rpartition(".")[2]) in others else key for name in linears})
+
+
+def _wrapper_name(stack: str, modules: Mapping[str, nn.Module]) -> str:
+    """PEFT wraps the experts once for each adapted tensor, the first one innermost."""
+    parent, _, key = stack.rpartition(".")
+    keys = [
+        name for name, child in modules[parent].named_children()
+        if isinstance(child, LoraStack) and child.lora_a is not None
+    ]
+    return parent + ".base_layer" * (len(keys) - 1 - keys.index(key))
+
+
+def _number(value: float) -> float:
+    return int(value) if value == int(value) else value

@@ -19,10 +19,11 @@ from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.model_builder import CausalModel, build_model
 from swarm.model.received_base import build_received_stage, is_received
-from swarm.model.segment_support import check_segments
+from swarm.model.segment_support import check_objectives
 from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage
+from swarm.model.support.extras import restore_buffers
 
 
 @dataclass
@@ -69,6 +70,8 @@ def build_held_model(
             stage = build_received_stage(run, held, Path(received))
         else:
             stage = build_stage(run, (held[0].blocks[0], held[-1].blocks[1]), weights_from=weights_from)
+    if weights_from is None:
+        restore_buffers(stage.model, run, received)
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held}
     parameters = dict(stage.held())
     num_buffers = outer_step.num_buffers(run)
@@ -109,9 +112,9 @@ def load_states(held: HeldModel, states: Iterable[GlobalState]) -> None:
 
 
 def check_model(run: RunConfig) -> None:
-    """Raises ConfigError where the run packs several texts into a row, and its model cannot keep them apart."""
-    if run.is_mixture:
-        check_segments(architecture(run), sequence_length=run.train.sequence_length)
+    """Raises ConfigError where the run has an objective with prefixes, and its model cannot compute them."""
+    if run.phases:
+        check_objectives(run, architecture(run))
 
 
 def matches_start(run: RunConfig, held: HeldModel) -> dict[int, bool]:

@@ -33,6 +33,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, parse
+from swarm.train.holding.extras_sharing import fetch_extras, lacks_extras
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel
 from swarm.units import format_bytes, is_path
@@ -118,6 +119,10 @@ class ModelReceiver:
         if shares_tokenizer(self._run) and not await asyncio.to_thread(tokenizer_folder, self._run, str(self._folder)):
             holders = [peer_id for peer_id, status in alive().items() if status.held()]
             await self._from_any(holders, "the tokenizer", self._fetch_tokenizer)
+        if lacks_extras(self._run, self._folder):
+            holders = [peer_id for peer_id, status in alive().items() if status.held()]
+            fetch = functools.partial(fetch_extras, self._run, self._network.endpoint, self._folder)
+            await self._from_any(holders, f"the model's other files ({format_bytes(self._run.extras_bytes)})", fetch)
         for index in fragments:
             if index < len(self._layouts) and not base_file(self._folder, index).is_file():
                 size = sum(one.numel() * wire_dtype(self._run, one).itemsize for one in self._layouts[index].values())

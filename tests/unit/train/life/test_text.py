@@ -10,7 +10,7 @@ import pytest
 import torch
 import yaml
 
-from swarm.config import ModelConfig, SourceConfig, run_from_dict
+from swarm.config import ModelConfig, PhaseConfig, SourceConfig, run_from_dict
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, next_batch_async
 from swarm.data.files.local_files import LocalFiles
@@ -109,12 +109,14 @@ def test_what_the_vocabulary_has_no_room_for_is_an_error(book, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["bloom", "gpt_neo"])
-def test_a_model_that_ignores_masks_cannot_learn_from_packed_rows(kind, book, tmp_path):
+def test_a_model_that_ignores_masks_cannot_learn_from_prefixes(kind, book, tmp_path):
     plain = dataclasses.replace(
         run_with(data={"files": [book]}), model=ModelConfig(config={"model_type": kind, "vocab_size": 320})
     )
     check_model(plain)
     run = dataclasses.replace(plain, data=None, sources={"book": SourceConfig(files=[book])})
+    check_model(run)
+    run = dataclasses.replace(run, phases=[PhaseConfig(objective="prefix")])
     with pytest.raises(ConfigError, match="cannot learn from prefixes"):
         check_model(run)
     with pytest.raises(ConfigError, match="cannot learn"):
