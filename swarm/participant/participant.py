@@ -58,6 +58,7 @@ from swarm.participant.run_choice import RunChoice, choose_run, noted_folder
 from swarm.participant.text.lazy_text import LazyText
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.text_origin import sharing_checks
+from swarm.train.holding.extras_sharing import serve_extras
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.holding.model_sharing import HeldTensors, ModelReceiver, ModelSender, tensors_of
 from swarm.train.holding.planner import HoldingPlan
@@ -166,6 +167,7 @@ class Participant:
             plan, self._held = self._build_part(choice, device)
             self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
             ModelSender(entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder)
+            serve_extras(entry.run, network.endpoint, entry.folder)
             self._restore_state(plan, self._held, text)
             if config.new_swarm:
                 self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
