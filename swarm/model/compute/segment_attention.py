@@ -84,7 +84,8 @@ def segment_mask(
     sees = (order[None, :] <= order[:, None])[None] | positions.shared[:, None, :]
     sees &= positions.numbers[:, :, None] == positions.numbers[:, None, :]
     if has_forks(segments):
-        sees &= order[None, :, None] < torch.tensor([_visible_until(row) for row in segments], device=device)[:, None]
+        until = torch.tensor([_visible_until(row) for row in segments]).to(device, non_blocking=True)
+        sees &= order[None, :, None] < until[:, None]
     return torch.zeros(sees.shape, dtype=dtype, device=device).masked_fill_(~sees, torch.finfo(dtype).min)[:, None]
 
 
@@ -131,16 +132,17 @@ class _TokenPositions:
     tokens of the text see it, and whether it is `given`, so that it is not predicted."""
 
     def __init__(self, segments: Segments, device: torch.device | str) -> None:
-        flat = torch.tensor([segment for row in segments for segment in row], device=device)  # [segments, 2]
+        # on the CPU, since `repeat_interleave` and boolean indices would wait for a GPU
+        flat = torch.tensor([segment for row in segments for segment in row])  # [segments, 2]
         prefixes, lengths = flat[:, 0], flat[:, 1]
-        segment = torch.repeat_interleave(torch.arange(len(flat), device=device), lengths)
+        segment = torch.repeat_interleave(torch.arange(len(flat)), lengths)
         is_branch = prefixes >= 0  # a new text, or a fork
         text, branch = ((is_branch & (lengths > 0)).cumsum(0) - 1)[segment], (is_branch.cumsum(0) - 1)[segment]
         starts = lengths.cumsum(0) - lengths
-        places = torch.arange(len(segment), device=device)
+        places = torch.arange(len(segment))
         origins = (starts - prefixes * (lengths == 0))[is_branch]
         offsets, inside = places - origins[branch], places - starts[segment]
-        shape = len(segments), -1
-        self.numbers, self.offsets = text.view(shape), offsets.view(shape)
-        self.shared = (inside < prefixes[segment]).view(shape)
-        self.given = ((inside < prefixes.abs()[segment]) | (offsets == 0)).view(shape)
+        shared, given = inside < prefixes[segment], (inside < prefixes.abs()[segment]) | (offsets == 0)
+        self.numbers, self.offsets, self.shared, self.given = (
+            values.view(len(segments), -1).to(device, non_blocking=True) for values in (text, offsets, shared, given)
+        )

@@ -104,6 +104,12 @@ def test_rows_without_a_shared_prefix(rows, in_blocks):
     check_against_full_rows(small("llama"), *packed(rows))
 
 
+def test_answers_that_fork_from_one_prompt(in_blocks):
+    row = ((0, 1), (-7, 10), (7, 0), (-1, 5), (3, 0), (-2, 4), (0, 1), (-2, 5), (4, 4))
+    tokens = torch.tensor([[*range(1, 12), 8, 9, 20, 21, 22, 30, 31, 32, 33, 1, 2, 40, 41, 42, 43, 0, 0, 0, 0]])
+    check_against_full_rows(small("llama"), tokens, (row,))
+
+
 def test_short_rows_use_the_plain_mask():
     check_against_full_rows(small("llama"), *CHATS)
 
