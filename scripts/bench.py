@@ -14,6 +14,7 @@
     scripts/bench.py join       seconds until a newcomer's tokens count
     scripts/bench.py memory     a model that fits on no peer: each one's peak of memory against its plan
     scripts/bench.py churn      speed and tokens that are kept while peers die, freeze and lose each other
+    scripts/bench.py soak       digests, memory and disk of four real peers with faults and amendments (two hours)
     scripts/bench.py placement  efficiency of rules by which peers choose fragments (simulated)
     scripts/bench.py pipeline   a model in stages: speed, churn, loss
     scripts/bench.py objectives   tokens a second of causal, prefix-LM, UL2 and UL2R examples, with packing
@@ -67,6 +68,7 @@ from benches import (
     yardstick,
 )
 from benches import round as rounds
+from benches.soak import bench as soak
 from benches.throughput import compare as throughput
 
 from swarm.host.program import guarded, start
@@ -77,6 +79,7 @@ BENCHES = {
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
         throughput,
+        soak,
     )
 }
 
