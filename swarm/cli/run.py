@@ -2,6 +2,7 @@
 
     swarm run set --learning-rate 1e-4
     swarm run set --total-tokens 50M      also continues a run that has ended
+    swarm run add-text more.jsonl         adds to the shared text, and makes the run longer
     swarm run stop
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120
@@ -14,6 +15,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -23,7 +26,7 @@ from swarm.host.program import CommandParser, guarded
 from swarm.units import parse_count, parse_number
 
 if TYPE_CHECKING:
-    from swarm.averaging.state.course import Amendment
+    from swarm.averaging.state.course import Amendment, Changes
     from swarm.config import RunConfig
     from swarm.host.home import Home
     from swarm.train.storage.amendment_file import KeptVersion
@@ -34,7 +37,7 @@ TELL_PEERS_S = 10.0
 
 def main(argv: Sequence[str] | None = None) -> int:
     parser = make_parser()
-    options = parser.parse_args(argv)
+    options = parser.parse_intermixed_args(argv)
     changes_schedule = options.learning_rate is not None or options.total_tokens is not None
     if options.action == "set" and not changes_schedule:
         parser.error("set needs --learning-rate or --total-tokens")
@@ -44,6 +47,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--to is for rollback")
     if options.action == "rollback" and options.to is None and changes_schedule:
         parser.error("rollback needs --to; without options it lists the versions")
+    if (options.action == "add-text") != (options.path is not None):
+        parser.error("add-text needs a file, a folder or a pattern" if options.path is None else "PATH is for add-text")
+    if options.action != "add-text" and (options.source or options.all_files or options.check):
+        parser.error("--source, --all-files and --check are for add-text")
     return guarded(lambda: run(options))
 
 
@@ -66,16 +73,29 @@ def run(options: argparse.Namespace) -> int:
             return 0
         rollback = _find_version(kept, options.to)
     before = load_amendment(folder)
-    is_stopped = True if options.action == "stop" else False if options.total_tokens else None
+    added_text, total_tokens = None, options.total_tokens
+    if options.action == "add-text":
+        from swarm.cli.add_text import add_text
+
+        changes = before.changes if before else NO_CHANGES
+        tokens = _progress(home, config, changes, options.join_timeout_s) if config.text_digest else 0
+        if (added := add_text(options, config, folder, changes, tokens=tokens)) is None:
+            print("Nothing was changed; without --check the text is added")
+            return 0
+        added_text, total_tokens = added
+        before = load_amendment(folder)  # reading a large text takes minutes
+    is_stopped = True if options.action == "stop" else False if total_tokens else None
     amendment = next_amendment(
-        keypair, config, before, learning_rate=options.learning_rate, total_tokens=options.total_tokens,
-        is_stopped=is_stopped, rollback=rollback,
+        keypair, config, before, learning_rate=options.learning_rate, total_tokens=total_tokens,
+        is_stopped=is_stopped, rollback=rollback, added_text=added_text,
     )
     amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
     save_amendment(folder, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if _is_running(home):
         print("Your peer tells the others; it takes effect with the next round")
+    elif added_text is not None:
+        print("It takes effect when you start your peer: swarm peer. If the run has ended, friends start theirs again")
     elif rollback is None and (told := _tell_peers(home, config, amendment, options.join_timeout_s)):
         print(f"Told {told} peer{'' if told == 1 else 's'}, who tell the others; it takes effect with the next round")
     else:
@@ -132,6 +152,29 @@ def _is_running(home: Home) -> bool:
         return True
 
 
+def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float) -> int:
+    """The run's tokens. The swarm is asked if it may have continued without the owner's peer."""
+    from swarm.averaging.sync.heads import attested_tokens
+    from swarm.observer import Observer
+    from swarm.train.storage.amendment_file import kept_versions
+    from swarm.ui.journal import last_progress
+
+    folder, addresses = home.run_folder(config.run_id), [*home.join_maddrs, *home.address_book]
+    known = [kept.tokens for kept in kept_versions(folder, config)]
+    if (progress := last_progress(folder)) is not None:
+        known.append(progress.swarm_tokens)
+    has_ended = changes.is_stopped or max(known, default=0) >= (changes.total_tokens or config.train.total_tokens)
+    if addresses and not has_ended and not _is_running(home):
+        print("asking other peers how far the run is ...", file=sys.stderr, flush=True)
+        with (
+            contextlib.suppress(SwarmError),  # nobody answers, so nobody has continued
+            Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer,
+        ):
+            observer.ask_everybody()
+            known.append(min(attested_tokens(observer.network.directory.alive().values()).values(), default=0))
+    return max(known, default=0)
+
+
 def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> int:
     """Returns the number of peers that have the amendment now."""
     from swarm.observer import Observer
@@ -174,7 +217,8 @@ def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("run", __doc__)
-    parser.add_argument("action", choices=("set", "stop", "rollback"), help="what to do")
+    parser.add_argument("action", choices=("set", "add-text", "stop", "rollback"), help="what to do")
+    parser.add_argument("path", nargs="?", metavar="PATH", help="for add-text: a file, a folder or a pattern")
     parser.add_argument(
         "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak of the schedule"
     )
@@ -183,6 +227,9 @@ def make_parser() -> argparse.ArgumentParser:
         help="new length of the whole run, such as 50M",
     )
     parser.add_argument("--to", type=int, metavar="VERSION", help="the version to which rollback returns")
+    parser.add_argument("--source", metavar="NAME", help="the source that add-text adds to, where there are several")
+    parser.add_argument("--all-files", action="store_true", help="also add credentials and ignored files")
+    parser.add_argument("--check", action="store_true", help="say what add-text would do, and change nothing")
     parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
     parser.add_home()
     parser.add_argument(

@@ -14,7 +14,6 @@ from benches.labpeer import Peer
 from benches.labrun import LabSwarm
 from benches.soak.story import home_of
 from benches.usage import pids_on
-from swarm.config import run_from_json
 from swarm.train.storage import checkpoint, state_file
 
 STATE_FOLDERS = {"checkpoints", "best", "left-histories", "paused"}
@@ -72,8 +71,7 @@ def have_common_commits(swarm: LabSwarm, *, since: float, num_fragments: int) ->
 def final_state(home: Path) -> dict[str, Any]:
     """The heads and amendments of the newest checkpoint. Reading it verifies the digests against the weights."""
     [folder] = home.glob("runs/*")
-    run, newest = run_from_json((folder / "run.json").read_bytes()), checkpoint.all_checkpoints(folder / "checkpoints")[-1]
-    states = []
+    newest, states = checkpoint.all_checkpoints(folder / "checkpoints")[-1], []
     for file in sorted(newest.glob("fragment-*.safetensors")):
         fragment, head = state_file.read_head(file)
         with file.open("rb") as opened:
@@ -81,7 +79,6 @@ def final_state(home: Path) -> dict[str, Any]:
         num_buffers = sum(name.startswith("buffer-") for name in tensors)
         numel = tensors["weights"]["shape"][0]
         states.append(state_file.read_state(file, fragment=fragment, head=head, numel=numel, num_buffers=num_buffers))
-    assert len(states) == run.fragments
     return {
         "heads": [[state.version, state.digest] for state in states],
         "amendments": [[text for _, _, text in state.course.described_amendments()] for state in states],

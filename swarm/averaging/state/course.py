@@ -18,11 +18,23 @@ from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import MAX_TOKENS, Digest, Strict
+from swarm.units import format_bytes
 
 MAX_LISTED_AMENDMENTS = 24
 """a state lists the newest ones, so that it fits into the header of a message and of its file"""
 
 _Count = Annotated[int, Field(ge=0, le=2**40)]
+
+
+class AddedText(Strict):
+    """All text that the owner has added to the run's shared text."""
+
+    digest: Digest
+    """of its list of chunks (data/shared/additions.py)"""
+    size: _Count
+    """bytes"""
+    restart_tokens: Annotated[int, Field(ge=0, le=MAX_TOKENS)]
+    """the learning rate is at its peak again at this progress; near the end of a schedule, little would be learnt"""
 
 
 class Changes(Strict):
@@ -37,19 +49,23 @@ class Changes(Strict):
     """number of the newest amendment that asked for a rollback; 0: none has"""
     rollback_version: _Count = 0
     """the version of the first fragment to which it returns"""
+    added_text: AddedText | None = None
 
     def applied_to(self, run: RunConfig) -> RunConfig:
         """The run with this schedule. It has another `run_id`, which must not be used. Raises ConfigError."""
-        if self.learning_rate is None and self.total_tokens is None:
+        if self.learning_rate is None and self.total_tokens is None and self.added_text is None:
             return run
         return dataclasses.replace(run, train=dataclasses.replace(
             run.train, learning_rate=self.learning_rate or run.train.learning_rate,
             total_tokens=self.total_tokens or run.train.total_tokens,
+            warmup_tokens=max(run.train.warmup_tokens, self.added_text.restart_tokens if self.added_text else 0),
         ))
 
     def describe(self, before: Changes) -> str:
         """What differs from `before`, for a person."""
+        sizes = [changes.added_text.size if changes.added_text else 0 for changes in (self, before)]
         changed = {
+            f"{format_bytes(max(0, sizes[0] - sizes[1]))} of text added": self.added_text != before.added_text,
             f"back to the weights of version {self.rollback_version}": self.rollback_number != before.rollback_number,
             f"learning rate {self.learning_rate or 0:g}": self.learning_rate != before.learning_rate,
             f"length {self.total_tokens or 0:,} tokens": self.total_tokens != before.total_tokens,
@@ -73,6 +89,8 @@ class Amendment(Strict):
         is_rollback = self.changes.rollback_number > 0
         if len(self.rollback_digests) != run.fragments * is_rollback or (is_rollback and run.averaging.mode == "sync"):
             raise BadMessage("an amendment with a rollback that does not fit the run")
+        if self.changes.added_text is not None and not run.text_digest:
+            raise BadMessage("an amendment that adds text to a run that shares none")
         try:
             self.changes.applied_to(run)
         except ConfigError as error:

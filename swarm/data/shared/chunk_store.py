@@ -1,6 +1,7 @@
 """The chunks of a shared text that this machine has, in one folder.
 
     manifest.json   the list of chunks (manifest.py)
+    DIGEST.added    a list of the chunks that the owner has added (additions.py)
     DIGEST.chunk    one chunk, compressed with zlib. Peers send these bytes as they are
 
 File names are digests, so no name from the network becomes a path. A chunk is checked when it arrives and whenever it
@@ -20,10 +21,11 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from swarm.data.base.sample import Sample
-from swarm.data.shared.manifest import TextChunk, TextManifest, parse_manifest
+from swarm.data.shared.additions import TextAdditions
+from swarm.data.shared.manifest import TextChunk, TextManifest, parse_list
 from swarm.errors import BadMessage, ConfigError, DiskFull
 
-MANIFEST_FILE, CHUNK_ENDING = "manifest.json", ".chunk"
+MANIFEST_FILE, CHUNK_ENDING, ADDED_ENDING = "manifest.json", ".chunk", ".added"
 COMPRESSION_LEVEL = 3
 
 
@@ -32,21 +34,54 @@ class ChunkStore:
 
     def __init__(self, folder: Path, manifest: TextManifest) -> None:
         self.folder, self.manifest = folder, manifest
-        listed = {chunk.digest for chunk in manifest.chunks}
-        found = (path for path in folder.glob(f"*{CHUNK_ENDING}") if path.stem in listed)
-        self._sizes = {path.stem: path.stat().st_size for path in found}
+        self.additions, self.additions_digest = TextAdditions(), ""
+        self.chunks: dict[str, TextChunk] = {}
+        """by digest: those of the manifest, and then the added ones"""
+        self._sizes: dict[str, int] = {}
         """digest -> bytes on the disk, the most recently used last"""
         self._wanted: dict[str, Sequence[TextChunk]] = {}
         self._changed = threading.Condition()
+        self._use(self.additions, "")
 
     @classmethod
     def open(cls, folder: Path, digest: str) -> ChunkStore | None:
         """None if the folder has no manifest with this digest. Raises ConfigError for one that cannot be parsed."""
-        try:
-            content = (folder / MANIFEST_FILE).read_bytes()
-        except OSError:
-            return None
-        return cls(folder, parse_manifest(content)) if hashlib.sha256(content).hexdigest() == digest else None
+        content = _read_verified(folder / MANIFEST_FILE, digest)
+        return None if content is None else cls(folder, parse_list(TextManifest, content))
+
+    def read_additions(self, digest: str) -> bytes | None:
+        """The list of additions with this digest, as it is sent; None if it is not here."""
+        return _read_verified(self.folder / f"{digest}{ADDED_ENDING}", digest)
+
+    def load_additions(self, digest: str) -> bool:
+        """Use the list of additions with this digest. False: it is not here. Raises ConfigError."""
+        content = self.read_additions(digest)
+        if content is not None:
+            self._use(parse_list(TextAdditions, content), digest)
+        return content is not None
+
+    def add_additions(self, content: bytes) -> str:
+        """Keep and use a list of additions, and return its digest. Raises ConfigError and DiskFull."""
+        digest, additions = hashlib.sha256(content).hexdigest(), parse_list(TextAdditions, content)
+        write_private(self.folder / f"{digest}{ADDED_ENDING}", content)
+        self._use(additions, digest)
+        return digest
+
+    def _use(self, additions: TextAdditions, digest: str) -> None:
+        added = [chunk for part in additions.parts for chunk in part.text.train]
+        chunks = {chunk.digest: chunk for chunk in [*self.manifest.chunks, *added]}
+        with self._changed:
+            new = chunks.keys() - self.chunks.keys()
+            files = self.folder.glob(f"*{CHUNK_ENDING}")
+            found = {path.stem: path.stat().st_size for path in files if path.stem in new}
+            self._sizes = {key: size for key, size in (self._sizes | found).items() if key in chunks}
+            self.chunks, self.additions, self.additions_digest = chunks, additions, digest
+            self._changed.notify_all()
+
+    @property
+    def size(self) -> int:
+        """Bytes of all chunks, here or not, before compression."""
+        return sum(chunk.size for chunk in self.chunks.values())
 
     def has(self, chunk: TextChunk) -> bool:
         return chunk.digest in self._sizes
@@ -57,7 +92,7 @@ class ChunkStore:
 
     @property
     def is_complete(self) -> bool:
-        return len(self._sizes) == len(self.manifest.chunks)
+        return len(self._sizes) >= len(self.chunks)
 
     @property
     def disk_bytes(self) -> int:
@@ -104,7 +139,7 @@ class ChunkStore:
                 self._delete(digest)
 
     def want(self, source: str, chunks: Sequence[TextChunk]) -> None:
-        """Training will read these chunks of a source next, so they are fetched first."""
+        """Training will read these chunks of a source, or of a part of it, next, so they are fetched first."""
         with self._changed:
             self._wanted[source] = chunks
 
@@ -177,6 +212,14 @@ def no_room_for_text(folder: Path, error: OSError) -> DiskFull:
         f"the shared text cannot be written to {folder}", why=error.strerror or str(error),
         do="make room there, or choose another folder with --home",
     )
+
+
+def _read_verified(path: Path, digest: str) -> bytes | None:
+    try:
+        content = path.read_bytes()
+    except OSError:
+        return None
+    return content if hashlib.sha256(content).hexdigest() == digest else None
 
 
 def _checked(chunk: TextChunk, compressed: bytes) -> bytes | None:

@@ -6,7 +6,7 @@ So it does not matter which peer sends a chunk. The list has no file names, and 
 from __future__ import annotations
 
 import functools
-from typing import Annotated
+from typing import Annotated, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
@@ -19,11 +19,11 @@ MAX_CHUNKS, MAX_MANIFEST_BYTES = 2**17, 2**24
 MAX_FILE_DIGESTS = 10_000
 
 
-class _Part(BaseModel):
+class ManifestRecord(BaseModel):
     model_config = ConfigDict(extra="ignore", strict=True, frozen=True)
 
 
-class TextChunk(_Part):
+class TextChunk(ManifestRecord):
     """Samples as JSON lines. Each chunk can be trained on without the others."""
 
     digest: Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
@@ -31,7 +31,7 @@ class TextChunk(_Part):
     """bytes before compression"""
 
 
-class SharedSource(_Part):
+class SharedSource(ManifestRecord):
     train: Annotated[list[TextChunk], Field(min_length=1, max_length=MAX_CHUNKS)]
     held_out: TextChunk | None = None
     samples: Annotated[int, Field(ge=1, le=2**40)]
@@ -39,27 +39,29 @@ class SharedSource(_Part):
     files: Annotated[list[Annotated[str, Field(pattern=r"^[0-9a-f]{16}$")]], Field(max_length=MAX_FILE_DIGESTS)] = []
     """a digest of each file's samples, by which a peer recognises its own copy of that file"""
 
+    @property
+    def train_bytes(self) -> int:
+        return sum(chunk.size for chunk in self.train)
 
-class TextManifest(_Part):
+
+class TextManifest(ManifestRecord):
     sources: dict[str, SharedSource]
 
     @functools.cached_property
     def chunks(self) -> list[TextChunk]:
-        """Each chunk once, the held-out ones first. Peers refer to a chunk by its index in this list."""
+        """Each chunk once, the held-out ones first."""
         held_out = [source.held_out for source in self.sources.values() if source.held_out is not None]
         train = [chunk for source in self.sources.values() for chunk in source.train]
         return list({chunk.digest: chunk for chunk in [*held_out, *train]}.values())
 
-    @property
-    def size(self) -> int:
-        """Bytes of all chunks, before compression."""
-        return sum(chunk.size for chunk in self.chunks)
+
+Record = TypeVar("Record", bound=ManifestRecord)
 
 
-def parse_manifest(content: bytes) -> TextManifest:
+def parse_list(kind: type[Record], content: bytes) -> Record:
     """Raises ConfigError. Check the digest first: then the error is not the sender's."""
     try:
-        return TextManifest.model_validate_json(content)
+        return kind.model_validate_json(content)
     except ValidationError as error:
         raise ConfigError(
             "the list of this run's shared text cannot be read", why=error.errors()[0]["msg"],

@@ -76,9 +76,9 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
     for name, found in shards.items():
         known = {(sample.prompt, sample.text) for sample in shared.held_out(name) or []}
         copies = set(shared.manifest.sources[name].files)
-        with _Spool(folder) as train:
+        with SampleSpool(folder) as train:
             for shard in found:
-                if _file_digest(shard.samples()) not in copies:
+                if file_digest(shard.samples()) not in copies:
                     for sample in shard.samples():
                         if sample.text and (sample.prompt, sample.text) not in known:
                             train.add(sample)
@@ -96,7 +96,7 @@ def _write_source(
         def read() -> Iterator[Sample]:
             digest, has_text = hashlib.sha256(), False
             for sample in shards[number].samples():
-                digest.update(_content(sample))
+                digest.update(sample_content(sample))
                 has_text |= bool(sample.text)
                 yield sample
             if has_text:
@@ -104,7 +104,7 @@ def _write_source(
 
         return read
 
-    with _Spool(folder) as train, _Spool(folder) as held_out:
+    with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
         for found in split_samples([*map(reader, range(len(shards)))], held_out_percent=source.held_out_percent):
             (held_out if found.is_held_out else train).add(found.sample)
         if not len(train):
@@ -117,14 +117,21 @@ def _write_source(
         )
 
 
-def _content(sample: Sample) -> bytes:
+def shared_pieces(sample: Sample) -> list[Sample]:
+    """The samples that a chunk has of this one."""
+    if sample.prompt:
+        return [sample]
+    return [sample._replace(text=piece) for piece in split_text(sample.text, PIECE_CHARS)]
+
+
+def sample_content(sample: Sample) -> bytes:
     return f"{sample.prompt}\0{sample.text}\0".encode("utf-8", "replace")
 
 
-def _file_digest(samples: Iterable[Sample]) -> str:
+def file_digest(samples: Iterable[Sample]) -> str:
     digest = hashlib.sha256()
     for sample in samples:
-        digest.update(_content(sample))
+        digest.update(sample_content(sample))
     return digest.hexdigest()[:16]
 
 
@@ -143,14 +150,14 @@ def _too_much_text() -> ConfigError:
     )
 
 
-class _Spool:
+class SampleSpool:
     """Samples in a temporary file, to be written as chunks in another order. A context manager."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._ends = folder, array("Q", [0])
         self._file: IO[bytes]
 
-    def __enter__(self) -> _Spool:
+    def __enter__(self) -> SampleSpool:
         try:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._file = tempfile.TemporaryFile(dir=self._folder, buffering=0)
@@ -165,10 +172,10 @@ class _Spool:
         return len(self._ends) - 1
 
     def add(self, sample: Sample) -> None:
-        for piece in [sample.text] if sample.prompt else split_text(sample.text, PIECE_CHARS):
+        for piece in shared_pieces(sample):
             # Names and tasks are file names. Training needs only to tell tasks apart.
             task = hashlib.sha256(sample.task.encode("utf-8", "replace")).hexdigest()[:8] if sample.task else ""
-            line = encode_sample(sample._replace(name="", text=piece, task=task))
+            line = encode_sample(piece._replace(name="", task=task))
             if len(line) > MAX_CHUNK_BYTES - HELD_OUT_BYTES:
                 raise ConfigError(
                     f"{printable(sample.name)} is too long to share", why=f"it has {format_bytes(len(line))}",

@@ -20,7 +20,7 @@ from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.few_shot import group_samples
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.shared.chunk_store import ChunkStore
-from swarm.data.shared.manifest import TextChunk
+from swarm.data.shared.manifest import SharedSource, TextChunk
 from swarm.data.stream.concatenated_stream import tokenise_parts
 from swarm.data.stream.row_source import make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
@@ -28,16 +28,24 @@ from swarm.data.text.special_tokens import SpecialTokens
 CACHED_CHUNKS = 3
 
 
+def part_name(source: str, part: SharedSource | None) -> str:
+    """The same at all peers; the source's own name for its first text."""
+    return source if part is None else f"{source}+{part.train[0].digest[:8]}"
+
+
 class ChunkRows:
-    """The rows of one source in one phase. Safe from any thread, and simulated peers can share one."""
+    """The rows of one source, or of a part that was added to it, in one phase. Safe from any thread, and simulated
+    peers can share one."""
 
     def __init__(
         self, run: RunConfig, store: ChunkStore, tokenizer: PreTrainedTokenizerBase, special: SpecialTokens, *,
-        name: str, phase: int, warn: Callable[[str], None] = lambda text: None,
+        name: str, phase: int, part: SharedSource | None = None, warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """Raises ConfigError for an objective that the run's sequence length or vocabulary does not allow."""
+        """`part`: text that was added to the source; by default its first text. Raises ConfigError for an objective
+        that the run's sequence length or vocabulary does not allow."""
         source, self._length = run.named_sources()[name], run.train.sequence_length
-        self.name, self.store, self.chunks = name, store, store.manifest.sources[name].train
+        self.name, self.store = part_name(name, part), store
+        self.chunks = (part or store.manifest.sources[name]).train
         self._tokenizer, self._pad, self._is_packed = tokenizer, special.end, run.is_mixture
         self._key, self._settings = f"{run.seed}/shared/{name}/{phase}", make_read_settings(run, source, tokenizer)
         self._examples = make_example_maker(

@@ -2,7 +2,8 @@
 
 A row comes from one of three places:
 
-- a shared source, whose passes the peers divide among each other (split_reader.py);
+- a shared source or a part that the owner has added to it, whose passes the peers divide among each other
+  (split_reader.py);
 - the run's other sources, such as data sets on the hub, which each peer reads in an order of its own (mixture.py);
 - the peer's own text, which is read about as often during the run as the shared one, and in at most half of the rows.
 
@@ -14,7 +15,8 @@ from __future__ import annotations
 import threading
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -23,9 +25,10 @@ from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.data.examples.row_packing import PackedRow, to_batch
+from swarm.data.shared.additions import AddedPart, TextAdditions
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.pass_split import ReadingReport, Slots
-from swarm.data.stream.chunk_rows import ChunkRows
+from swarm.data.stream.chunk_rows import ChunkRows, part_name
 from swarm.data.stream.split_reader import SplitReader
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.errors import StateError
@@ -51,11 +54,19 @@ class TextRows:
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         """`vocabulary`: rows of the model's embedding. Raises ConfigError for an objective that does not fit it."""
-        special = SpecialTokens.of(tokenizer, vocabulary)
-        self.run = run
+        self.run, self.manifest = run, store.manifest
+        self._rows = partial(ChunkRows, run, store, tokenizer, SpecialTokens.of(tokenizer, vocabulary), warn=warn)
         self.by_key = {
-            _key(number, name): ChunkRows(run, store, tokenizer, special, name=name, phase=number, warn=warn)
+            _key(number, name): self._rows(name=name, phase=number)
             for number, phase in enumerate(run.all_phases()) for name in phase.mixture if name in store.manifest.sources
+        }
+
+    def of_part(self, part: AddedPart) -> dict[str, ChunkRows]:
+        """Like `by_key`, of added text."""
+        name = part.source
+        return {
+            _key(number, part_name(name, part.text)): self._rows(name=name, phase=number, part=part.text)
+            for number, phase in enumerate(self.run.all_phases()) if name in phase.mixture
         }
 
 
@@ -100,6 +111,15 @@ class SharedStream:
         for reader in self._current_readers().values():
             reader.open_chunk()
 
+    def use_additions(self, additions: TextAdditions) -> None:
+        """Read the owner's added text from now on, as far as its chunks are here. Raises ConfigError."""
+        readers = dict(self._readers)
+        for part in additions.parts:
+            for key, rows in self._shared.of_part(part).items():
+                if key not in readers:
+                    readers[key] = self._open_reader(rows, self._saved_read.get(key, ()))
+        self._readers, self._additions = readers, additions
+
     def reports(self) -> dict[str, ReadingReport]:
         """What this peer tells the others. It also takes note of their reports, since a peer may leave between two
         batches of a slow one."""
@@ -112,7 +132,7 @@ class SharedStream:
         with self._lock:
             counts = {"tokens": dict(self._tokens), "own_rows": dict(self._own_rows)}
         return {
-            "shared": {key: reader.split.read_ranges() for key, reader in self._readers.items()},
+            "shared": {**self._saved_read, **{key: one.split.read_ranges() for key, one in self._readers.items()}},
             "own": {key: reader.split.read_ranges() for key, reader in self._own_readers.items()},
             "unshared": self._unshared.state() if self._unshared is not None else {}, **counts,
         }
@@ -144,16 +164,20 @@ class SharedStream:
         own_rows: Mapping[str, int],
     ) -> None:
         def readers(text: TextRows | None, read: Mapping[str, list[Slots]]) -> dict[str, SplitReader]:
-            return {
-                key: SplitReader(rows, reader=self._reader, read=read.get(key, ()), is_closed=lambda: self._is_closed)
-                for key, rows in (text.by_key if text is not None else {}).items()
-            }
+            by_key = text.by_key if text is not None else {}
+            return {key: self._open_reader(rows, read.get(key, ())) for key, rows in by_key.items()}
 
         self._readers, self._own_readers = readers(self._shared, shared), readers(self._own, own)
+        self._additions, self._saved_read = TextAdditions(), shared
+        self._owed_rows: dict[str, float] = {}
+        """by the key of a part: how far it is behind its share of the source"""
         self._tokens, self._own_rows = Counter(tokens), Counter(own_rows)
         """by "PHASE/SOURCE": tokens without padding that were drawn, and rows of the peer's own text among them"""
         self._own_budgets: dict[str, float] = {}
         self._last_was_own: dict[str, bool] = {}
+
+    def _open_reader(self, rows: ChunkRows, read: Iterable[Slots]) -> SplitReader:
+        return SplitReader(rows, reader=self._reader, read=read, is_closed=lambda: self._is_closed)
 
     def _current_readers(self) -> dict[str, SplitReader]:
         prefix = _key(self._run.phase_at(self._swarm_tokens()), "")
@@ -172,8 +196,10 @@ class SharedStream:
             shares[key] = shares.get(key, 0.0) + share
         key = min(shares, key=lambda key: self._tokens[key] / shares[key])
         is_own = self._last_was_own[key] = self._is_own_due(key, phase, swarm_tokens, share=shares[key])
-        if key in self._readers:
-            row = (self._own_readers if is_own else self._readers)[key].next_row()
+        if is_own:
+            row = self._own_readers[key].next_row()
+        elif key in self._readers:
+            row = self._choose_part(phase, key.partition("/")[2], swarm_tokens).next_row()
         else:
             assert self._unshared is not None
             batch = self._unshared.next_batch(1)
@@ -183,6 +209,22 @@ class SharedStream:
             self._tokens[key] += sum(size for prefix, size in row.segments if prefix < size)
             self._own_rows[key] += is_own
         return row
+
+    def _choose_part(self, phase: int, name: str, swarm_tokens: int) -> SplitReader:
+        """The reader of the source's first text or of an added part, whichever is furthest behind its share. Training
+        does not wait for a part of which no chunk has arrived."""
+        additions = self._additions  # before the readers, which `use_additions` sets first
+        keys = [_key(phase, part_name(name, part)) for part in (None, *additions.of_source(name))]
+        if len(keys) == 1:
+            return self._readers[keys[0]]
+        shares = zip(keys, additions.shares(self._shared.manifest, name, swarm_tokens), strict=True)
+        ready = {key: share for key, share in shares if share and self._readers[key].is_ready()} or {keys[0]: 1.0}
+        total = sum(ready.values())
+        for key, share in ready.items():
+            self._owed_rows[key] = self._owed_rows.get(key, 0.0) + share / total
+        chosen = max(ready, key=self._owed_rows.__getitem__)
+        self._owed_rows[chosen] -= 1
+        return self._readers[chosen]
 
     def _is_own_due(self, key: str, phase: int, swarm_tokens: int, *, share: float) -> bool:
         """The peer's own rows are spread over the phase by the swarm's progress, whatever this peer's speed is."""

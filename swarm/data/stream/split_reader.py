@@ -67,6 +67,13 @@ class SplitReader:
             do="check its files",
         )
 
+    def is_ready(self) -> bool:
+        """Whether `next_row` would not wait for a chunk. If it would, that chunk is asked for."""
+        if any(map(self._store.has, self._source.chunks)):
+            return True
+        self._want(self.split.jump_target() // CHUNK_SLOTS)
+        return False
+
     def report(self, *, rows_ahead: int) -> ReadingReport:
         """`rows_ahead`: how many rows this peer may read before the others have its next report."""
         start, index, count = self._position

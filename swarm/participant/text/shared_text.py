@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from swarm.averaging.averager import Averager
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.pass_split import ReadingReport
@@ -23,6 +24,7 @@ from swarm.events import Check, Event, Warning
 from swarm.host.home import atomic_write
 from swarm.network.network import Network
 from swarm.network.wire.records import MAX_TEXT_READINGS, TextReading, TextStatus
+from swarm.participant.text.addition_follower import AdditionFollower
 from swarm.participant.text.text_exchange import FETCH_POLL_S, TextFetcher, TextSender
 from swarm.participant.text.text_found import own_shards
 from swarm.participant.text.text_origin import is_text_origin
@@ -41,7 +43,7 @@ TEXT_TOPIC = "shared text"
 
 
 class SharedText:
-    """`join`, `open_stream`, `start`, and at the end `close`."""
+    """`join`, `follow_additions`, `open_stream`, `start`, and at the end `close`."""
 
     def __init__(
         self, run: RunConfig, folder: Path, files: SharedFiles, network: Network, config: PeerConfig,
@@ -55,6 +57,7 @@ class SharedText:
         self._max_bytes = math.inf if self._is_origin else budget
         self._fetcher = TextFetcher(network, warn=self._warn)
         self._fetching: concurrent.futures.Future[None] | None = None
+        self._following: concurrent.futures.Future[None] | None = None
         self._own: ChunkStore | None = None
         self._stream: SharedStream | None = None
         self._status: tuple[float, TextStatus] | None = None
@@ -81,6 +84,12 @@ class SharedText:
                 what = "adds nothing, since the shared text has all of it"
             self._emit(Check("own text", f"{local.summary()} {what}", 0.0))
 
+    def follow_additions(self, averager: Averager) -> None:
+        """From now on, fetch and read what the run's amendments add."""
+        assert self._store is not None
+        follower = AdditionFollower(self._store, self._fetcher, averager, stream=lambda: self._stream, emit=self._emit)
+        self._following = self._network.submit(follower.run_forever())
+
     def open_stream(
         self, *, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int], base: str | None
     ) -> SharedStream:
@@ -101,7 +110,7 @@ class SharedText:
         limit = self._config.spare_disk
         if limit is None or self._store is None or self._is_origin:
             return limit
-        return max(0, limit - self._store.manifest.size)
+        return max(0, limit - self._store.size)
 
     def status(self) -> TextStatus:
         """What this peer tells the others. It is asked for with each heartbeat, and so is kept for a moment."""
@@ -109,7 +118,7 @@ class SharedText:
             reports = self._stream.reports() if self._stream is not None else {}
             readings = {
                 key: TextReading(read=[list(one) for one in report.read], claim=list(report.claim))
-                for key, report in list(reports.items())[:MAX_TEXT_READINGS]
+                for key, report in list(reports.items())[-MAX_TEXT_READINGS:]  # the newest parts come last
             }
             chunks = self._store.num_present if self._store is not None else 0
             self._status = time.monotonic(), TextStatus(chunks=chunks, readings=readings)
@@ -143,8 +152,8 @@ class SharedText:
             self._warn("no other peer has all of the shared text yet: they train on their parts until this one is back")
 
     def close(self) -> None:
-        if self._fetching is not None:
-            self._fetching.cancel()
+        for work in filter(None, (self._fetching, self._following)):
+            work.cancel()
 
     async def _get_manifest(self) -> ChunkStore:
         deadline, store = time.monotonic() + self._config.join_timeout_s, self._store
@@ -194,16 +203,16 @@ class SharedText:
         return store
 
     def _summary(self, store: ChunkStore) -> str:
-        size = f"the run's shared text has {format_bytes(store.manifest.size)}"
+        size = f"the run's shared text has {format_bytes(store.size)}"
         if store.is_complete:
             return f"{size}, and all of it is here"
-        if store.manifest.size > self._max_bytes:
+        if store.size > self._max_bytes:
             return f"{size}; it is fetched as needed, and at most {format_bytes(self._max_bytes)} stay on the disk"
         return f"{size}; the rest of it is fetched during training"
 
     def _others_have_all(self, store: ChunkStore) -> bool:
         texts = [status.text for status in self._network.directory.alive().values() if status.text is not None]
-        return any(text.chunks == len(store.manifest.chunks) for text in texts)
+        return any(text.chunks >= len(store.chunks) for text in texts)
 
     def _reports_of_others(self) -> dict[str, ReadingReports]:
         return {
@@ -221,4 +230,4 @@ def _report(reading: TextReading, *, is_leaving: bool) -> ReadingReport:
 
 
 def _percent(store: ChunkStore) -> str:
-    return f"{100 * store.num_present // len(store.manifest.chunks)} %"
+    return f"{100 * store.num_present // len(store.chunks)} %"

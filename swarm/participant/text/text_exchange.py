@@ -1,18 +1,20 @@
 """Peers give each other the chunks of a run's shared text.
 
-    text_manifest   {start}  ->  some bytes of the list of chunks
-    text_held       {}       ->  one bit for each chunk: whether it is here
-    text_chunk      {index}  ->  one chunk, compressed
+    text_manifest   {start, added}  ->  some bytes of the first list of chunks, or of the additions with that digest
+    text_held       {added}         ->  one bit for each chunk: whether it is here. Added chunks are included only if
+                                        both peers use the same list of additions
+    text_chunk      {digest}        ->  one chunk, compressed
 
-A peer's status says how many chunks it has. Everything is checked against the run config's digest, so any peer can
-serve it, and one that sends something else is not asked again. Like all requests, these are refused for peers that the
-run does not admit, and their answers count towards the upload limit.
+A peer's status says how many chunks it has. Everything is checked against a digest in the run config or in an
+amendment, so any peer can serve it, and one that sends something else is not asked again. Like all requests, these are
+refused for peers that the run does not admit, and their answers count towards the upload limit.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import math
 import random
 import time
@@ -25,7 +27,7 @@ import numpy as np
 from pydantic import Field
 
 from swarm.data.shared.chunk_store import MANIFEST_FILE, ChunkStore, max_compressed_bytes, write_private
-from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, TextChunk, parse_manifest
+from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, TextChunk, TextManifest, parse_list
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
@@ -39,6 +41,8 @@ FEWEST_AT_ONCE, MOST_AT_ONCE, QUICK_FETCH_S = 2, 8, 0.5
 """Requests under way. The larger number fills a line of 100 Mbit/s and 80 ms. It is used only while answers are quick,
 so that on a slow line a round's messages do not wait long behind chunks"""
 MANIFEST_PART_BYTES, MAX_UNREAD_BYTES = 2**18, 2**24
+MAX_HELD_BYTES = 2**16
+"""more bits than two lists of `MAX_MANIFEST_BYTES` have chunks"""
 TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
 """the deadline of a request is the first, and the time that its answer takes at the second"""
 OFFER_S, FETCH_POLL_S = 2.0, 0.2
@@ -46,7 +50,8 @@ OFFER_S, FETCH_POLL_S = 2.0, 0.2
 
 
 class TextRequest(Strict):
-    index: Annotated[int, Field(ge=0)] = 0
+    digest: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
+    added: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
     start: Annotated[int, Field(ge=0, le=MAX_MANIFEST_BYTES)] = 0
 
 
@@ -56,21 +61,30 @@ class TextSender:
     def __init__(self, store: ChunkStore, endpoint: Endpoint) -> None:
         self._store, self._endpoint = store, endpoint
         self._manifest = (store.folder / MANIFEST_FILE).read_bytes()
+        self._additions = "", b""
         endpoint.register_handler("text_manifest", self._on_manifest, rate=TEXT_CALLS)
         endpoint.register_handler("text_held", self._on_held, rate=HELD_CALLS)
         endpoint.register_handler("text_chunk", self._on_chunk, rate=TEXT_CALLS)
 
     async def _on_manifest(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        start = self._admit(link, header).start
-        return {}, self._manifest[start : start + MANIFEST_PART_BYTES]
+        request = self._admit(link, header)
+        is_new = request.added == self._store.additions_digest != self._additions[0]
+        if is_new and (content := await asyncio.to_thread(self._store.read_additions, request.added)):
+            self._additions = request.added, content
+        if request.added not in ("", self._additions[0]):
+            raise PeerRefused("that list of added text is not here")
+        listed = self._additions[1] if request.added else self._manifest
+        return {}, listed[request.start : request.start + MANIFEST_PART_BYTES]
 
     async def _on_held(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        self._admit(link, header)
-        return {}, np.packbits([self._store.has(chunk) for chunk in self._store.manifest.chunks]).tobytes()
+        store = self._store
+        is_same_list = self._admit(link, header).added == store.additions_digest
+        chunks = store.chunks.values() if is_same_list else store.manifest.chunks
+        return {}, np.packbits([store.has(chunk) for chunk in chunks]).tobytes()
 
     async def _on_chunk(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        index, chunks = self._admit(link, header).index, self._store.manifest.chunks
-        content = await asyncio.to_thread(self._store.compressed, chunks[index]) if index < len(chunks) else None
+        chunk = self._store.chunks.get(self._admit(link, header).digest)
+        content = None if chunk is None else await asyncio.to_thread(self._store.compressed, chunk)
         if content is None:
             raise PeerRefused("that chunk is not here")
         return {}, content
@@ -87,8 +101,10 @@ class _Offer:
 
     count: int
     """of its chunks, as its status said"""
-    held: set[int]
-    order: list[int]
+    added: str
+    """digest of the additions that were asked about"""
+    held: set[str]
+    order: list[TextChunk]
     """random, so that peers that are still fetching have different chunks to give each other"""
 
 
@@ -107,32 +123,39 @@ class TextFetcher:
         self._offers: dict[str, _Offer] = {}
         self._ask_again_at: dict[str, float] = {}
         """by peer id; infinite for a peer that has sent something wrong"""
-        self._under_way: set[int] = set()
+        self._under_way: set[TextChunk] = set()
         self._is_quick = False
 
     async def fetch_manifest(self, folder: Path, digest: str) -> ChunkStore | None:
         """An empty store with the run's manifest; None if no peer gives it now. Raises DiskFull and ConfigError."""
+        content = await self._fetch_list(digest, {})
+        if content is None:
+            return None
+        await asyncio.to_thread(write_private, folder / MANIFEST_FILE, content)
+        return ChunkStore(folder, parse_list(TextManifest, content))
+
+    async def fetch_additions(self, store: ChunkStore, digest: str) -> None:
+        """Give the store this list of additions, if a peer sends it now. Raises DiskFull and ConfigError."""
+        if (content := await self._fetch_list(digest, {"added": digest})) is not None:
+            await asyncio.to_thread(store.add_additions, content)
+
+    async def _fetch_list(self, digest: str, header: dict[str, Any]) -> bytes | None:
         holders = [peer_id for peer_id in self._holders() if self._may_ask(peer_id)]
         for peer_id in random.sample(holders, len(holders)):
             try:
-                content = await self._manifest_from(peer_id, digest)
+                return await self._list_from(peer_id, digest, header)
             except NetworkError as error:
                 self._failed(peer_id, error)
-            else:
-                await asyncio.to_thread(write_private, folder / MANIFEST_FILE, content)
-                return ChunkStore(folder, parse_manifest(content))
         return None
 
     async def run_forever(self, store: ChunkStore, *, max_bytes: Callable[[], float]) -> None:
         """Keep the store as full as `limit_bytes` allows, and within `max_bytes()`. Raises DiskFull."""
-        indices = {chunk.digest: index for index, chunk in enumerate(store.manifest.chunks)}
-
         async def work(number: int) -> None:
             while True:
                 if store.is_complete or (number >= FEWEST_AT_ONCE and not self._is_quick):
                     await asyncio.sleep(FETCH_POLL_S if number == 0 else QUICK_FETCH_S)
                     continue
-                needed = [indices[chunk.digest] for chunk in store.wanted() if not store.has(chunk)]
+                needed = [chunk for chunk in store.wanted() if not store.has(chunk)]
                 found = await self._choose(store, needed)
                 if found is not None:
                     await self._fetch(store, *found)
@@ -148,70 +171,74 @@ class TextFetcher:
             for worker in workers:
                 worker.cancel()
 
-    async def _choose(self, store: ChunkStore, needed: list[int]) -> tuple[str, int] | None:
-        """(peer id, index of a chunk) to fetch next."""
+    async def _choose(self, store: ChunkStore, needed: list[TextChunk]) -> tuple[str, TextChunk] | None:
+        """(peer id, chunk) to fetch next."""
         await self._update_offer(store)
-        chunks, offers = store.manifest.chunks, random.sample(list(self._offers.items()), len(self._offers))
+        offers = random.sample(list(self._offers.items()), len(self._offers))
 
-        def is_open(index: int) -> bool:
-            return index not in self._under_way and not store.has(chunks[index])
+        def is_open(chunk: TextChunk) -> bool:
+            return chunk not in self._under_way and not store.has(chunk)
 
-        for index in filter(is_open, needed):
+        for chunk in filter(is_open, needed):
             for peer_id, offer in offers:
-                if index in offer.held:
-                    return peer_id, index
-        room = self.limit_bytes - store.disk_bytes - _most_bytes(chunks[index] for index in self._under_way)
+                if chunk.digest in offer.held:
+                    return peer_id, chunk
+        room = self.limit_bytes - store.disk_bytes - _most_bytes(self._under_way)
         for peer_id, offer in offers:
             while offer.order and not is_open(offer.order[-1]):
                 offer.order.pop()
-            if offer.order and _most_bytes([chunks[offer.order[-1]]]) <= room:
+            if offer.order and _most_bytes(offer.order[-1:]) <= room:
                 return peer_id, offer.order.pop()
         return None
 
     async def _update_offer(self, store: ChunkStore) -> None:
         """Ask one peer what it has, if that may be new. The other workers go on if it is slow to answer."""
-        holders, chunks = self._holders(), store.manifest.chunks
+        holders, added = self._holders(), store.additions_digest
         self._offers = {peer_id: offer for peer_id, offer in self._offers.items() if peer_id in holders}
         for peer_id, count in holders.items():
             offer = self._offers.get(peer_id)
-            if self._may_ask(peer_id) and (offer is None or offer.count != count or not offer.order):
+            is_current = offer is not None and (offer.count, offer.added) == (count, added) and offer.order
+            if self._may_ask(peer_id) and not is_current:
                 break
         else:
             return
         self._ask_again_at[peer_id] = time.monotonic() + TEXT_CALL_S
+        chunks = list(store.chunks.values())
         try:
-            bits = await self._ask(peer_id, "text_held", {}, max_answer=math.ceil(len(chunks) / 8))
+            bits = await self._ask(peer_id, "text_held", {"added": added}, max_answer=MAX_HELD_BYTES)
         except NetworkError as error:
             return self._failed(peer_id, error)
         if self._ask_again_at[peer_id] < math.inf:
-            held = np.flatnonzero(np.unpackbits(np.frombuffer(bits, np.uint8))[: len(chunks)]).tolist()
-            missing = [index for index in held if not store.has(chunks[index])]
-            self._offers[peer_id] = _Offer(count, set(held), random.sample(missing, len(missing)))
+            held = list(itertools.compress(chunks, np.unpackbits(np.frombuffer(bits, np.uint8))))
+            missing = [chunk for chunk in held if not store.has(chunk)]
+            order = random.sample(missing, len(missing))
+            self._offers[peer_id] = _Offer(count, added, {chunk.digest for chunk in held}, order)
             self._ask_again_at[peer_id] = time.monotonic() + OFFER_S
 
-    async def _fetch(self, store: ChunkStore, peer_id: str, index: int) -> None:
-        chunk, began = store.manifest.chunks[index], time.monotonic()
-        self._under_way.add(index)
+    async def _fetch(self, store: ChunkStore, peer_id: str, chunk: TextChunk) -> None:
+        header, began = {"digest": chunk.digest}, time.monotonic()
+        self._under_way.add(chunk)
         try:
-            body = await self._ask(peer_id, "text_chunk", {"index": index}, max_answer=max_compressed_bytes(chunk))
+            body = await self._ask(peer_id, "text_chunk", header, max_answer=max_compressed_bytes(chunk))
             await asyncio.to_thread(store.add, chunk, body)
             self.fetched_at = time.monotonic()
             self._is_quick = self.fetched_at - began < QUICK_FETCH_S
         except NetworkError as error:
             self._failed(peer_id, error)
         finally:
-            self._under_way.discard(index)
+            self._under_way.discard(chunk)
 
-    async def _manifest_from(self, peer_id: str, digest: str) -> bytes:
+    async def _list_from(self, peer_id: str, digest: str, header: dict[str, Any]) -> bytes:
         parts: list[bytes] = []
         while not parts or len(parts[-1]) == MANIFEST_PART_BYTES:
             start = len(parts) * MANIFEST_PART_BYTES
             if start > MAX_MANIFEST_BYTES:
                 raise BadMessage("the list of the shared text's chunks is too long")
-            parts.append(await self._ask(peer_id, "text_manifest", {"start": start}, max_answer=MANIFEST_PART_BYTES))
+            asked = {**header, "start": start}
+            parts.append(await self._ask(peer_id, "text_manifest", asked, max_answer=MANIFEST_PART_BYTES))
         content = b"".join(parts)
         if hashlib.sha256(content).hexdigest() != digest:
-            raise BadMessage("the list of the shared text's chunks does not match the run's digest")
+            raise BadMessage("the list of the shared text's chunks does not match its digest")
         return content
 
     async def _ask(self, peer_id: str, method: str, header: dict[str, Any], *, max_answer: int) -> bytes:

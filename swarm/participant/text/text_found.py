@@ -19,7 +19,7 @@ def check_text_found(run: RunConfig, files: LocalFiles) -> None:
         return
     problem = files.problem()
     if problem is not None:
-        forms = "; and ".join(dict.fromkeys(map(_form, file_sources(run).values())))
+        forms = "; and ".join(dict.fromkeys(map(needed_form, file_sources(run).values())))
         raise ConfigError(
             problem.what, why=f"{problem.why}. The run does not share its text",
             do=f"add --data FOLDER, and nothing outside it is read. It needs {forms}. If you have none, ask the person "
@@ -48,7 +48,7 @@ def own_shards(run: RunConfig, files: LocalFiles, *, warn: Callable[[str], None]
     return found
 
 
-def _form(source: SourceConfig) -> str:
+def needed_form(source: SourceConfig) -> str:
     """What a peer has to bring for this source."""
     prompt, text = (printable(field or "", max_chars=40) for field in (source.prompt_field, source.text_field))
     if source.format == "chat" and prompt:
@@ -70,7 +70,7 @@ def _usable_shards(
         if not isinstance(files, FilesBelow):
             raise  # the run file is this user's own, and the error says what to change in it
         names = ", ".join(printable(pattern, max_chars=60) for pattern in source.files[:3])
-        why = f"the run reads {names}, and needs {_form(source)}"
+        why = f"the run reads {names}, and needs {needed_form(source)}"
         raise ConfigError(
             error.what, why=f"{error.why}; {why}" if error.why else why,
             do="put such files into the folder, or name another one: --data FOLDER",

@@ -1,13 +1,15 @@
 """At the peer that starts a run with `share_text`: makes the shared text, and says what leaves the machine.
 
 The shared text is a snapshot. It stays as it is when the files change, since its digest is a part of the run's id.
+The owner can add to it (text_addition.py).
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from swarm.config import RunConfig
@@ -15,9 +17,11 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore, no_room_for_text
 from swarm.data.shared.manifest import file_sources
 from swarm.data.sources.chunk_writer import write_shared_text
+from swarm.errors import SwarmError
 from swarm.events import Check, Event, Warning
 from swarm.host.home import Home, atomic_write
 from swarm.participant.text.text_watch import note_stamps, text_stamps
+from swarm.train.storage.amendment_file import load_amendment
 from swarm.units import format_bytes, printable
 
 TEXT_FOLDER, SHARED_FILE_LIST = "shared-text", "shared-files.txt"
@@ -47,10 +51,11 @@ def prepare_shared_text(run: RunConfig, home: Home, files: LocalFiles, emit: Cal
             return run  # the files have changed, so only other peers can give the missing chunks
         run = dataclasses.replace(run, text_digest=digest)
         folder = home.run_folder(run.run_id)
-        atomic_write(folder / SHARED_FILE_LIST, "".join(f"{printable(name)}\n" for name in names).encode())
+        note_shared_files(folder, names)
         note_stamps(folder, stamps)
-        shutil.rmtree(folder / TEXT_FOLDER, ignore_errors=True)
-        shutil.move(draft, folder / TEXT_FOLDER)
+        (folder / TEXT_FOLDER).mkdir(mode=0o700, exist_ok=True)
+        for file in list(draft.iterdir()):  # one by one, because the folder may hold added text
+            shutil.move(file, folder / TEXT_FOLDER / file.name)
     except OSError as error:
         raise no_room_for_text(draft, error) from None
     finally:
@@ -63,17 +68,36 @@ def is_text_origin(folder: Path) -> bool:
     return (folder / SHARED_FILE_LIST).is_file()
 
 
+def note_shared_files(folder: Path, names: Sequence[str]) -> None:
+    """Add these to the list of files that have left this machine. Raises HomeError."""
+    file = folder / SHARED_FILE_LIST
+    listed = file.read_text(encoding="utf-8").splitlines() if file.is_file() else []
+    atomic_write(file, "".join(f"{name}\n" for name in dict.fromkeys([*listed, *map(printable, names)])).encode())
+
+
 def sharing_checks(run: RunConfig, folder: Path) -> Iterator[Check]:
     """Which files leave this machine, and who can read them. `folder`: of the run."""
     store = ChunkStore.open(folder / TEXT_FOLDER, run.text_digest) if is_text_origin(folder) else None
     if store is None:
         return
+    with contextlib.suppress(SwarmError):  # the running peer warns of a damaged file
+        if (amendment := load_amendment(folder)) and amendment.changes.added_text:
+            store.load_additions(amendment.changes.added_text.digest)
     names = (folder / SHARED_FILE_LIST).read_text(encoding="utf-8").splitlines()
-    shown = ", ".join(names[:MAX_SHARED_SHOWN])
+    listed = f", all listed in {folder / SHARED_FILE_LIST}" if len(names) > MAX_SHARED_SHOWN else ""
+    yield Check("shared", describe_shared_files(names, store.size) + listed, 0.0)
+    yield Check("readers", describe_readers(run), 0.0)
+
+
+def describe_shared_files(names: Sequence[str], num_bytes: int) -> str:
+    shown = ", ".join(map(printable, names[:MAX_SHARED_SHOWN]))
     if len(names) > MAX_SHARED_SHOWN:
-        shown += f" and {len(names) - MAX_SHARED_SHOWN:,} more, all listed in {folder / SHARED_FILE_LIST}"
-    count = f"{len(names):,} file{'' if len(names) == 1 else 's'} ({format_bytes(store.manifest.size)})"
-    yield Check("shared", f"the text of {count} leaves this machine: {shown}", 0.0)
+        shown += f" and {len(names) - MAX_SHARED_SHOWN:,} more"
+    count = f"{len(names):,} file{'' if len(names) == 1 else 's'} ({format_bytes(num_bytes)})"
+    return f"the text of {count} leaves this machine: {shown}"
+
+
+def describe_readers(run: RunConfig) -> str:
     is_private = run.access is not None and run.access.join == "invite"
     who = "everyone that you invite" if is_private else "ANYONE who has the address of a peer"
-    yield Check("readers", f"{who} can read this text, and keeps a copy", 0.0)
+    return f"{who} can read this text, and keeps a copy"

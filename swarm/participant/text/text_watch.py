@@ -6,7 +6,7 @@ import contextlib
 import json
 import shlex
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 from swarm.config import RunConfig
@@ -21,6 +21,8 @@ from swarm.units import format_count, printable
 
 STAMPS_FILE = "text-files.json"
 """in a run's folder: the files that were last trained on"""
+ADDED_STAMPS_FILE = "added-files.json"
+"""beside it: the stamps of the files that `swarm run add-text` has read"""
 RESCAN_S, RESCAN_TIME_SHARE = 30.0, 0.01
 MAX_CHANGED_SHOWN = 3
 MANY_PASSES = 5
@@ -49,7 +51,7 @@ class TextWatch:
         self._used = before if self._is_shared or is_complete else now
         if now is None:
             return
-        changes = describe_changes(before, now) if before is not None else ""
+        changes = self._changes(before, now) if before is not None else ""
         if self._is_shared or is_complete:
             self._warn(changes, is_complete=is_complete)
             return
@@ -70,7 +72,11 @@ class TextWatch:
         began, now = time.monotonic(), self._scan()
         self._due_at = time.monotonic() + max(RESCAN_S, (time.monotonic() - began) / RESCAN_TIME_SHARE)
         if now is not None and self._used is not None:
-            self._warn(describe_changes(self._used, now), is_complete=False)
+            self._warn(self._changes(self._used, now), is_complete=False)
+
+    def _changes(self, used: TextStamps, now: TextStamps) -> str:
+        added = _added_stamps(self._folder) if self._is_shared else set()
+        return describe_changes({**used, **{name: stamp for name, stamp in now.items() if stamp in added}}, now)
 
     def _scan(self) -> TextStamps | None:
         try:
@@ -90,11 +96,14 @@ class TextWatch:
             f"To train on it, run `{start_words('export')} ./my-model --home {home}` and start a new run with "
             "--model ./my-model"
         )
-        if is_complete:
+        if self._is_shared:
+            advice = (
+                "This run still shares and trains on the text as it was. To add what is new, run "
+                f"`{start_words('run')} add-text PATH --home {home}`. To stop sharing a file, start afresh with another"
+                " --home"
+            )
+        elif is_complete:
             advice = f"The run is complete, and has not trained on the change. {anew}"
-        elif self._is_shared:
-            advice = f"This run still shares and trains on the text as it was at its start. {anew}"
-            advice += ". To stop sharing a file, start afresh with another --home"
         else:
             advice = "To train on it, stop this peer and start it again with the same command"
         self._emit(Warning(f"the text has changed ({changes}). {advice}", "text changed"))
@@ -132,6 +141,17 @@ def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
 def note_stamps(folder: Path, stamps: TextStamps) -> None:
     """Raises HomeError."""
     atomic_write(folder / STAMPS_FILE, json.dumps(stamps).encode())
+
+
+def note_added_stamps(folder: Path, stamps: Iterable[str]) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / ADDED_STAMPS_FILE, json.dumps(sorted({*_added_stamps(folder), *stamps})).encode())
+
+
+def _added_stamps(folder: Path) -> set[str]:
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return set(map(str, json.loads((folder / ADDED_STAMPS_FILE).read_bytes())))
+    return set()
 
 
 def describe_changes(before: TextStamps, now: TextStamps) -> str:

@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.averaging.state.course import NO_CHANGES, Amendment, Changes, sign_amendment
+from swarm.averaging.state.course import NO_CHANGES, AddedText, Amendment, Changes, sign_amendment
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.host.home import atomic_write
@@ -72,6 +72,7 @@ def save_amendment(folder: Path, amendment: Amendment) -> None:
 def next_amendment(
     keypair: Keypair, run: RunConfig, before: Amendment | None, *, learning_rate: float | None = None,
     total_tokens: int | None = None, is_stopped: bool | None = None, rollback: KeptVersion | None = None,
+    added_text: AddedText | None = None,
 ) -> Amendment:
     """The amendment that follows `before`; what is None stays as it is. Its number is the time, so that it is the
     highest even if the owner has lost the earlier ones."""
@@ -82,6 +83,7 @@ def next_amendment(
         is_stopped=old.is_stopped if is_stopped is None else is_stopped,
         rollback_number=old.rollback_number if rollback is None else number,
         rollback_version=old.rollback_version if rollback is None else rollback.version,
+        added_text=added_text or old.added_text,
     )
     if rollback is not None:
         return sign_amendment(keypair, run, changes, [head.digest for head in rollback.heads])

@@ -66,7 +66,7 @@ def test_only_the_owner_of_a_run_of_format_3_may(tmp_path, capsys, changes, why)
 
 @pytest.mark.parametrize("words", [
     "set", "set --learning-rate nan", "set --total-tokens 0", "stop --total-tokens 5", "set --to 3 --total-tokens 5",
-    "rollback --learning-rate 1e-3",
+    "rollback --learning-rate 1e-3", "add-text", "stop more.txt", "stop --check", "add-text more.txt --to 3",
 ])
 def test_bad_options_are_refused(tmp_path, words):
     with pytest.raises(SystemExit, match="2"):

@@ -10,7 +10,7 @@ import pytest
 
 from swarm.config import DataConfig
 from swarm.data.shared.chunk_store import ChunkStore, write_chunk
-from swarm.data.shared.manifest import SharedSource, TextManifest, parse_manifest
+from swarm.data.shared.manifest import SharedSource, TextManifest, parse_list
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources import chunk_writer
 from swarm.data.sources.held_out_split import find_documents, split_documents
@@ -104,7 +104,7 @@ def test_a_full_store_keeps_what_is_held_out_wanted_or_was_used_last(tmp_path):
 def test_a_manifest_cannot_name_a_path_or_a_huge_chunk(digest, size):
     train = [{"digest": digest, "size": size}]
     with pytest.raises(ConfigError, match="cannot be read"):
-        parse_manifest(json.dumps({"sources": {"a": {"samples": 1, "train": train}}}).encode())
+        parse_list(TextManifest, json.dumps({"sources": {"a": {"samples": 1, "train": train}}}).encode())
 
 
 @pytest.mark.parametrize("content", [b"{", b"[1, 2]", b"7", b"[" * 100_000], ids=range(4))

@@ -1,0 +1,107 @@
+"""Reads the files that an owner adds to a shared text, and leaves out what the run already has.
+
+People often add a file to which they have appended rows. Its old rows would be read twice, and its held-out rows would
+be trained on, so that validation figures could not be compared any more.
+"""
+
+from __future__ import annotations
+
+import bisect
+import hashlib
+from array import array
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import numpy as np
+
+from swarm.data.base.sample import Sample
+from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.shared.manifest import MAX_FILE_DIGESTS, SharedSource, TextChunk
+from swarm.data.sources.chunk_writer import SampleSpool, file_digest, sample_content, shared_pieces
+from swarm.data.sources.shards import Shard
+from swarm.errors import ConfigError
+
+MIN_LINE_CHARS = 30
+"""shorter lines occur in unrelated texts by chance"""
+
+
+@dataclass
+class NewText:
+    text: SharedSource | None = None
+    """None: nothing is new"""
+    files: list[Shard] = field(default_factory=list)
+    """those that gave new samples"""
+    known_files: int = 0
+    known_samples: int = 0
+    held_out_lines: int = 0
+    """lines of plain text that were removed because only the held-out text has them"""
+
+
+def write_new_text(folder: Path, shards: list[Shard], store: ChunkStore, *, source: str, key: str) -> NewText:
+    """Write to `folder`, as chunks, the samples of `shards` that `store` does not have in this source. `key` seeds
+    their order. Raises ConfigError and DiskFull."""
+    known, found, digests = _KnownText(store, source), NewText(), set()
+    with SampleSpool(folder) as spool:
+        for shard in shards:
+            digest, before = file_digest(shard.samples()), len(spool)
+            if digest in known.files:
+                found.known_files += 1
+                continue
+            for piece in (piece for sample in shard.samples() if sample.text for piece in shared_pieces(sample)):
+                if piece in known:
+                    found.known_samples += 1
+                    continue
+                lines = piece.text.splitlines(keepends=True)
+                kept = [line for line in lines if piece.prompt or line.strip() not in known.held_out_lines]
+                found.held_out_lines += len(lines) - len(kept)
+                if kept:
+                    spool.add(piece._replace(text="".join(kept)))
+            if len(spool) > before:
+                found.files.append(shard)
+                digests.add(digest)
+        if len(spool):
+            files = sorted(digests)[:MAX_FILE_DIGESTS]
+            found.text = SharedSource(train=spool.write_chunks(key), samples=len(spool), files=files)
+    return found
+
+
+class _KnownText:
+    """All samples of a source, in 8 bytes each."""
+
+    def __init__(self, store: ChunkStore, source: str) -> None:
+        first = store.manifest.sources[source]
+        texts = [first, *store.additions.of_source(source)]
+        self.files = {digest for text in texts for digest in text.files}
+        held_out = list(_samples(store, [first.held_out] if first.held_out else []))
+        self.held_out_lines = {line for sample in held_out for line in _long_lines(sample)}
+        hashes = array("Q", map(_hash, held_out))
+        for sample in _samples(store, [chunk for text in texts for chunk in text.train]):
+            hashes.append(_hash(sample))
+            self.held_out_lines.difference_update(_long_lines(sample))
+        np.frombuffer(hashes, np.uint64).sort()
+        self._hashes = hashes
+
+    def __contains__(self, sample: Sample) -> bool:
+        index = bisect.bisect_left(self._hashes, value := _hash(sample))
+        return index < len(self._hashes) and self._hashes[index] == value
+
+
+def _samples(store: ChunkStore, chunks: list[TextChunk]) -> Iterator[Sample]:
+    for chunk in chunks:
+        samples = store.samples(chunk)
+        if samples is None:
+            raise ConfigError(
+                "this machine does not have all of the run's shared text", why="new text is compared with it",
+                do="start your peer while another one is online, and try again once it says that all text is here",
+            )
+        yield from samples
+
+
+def _long_lines(sample: Sample) -> Iterator[str]:
+    lines = () if sample.prompt else map(str.strip, sample.text.splitlines())
+    return (line for line in lines if len(line) >= MIN_LINE_CHARS)
+
+
+def _hash(sample: Sample) -> int:
+    return int.from_bytes(hashlib.blake2b(sample_content(sample), digest_size=8).digest(), "little")

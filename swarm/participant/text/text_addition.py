@@ -1,0 +1,110 @@
+"""At the owner's machine: turns files into a new part of the run's shared text, for `swarm run add-text`."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.shared.additions import AddedPart, AdditionPlan, plan_addition
+from swarm.data.shared.chunk_store import ChunkStore, no_room_for_text
+from swarm.data.shared.manifest import MAX_MANIFEST_BYTES, file_sources
+from swarm.data.sources.added_text import NewText, write_new_text
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream.shared_stream import TextRows
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import ConfigError
+from swarm.participant.text.text_found import needed_form
+from swarm.participant.text.text_origin import TEXT_FOLDER, note_shared_files
+from swarm.participant.text.text_watch import note_added_stamps
+from swarm.participant.text.training_text import vocabulary_of
+
+CHECKED_CHUNKS = 2
+"""Samples are shuffled over the chunks, so these show whether the text gives rows"""
+
+
+class TextAddition:
+    """A context manager: `read`, `plan`, `publish`. Until `publish`, the chunks are in a folder that no peer serves."""
+
+    def __init__(self, run: RunConfig, folder: Path, *, source: str | None, added_digest: str) -> None:
+        """`folder`: of the run; `added_digest`: of what was added before. Raises ConfigError."""
+        if not run.text_digest:
+            raise ConfigError(
+                f"{run.run_id} does not share its text", why="each peer reads files of its own",
+                do="add the files to your --data folder and start your peer again; friends do the same",
+            )
+        self._run, self._folder, self._source = run, folder, _choose_source(run, source)
+        store = ChunkStore.open(folder / TEXT_FOLDER, run.text_digest)
+        if store is None or (added_digest and not store.load_additions(added_digest)):
+            raise ConfigError(
+                "the list of the run's shared text is not on this machine", why=f"looked in {folder / TEXT_FOLDER}",
+                do="start your peer while another one is online, and it fetches the text",
+            )
+        self._store = store
+
+    def __enter__(self) -> TextAddition:
+        try:
+            self._temporary = tempfile.TemporaryDirectory(prefix=".adding-", dir=self._folder)
+        except OSError as error:
+            raise no_room_for_text(self._folder, error) from None
+        self._draft = Path(self._temporary.name)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._temporary.cleanup()
+
+    def read(self, pattern: str, *, all_files: bool, warn: Callable[[str], None]) -> NewText:
+        """Read files like those of the source, with its format and columns. Raises ConfigError and DiskFull."""
+        source = dataclasses.replace(file_sources(self._run)[self._source], files=[pattern], all_files=all_files)
+        self._shards = find_shards(source, files=LocalFiles(), warn=warn)
+        try:
+            any(next(shard.samples(), None) for shard in self._shards)
+        except ConfigError as error:
+            do = f"add text in the form of the run's: {needed_form(source)}"
+            raise ConfigError(error.what, why=error.why, do=do) from None
+        key = f"{self._run.seed}/{self._source}/{len(self._store.additions.parts)}"
+        self._found = write_new_text(self._draft, self._shards, self._store, source=self._source, key=key)
+        return self._found
+
+    def plan(self, *, tokens: int, total_tokens: int, base: str | None, warn: Callable[[str], None]) -> AdditionPlan:
+        """See `plan_addition`. Rows are made of the new text here, because text that gives none would stop every peer.
+        `base`: see `load_tokenizer`. Raises ConfigError."""
+        run, store, text = self._run, self._store, self._found.text
+        assert text is not None
+        part = AddedPart(source=self._source, text=text)
+        plan = plan_addition(run, store.manifest, store.additions, part, tokens=tokens, total_tokens=total_tokens)
+        draft, listed = ChunkStore(self._draft, store.manifest), plan.additions.model_dump_json().encode()
+        if len(listed) > MAX_MANIFEST_BYTES:
+            raise ConfigError("too much text was added to this run", do="export the model, and start a new run from it")
+        self._digest = draft.add_additions(listed)
+        vocabulary = vocabulary_of(run)
+        rows = TextRows(run, draft, load_tokenizer(run, rows=vocabulary, base=base), vocabulary=vocabulary, warn=warn)
+        for phase_rows in rows.of_part(part).values():
+            if not any([phase_rows.rows(0, chunk) for chunk in text.train[:CHECKED_CHUNKS]]):
+                raise ConfigError("the new text holds nothing to train on", do="check its files")
+        return plan
+
+    def publish(self) -> str:
+        """Move the chunks to where the peer serves them. Returns the digest for the amendment. Raises SwarmError."""
+        try:
+            for file in self._draft.iterdir():
+                os.replace(file, self._store.folder / file.name)
+        except OSError as error:
+            raise no_room_for_text(self._store.folder, error) from None
+        note_shared_files(self._folder, [shard.name for shard in self._found.files])
+        note_added_stamps(self._folder, [shard.stamp for shard in self._shards])
+        return self._digest
+
+
+def _choose_source(run: RunConfig, name: str | None) -> str:
+    names = list(file_sources(run))
+    if name is None and len(names) == 1:
+        return names[0]
+    if name not in names:
+        what = "this run shares several sources" if name is None else f"this run shares no source {name!r}"
+        raise ConfigError(what, do=f"choose one with --source: {', '.join(names)}")
+    return str(name)
