@@ -6,7 +6,7 @@ round, and the n holders together send that `SPARES` times; in the round itself 
 that. Measured in a simulated swarm, in bytes that a holder sends a value and round, without copies and with them: one
 holder 0 and 1.03, two 0.51 and 0.97, four 0.76 and 1.03. If a copy is so many rounds behind that their results are
 larger than the state, or if the results are gone, the state is downloaded again. No copy is renewed more often than
-every `RENEW_S`, or when there is nothing new.
+every `RENEW_S` or than the disk's write budget allows, or when there is nothing new.
 
 If nobody holds the fragment, or all of its holders are leaving, the copies are brought to the newest version at once. A
 copy that should be on other peers by now is deleted only after they have it.
@@ -35,12 +35,11 @@ from swarm.averaging.sync.download import StateShape
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
+from swarm.host.write_budget import WriteBudget
 from swarm.network.wire.records import Head, Status
 
 SPARES_CHECK_S = 5.0
 RENEW_S = 10.0
-WRITTEN_BYTES_PER_S = 10e6
-"""a copy is renewed so seldom that no more is written to the disk: one of 600 MB once a minute"""
 RENEW_SHARE = 0.1
 """the largest share of the time that goes into renewing one copy"""
 DISK_RETRY_S = 600.0
@@ -74,6 +73,8 @@ class SpareKeeper:
         self._quiet.results, self._quiet.applying = context.results, context.applying  # shared with the peer's rounds
         self._num_buffers = outer_step.num_buffers(context.run)
         self._not_before: dict[int, float] = {}
+        self._budget: WriteBudget | None = None
+        """from the first look on"""
         self._full_until = float("-inf")
         self._candidates: dict[str, tuple[SpareCandidate, float]] = {}
         """peer id -> (what it holds and has room for, when its status last said so)"""
@@ -91,11 +92,12 @@ class SpareKeeper:
     async def look(self) -> None:
         """Renew the copies that this peer should keep, one at a time, and delete those that other peers have by now."""
         now = asyncio.get_running_loop().time()
+        self._budget = self._budget or WriteBudget.for_spares(now)
         self.copies.close_idle()
         wanted = await self._wanted(now)
         for index in sorted(wanted, key=lambda index: (len(self._copies(index)), index)):
             if self._is_due(index, now) and await self._make_room(index, wanted):
-                await self._renew(index)
+                await self._renew(index, self._budget, sum(map(self._store.size_bytes, wanted)))
         mine = self._store.heads()
         for index in sorted(set(mine) - set(wanted)):
             as_new = [head for head in self._spares_of(index).values() if head.tokens >= mine[index].tokens]
@@ -136,18 +138,20 @@ class SpareKeeper:
             await self.copies.drop(most)
         return True
 
-    async def _renew(self, index: int) -> None:
-        """Bring a copy to the newest version that a living peer has, or make the first one."""
+    async def _renew(self, index: int, budget: WriteBudget, all_bytes: int) -> None:
+        """Bring a copy to the newest version that a living peer has, or make the first one. `all_bytes`: of all copies
+        that this peer keeps."""
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        began, write_s = loop.time(), 0.0
         try:
             newer = await self._follow(index) or await self._download(index)
-            if newer is not None and not await self.copies.write(*newer):
+            if newer is not None and await self.copies.write(*newer):
+                write_s = budget.interval_s(self._store.size_bytes(index), began, all_bytes=all_bytes)
+            elif newer is not None:
                 self._full_until = loop.time() + DISK_RETRY_S
         except (NetworkError, StateError) as error:
             log.info("spare copy of fragment %d: %s", index, error)
         now = loop.time()
-        write_s = self._store.size_bytes(index) / WRITTEN_BYTES_PER_S
         self._not_before[index] = now + max(RENEW_S, write_s, (now - began) / RENEW_SHARE)
 
     async def _follow(self, index: int) -> tuple[GlobalState, CommitHistory] | None:

@@ -11,16 +11,12 @@ from typing import Any
 from swarm.averaging.averager import Averager
 from swarm.errors import HomeError
 from swarm.events import Event, Warning
+from swarm.host.write_budget import WriteBudget
 from swarm.train.storage import checkpoint, thinning
 from swarm.train.storage.checkpoint import Checkpoint
 
 AUTOSAVE_S = 60.0
 """the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
-BYTES_PER_DAY = 20e9
-MAX_AUTOSAVE_S = 6.5 * 3600
-"""fewer than four a day, however large they are"""
-EARLY_BYTES = 4e9
-"""may be written in addition after a start, at intervals that double, so that a short run has checkpoints too"""
 
 
 class Autosave:
@@ -31,9 +27,8 @@ class Autosave:
         self._lock = threading.Lock()
         self._written: list[str] = []
         """digests of the states in the newest checkpoint"""
-        self._started_at = clock()
-        self._next_at = self._started_at + AUTOSAVE_S
-        self._early_bytes = EARLY_BYTES
+        self._budget = WriteBudget.for_checkpoints(clock())
+        self._next_at = self._budget.started_at + AUTOSAVE_S
 
     def is_due(self) -> bool:
         return self._clock() >= self._next_at
@@ -59,12 +54,4 @@ class Autosave:
                 self._emit(Warning(f"a checkpoint was not written, training goes on: {error.summary}"))
             except OSError as error:  # an older checkpoint cannot be read
                 self._emit(Warning(f"a checkpoint was not written, training goes on: {error}"))
-            self._next_at = began + self._interval_s(num_bytes, began)
-
-    def _interval_s(self, num_bytes: int, now: float) -> float:
-        """Seconds until the next checkpoint, after one of `num_bytes`."""
-        interval_s = min(MAX_AUTOSAVE_S, 86_400 * num_bytes / BYTES_PER_DAY)
-        if now - self._started_at < interval_s and num_bytes <= self._early_bytes:
-            self._early_bytes -= num_bytes
-            interval_s = now - self._started_at
-        return max(AUTOSAVE_S, interval_s)
+            self._next_at = began + max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))

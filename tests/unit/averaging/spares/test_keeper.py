@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import Counter
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.events import Warning
+from swarm.host.write_budget import WriteBudget
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Head
 from swarm.testing.simulated_swarm import Peer, World, play
@@ -400,3 +402,25 @@ def test_a_peer_that_lets_go_of_a_fragment_may_become_its_keeper(
         assert peers[0].id in spared(world, 1)
 
     play(story())
+
+
+def test_large_copies_are_renewed_within_the_write_budget(
+    make_run: MakeRun, keys: list[Keypair], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Copies that count as 1.25 MB each use up 4 GB a day if one is written every 27 s."""
+    written: list[SpareDisk] = []
+    write = SpareDisk.write
+
+    def noting(disk: SpareDisk, state: GlobalState) -> bool:
+        written.append(disk)
+        return write(disk, state)
+
+    async def story() -> None:
+        make_spared(make_run, keys, tmp_path, stages=((0, 1), (2,)), seed=1)
+        await asyncio.sleep(75)
+
+    monkeypatch.setattr(SpareDisk, "write", noting)
+    monkeypatch.setattr(SpareDisk, "size_bytes", lambda disk, fragment: 1_250_000)
+    monkeypatch.setattr(WriteBudget, "for_spares", lambda now: WriteBudget(now, 4e9, early_bytes=0))
+    play(story())
+    assert sorted(Counter(written).values()) == [3, 4], "one copy thrice, and two copies twice"

@@ -17,6 +17,7 @@ import torch
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.events import Event
+from swarm.host.write_budget import WriteBudget
 from swarm.train.storage import checkpoint, thinning
 from swarm.train.storage.autosave import AUTOSAVE_S, Autosave
 from swarm.train.storage.checkpoint import Checkpoint
@@ -87,7 +88,8 @@ def test_a_day_has_under_30_gb_of_checkpoints_or_at_most_four(
 ) -> None:
     times = times_of_checkpoints(tmp_path, monkeypatch, num_bytes, days=2)
     most = max(bisect.bisect_left(times, start + DAY_S) - index for index, start in enumerate(times))
-    assert most * num_bytes < 30e9 or most <= 4
+    spares = WriteBudget.for_spares(0.0)
+    assert most * num_bytes + spares.bytes_per_day + spares.early_bytes < 30e9 or most <= 4
     assert times[0] == AUTOSAVE_S and max(b - a for a, b in itertools.pairwise(times)) <= 6.5 * 3600
 
 

@@ -1,0 +1,36 @@
+"""How often a peer may rewrite large files, so that it does not wear out a disk.
+
+Checkpoints and spare copies together stay under 30 GB a day. Files that are too large for that are written fewer than
+four times a day.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+MAX_INTERVAL_S = 6.5 * 3600
+
+
+@dataclass
+class WriteBudget:
+    started_at: float
+    bytes_per_day: float
+    early_bytes: float
+    """may be written in addition after a start, at intervals that double, so that a short run is saved too"""
+
+    @classmethod
+    def for_checkpoints(cls, now: float) -> WriteBudget:
+        return cls(now, bytes_per_day=20e9, early_bytes=4e9)
+
+    @classmethod
+    def for_spares(cls, now: float) -> WriteBudget:
+        return cls(now, bytes_per_day=4e9, early_bytes=1e9)
+
+    def interval_s(self, num_bytes: int, now: float, *, all_bytes: int = 0) -> float:
+        """Seconds until a file of `num_bytes`, which was just written, may be written again. `all_bytes`: of all files
+        that share this budget, if there are several."""
+        interval_s = min(MAX_INTERVAL_S, 86_400 * max(num_bytes, all_bytes) / self.bytes_per_day)
+        if now - self.started_at < interval_s and num_bytes <= self.early_bytes:
+            self.early_bytes -= num_bytes
+            return now - self.started_at
+        return interval_s
