@@ -14,7 +14,8 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
 from swarm.model.compute.autocast import product_dtype
-from swarm.model.compute.segment_attention import IGNORED
+from swarm.model.compute.compact_rows import compact_hidden_states
+from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
 
 LINEAR_HEADS = frozenset({
     "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
@@ -34,26 +35,47 @@ def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tens
     """Mean loss of predicting each next token, in nats; 0 without targets. `targets`: token ids or IGNORED [batch,
     length], on the model's device. `inputs` are for its forward."""
     rows, ids = _predicting_rows(targets)
-    hidden, head = _hidden_states(model, rows, inputs), model.get_output_embeddings()
+    return head_loss(model, _hidden_states(model, rows, inputs), ids)
+
+
+def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Tensor]:
+    """(input of the head [targets, width], ids of the targets) of a whole model, for a batch on the CPU."""
+    rows, ids = _predicting_rows(targets_of(batch.tokens, batch.segments))
+    hidden = compact_hidden_states(model, batch.tokens, batch.segments, rows)
+    if hidden is None:
+        tokens, rows = (values.to(model.device, non_blocking=True) for values in (batch.tokens, rows))
+        inputs = {"input_ids": tokens, "use_cache": False, **model_inputs(model, batch.segments)}
+        hidden = _hidden_states(model, rows, inputs)
+    return hidden, ids.to(model.device, non_blocking=True)
+
+
+def head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    """The mean loss of the targets `ids`, from the input of the head [targets, width]."""
+    head = model.get_output_embeddings()
     loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
         hidden, head.weight, head.bias, ids, torch.is_grad_enabled()
     )
-    return loss / max(1, len(rows))
+    return loss / max(1, len(ids))
 
 
 def target_log_probs(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
-    """The log-probability of each target, fp32 [targets], for any model. The arguments are those of `chunked_loss`.
-
-    Their gradients are not known yet, so the logits of all chunks but the last are computed again in the backward."""
+    """The log-probability of each target, fp32 [targets], for any model. Arguments: see `chunked_loss`."""
     rows, ids = _predicting_rows(targets)
     if not has_chunked_loss(model):
         return _log_probs(model(**inputs).logits.flatten(0, 1).index_select(0, rows), ids)
+    return head_log_probs(model, _hidden_states(model, rows, inputs), ids)
+
+
+def head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+    """The log-probabilities of the targets `ids`, from the input of the head [targets, width].
+
+    Their gradients are not known yet, so the logits of all chunks but the last are computed again in the backward."""
     head = model.get_output_embeddings()
 
     def of_chunk(hidden: torch.Tensor, chunk_ids: torch.Tensor) -> torch.Tensor:
         return _log_probs(head(hidden), chunk_ids)
 
-    *chunks, last = zip(_hidden_states(model, rows, inputs).split(CHUNK_TARGETS), ids.split(CHUNK_TARGETS), strict=True)
+    *chunks, last = zip(hidden.split(CHUNK_TARGETS), ids.split(CHUNK_TARGETS), strict=True)
     return torch.cat([*(checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks), of_chunk(*last)])
 
 

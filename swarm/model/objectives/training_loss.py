@@ -20,7 +20,7 @@ from torch.nn import functional
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.model.chunked_loss import chunked_loss, has_chunked_loss, target_log_probs
+from swarm.model.chunked_loss import has_chunked_loss, head_log_probs, head_loss, target_log_probs, target_states
 from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
 from swarm.model.lora import LoraLinear
 from swarm.model.model_builder import CausalModel
@@ -171,17 +171,24 @@ def as_reference(model: nn.Module) -> Iterator[None]:
 
 def predictions_of(model: Any, batch: BatchLike) -> Predictions:
     """The predictions of a whole model."""
-    tokens = batch.tokens.to(model.device)
-    targets, inputs = targets_of(tokens, batch.segments), {"input_ids": tokens, **model_inputs(model, batch.segments)}
+    # a wrapper around the model, as of data parallelism, must see each forward
+    is_chunked = isinstance(model, CausalModel) and has_chunked_loss(model)
+
+    def full_rows() -> tuple[torch.Tensor, dict[str, Any]]:
+        tokens = batch.tokens.to(model.device, non_blocking=True)
+        return targets_of(tokens, batch.segments), {"input_ids": tokens, **model_inputs(model, batch.segments)}
 
     def cross_entropy() -> torch.Tensor:
-        # a wrapper around the model, as of data parallelism, must see each forward
-        if isinstance(model, CausalModel) and has_chunked_loss(model):
-            return chunked_loss(model, targets, **inputs)
+        if is_chunked:
+            return head_loss(model, *target_states(model, batch))
+        targets, inputs = full_rows()
         loss: torch.Tensor = model(labels=targets, **inputs).loss
         return loss
 
     def log_probs() -> torch.Tensor:
+        if is_chunked:
+            return head_log_probs(model, *target_states(model, batch))
+        targets, inputs = full_rows()
         return target_log_probs(model, targets, **inputs, use_cache=False)
 
     def reference_log_probs() -> torch.Tensor:

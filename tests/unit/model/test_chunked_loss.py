@@ -4,9 +4,11 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from swarm.data.base.batch import Batch
 from swarm.model import chunked_loss as module
 from swarm.model.chunked_loss import LINEAR_HEADS, chunked_loss, has_chunked_loss
-from swarm.model.compute.segment_attention import IGNORED
+from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
+from swarm.model.objectives.training_loss import predictions_of
 
 OWN_SIZES = {
     "gptj": {"rotary_dim": 4}, "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16}, "gemma": {"head_dim": 16},
@@ -43,3 +45,14 @@ def test_without_targets_loss_and_gradients_are_zero():
     loss = chunked_loss(model, torch.full_like(IDS, IGNORED), input_ids=IDS)
     loss.backward()
     assert loss.item() == 0 and not any(parameter.grad.any() for parameter in model.parameters())
+
+
+@pytest.mark.parametrize("segments", [None, (((0, 1), (-2, 3), (0, 1), (-2, 3), (1, 1)),) * 2])
+def test_a_whole_model_computes_a_shared_prefix_once_for_the_same_loss(segments):
+    model, batch, lengths = small("llama"), Batch(torch.tensor([[1, 2, 3, 4, 1, 2, 5, 6, 0]] * 2), segments), []
+    wanted = model(input_ids=batch.tokens, labels=targets_of(batch.tokens, segments), **model_inputs(model, segments))
+    model.get_input_embeddings().register_forward_pre_hook(lambda _, args: lengths.append(args[0].shape[1]))
+    predictions = predictions_of(model, batch)
+    torch.testing.assert_close(predictions.cross_entropy(), wanted.loss)
+    torch.testing.assert_close(-predictions.log_probs().mean(), wanted.loss)
+    assert lengths == [4 if segments else 9] * 2
