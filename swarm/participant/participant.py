@@ -233,6 +233,8 @@ class Participant:
         self._amendments = AmendmentKeeper(entry.folder, restored.averager)
         network.run(restored.averager.amendment_exchange.ask_some())
         network.run(self._amendments.refresh())
+        if text.shared is not None:
+            text.shared.follow_additions(restored.averager)
         is_whole = plan.fragment_span == (0, entry.run.fragments)
         self._text = LazyText(lambda: text.open(restored.stream_position, is_whole_model=is_whole))
         if held.fragments[0].index == 0:
