@@ -50,8 +50,8 @@ NORM_LIMIT = 1.5
 GROWTH_LIMIT = 3.0
 """a contribution of more tokens may be longer by the root of their ratio, up to this factor (9 times the tokens). There
 is a limit since peers report their own tokens"""
-STRIDE_VALUES, MIN_STRIDE = 1 << 16, 4096
-"""values of all rows that are processed together: a quarter of a megabyte, which fits into a core's L2 cache; and the
+STRIDE_VALUES, MIN_STRIDE = 1 << 18, 4096
+"""values of all rows that are processed together: a megabyte, which fits into the cache; and the
 fewest values of one row, so that calls do not cost more than arithmetic"""
 
 
