@@ -204,7 +204,7 @@ class SharedStream:
             assert self._unshared is not None
             batch = self._unshared.next_batch(1)
             segments = batch.segments[0] if batch.segments else ((0, batch.numel()),)
-            row = PackedRow(batch.tokens[0].int().numpy(), segments)
+            row = PackedRow(batch.tokens[0].int().numpy(), segments, *batch.records or ())
         with self._lock:
             self._tokens[key] += sum(size for prefix, size in row.segments if prefix < size)
             self._own_rows[key] += is_own

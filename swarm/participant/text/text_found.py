@@ -55,6 +55,12 @@ def needed_form(source: SourceConfig) -> str:
         return f"prompts and answers, in the columns {prompt!r} and {text!r}"
     if source.format == "chat":
         return 'chats, one on each line: {"messages": [{"role": "user", "content": ...}, {"role": "assistant", ...}]}'
+    if source.format == "pairs":
+        return 'preference pairs, one on each line: {"prompt": ..., "chosen": ..., "rejected": ...}'
+    if source.format == "prompts" and prompt:
+        return f"prompts, in the column {prompt!r}"
+    if source.format == "prompts":
+        return 'prompts, one on each line: {"prompt": ..., "answer": ...}'
     if source.format == "text":
         return f"text files, or tables with the column {text!r}"
     return f"tasks in the format {source.format}"
