@@ -99,6 +99,12 @@ class Progress(Event):
     """main memory that this process takes"""
     download_bytes_sent: int = 0
     """the part of `bytes_sent` that others downloaded to join or catch up: weights, tokenizer and shared text"""
+    reward: float | None = None
+    """mean of this peer's recent samples. This and the next two are None in a run without rewards"""
+    answer_tokens: float | None = None
+    """their mean length"""
+    no_signal: float | None = None
+    """share of their groups whose rewards were all equal"""
 
 
 @dataclass(frozen=True)
@@ -155,6 +161,20 @@ class Validation(Event):
     """digest of the text; only results with the same one can be compared"""
     weights_time: float = 0.0
     """seconds since 1970 at which these were the swarm's newest weights; 0 if that is not known"""
+    ranks_pairs: bool = False
+    """`questions` are preference pairs, `right` those that are ranked right, and `loss` is DPO's"""
+    reward: float | None = None
+    """mean of the greedy answers, in a run with rewards. `right` are then those with a reward of at least 1, `loss` is
+    their cross-entropy, and each of the `samples` has its `reward`"""
+    reward_error: float = 0.0
+    """standard error of `reward`"""
+    answer_tokens: float | None = None
+    """mean length of those answers"""
+
+    @property
+    def score(self) -> tuple[str, float]:
+        """Name and value of the figure by which the model is judged."""
+        return ("loss", self.loss) if self.reward is None else ("reward", self.reward)
 
 
 @dataclass(frozen=True)

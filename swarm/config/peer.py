@@ -126,6 +126,8 @@ class PeerConfig:
     """Experiment trackers that receive this peer's metrics: `tensorboard`, `wandb`"""
     rendezvous: list[str] = field(default_factory=list)
     """Addresses of rendezvous peers through which others reach this one. Default: those in the join command"""
+    reward: str | None = None
+    """A built-in reward for a new run, or `FILE.py:FUNCTION`, which each peer of such a run names itself"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

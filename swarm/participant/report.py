@@ -18,6 +18,8 @@ from swarm.network.wire.records import Status
 from swarm.participant.own_status import OwnStatus, PeerPhase
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
+from swarm.train.optim.grpo import GrpoOptimizer
+from swarm.train.optim.optimizers import OptimizerSet
 from swarm.units import format_layers
 
 MAX_NAMES = 1000
@@ -43,7 +45,7 @@ class ProgressReporter:
 
     def events(
         self, peer: OwnStatus, statuses: Mapping[str, Status], others: Mapping[str, Status], endpoint: Endpoint, *,
-        swarm_tokens: int,
+        swarm_tokens: int, optimizers: OptimizerSet | None = None,
     ) -> Iterator[Event]:
         """`statuses`: of this peer and all others that are alive; `others`: without this peer."""
         trainer, averager = peer.trainer, peer.averager
@@ -58,6 +60,8 @@ class ProgressReporter:
         missing = missing_fragments(self._run.fragments, averager.held(), others) if averager is not None else []
         if progress is not None:
             total = self._run.train.total_tokens if averager is None else averager.total_tokens()
+            if isinstance(optimizers, GrpoOptimizer) and (stats := optimizers.stats) is not None:
+                progress = dataclasses.replace(progress, **stats._asdict())
             yield with_outlook(
                 progress, statuses.values(), total=total, is_stuck=bool(missing),
                 is_adaptive=self._run.averaging.adaptive,

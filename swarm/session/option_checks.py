@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from swarm.config import PeerConfig
+from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
 from swarm.config.hours import parse_hours
 from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS, TRACKERS
 from swarm.errors import ConfigError
@@ -88,6 +89,8 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         config.new_swarm or not config.check, "check", "is only for --new-swarm",
         why="it tells about a run before it starts", do="add --new-swarm, and --run FILE or --model and --data",
     )
+    if config.reward is not None and config.reward not in BUILTIN_REWARDS:
+        need(REWARD_FILE.fullmatch(config.reward) is not None, "reward", f"must be {REWARD_CHOICES}")
     for key, known in OPTION_CHOICES.items():
         need(getattr(config, key) in known, key, f"must be one of {', '.join(known)}")
     need(set(config.report_to) <= set(TRACKERS), "report_to", f"must be {' or '.join(TRACKERS)}")

@@ -1,0 +1,69 @@
+"""What a peer needs for a run that learns from preferences or rewards."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+
+from swarm.config import PeerConfig, RunConfig
+from swarm.data.rewards.reward import Reward, RewardSource, reward_source
+from swarm.data.rewards.rollouts import RolloutSampler
+from swarm.data.text.tokenizer import load_tokenizer
+from swarm.errors import ConfigError
+from swarm.events import Warning
+from swarm.host.home import atomic_write
+from swarm.participant.text.training_text import vocabulary_of
+from swarm.train.holding.planner import plan_holding
+
+REWARD_NOTE = "reward.txt"
+"""in a run's folder: the reward file and function that the user has named"""
+
+
+def describe_objective(run: RunConfig) -> str:
+    """Empty for a supervised run."""
+    phase = run.all_phases()[0]
+    return {
+        "dpo": "trains on preferences (DPO): chosen answers become more likely than rejected ones",
+        "grpo": f"trains on the reward {phase.reward} (GRPO): {phase.group_size} sampled answers per prompt, of up to "
+        f"{phase.max_answer_tokens} tokens",
+    }.get(phase.objective, "")
+
+
+def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
+    """The reward of a run; None if it has none. `option`: the value of --reward. Raises ConfigError."""
+    phase = run.all_phases()[0]
+    if phase.objective == "grpo":
+        return reward_source(phase, option)
+    if option is not None:
+        raise ConfigError("--reward is not for this run", why="its objective is not grpo", do="leave it out")
+    return None
+
+
+def prepare_reward(run: RunConfig, config: PeerConfig, folder: Path, device: torch.device) -> RewardSource | None:
+    """`find_reward` for a peer that joins, before it downloads anything. A file that the user names is noted in the
+    run's `folder` for the next start. Raises SwarmError if this peer cannot sample or score answers."""
+    note = folder / REWARD_NOTE
+    source = find_reward(run, config.reward or (os.fsdecode(note.read_bytes()) if note.is_file() else None))
+    if source is None:
+        return None
+    if not config.new_swarm:  # the starter's model is in memory already
+        plan_holding(run, config, device=device, statuses={}, peer_id="")
+    if source.path is not None:
+        with contextlib.closing(Reward(source)) as reward:
+            reward.start()
+        atomic_write(note, os.fsencode(f"{source.path}:{source.function}"))
+    return source
+
+
+def sampler_of(
+    run: RunConfig, reward: RewardSource | None, base: str | None, emit: Callable[[Warning], None]
+) -> RolloutSampler | None:
+    """None in a run without rewards. `base`: where this machine has the run's frozen model."""
+    if reward is None:
+        return None
+    tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=base)
+    return RolloutSampler(run, tokenizer, reward, warn=lambda text: emit(Warning(text)))
