@@ -48,6 +48,7 @@ join line"""
 STARTED_HERE = "started here"
 FROM_PEERS = "swarm"
 """as `--base`"""
+_KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
 NOT_KNOWN = (
     "whether you started this run yourself is not known (home folders of the first release do not say so)"
 )
@@ -224,10 +225,13 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
 def what_friends_add(run: RunConfig) -> str:
     """What whoever joins the run has to add to the join command, as a line for a person; empty if nothing."""
     formats = set() if run.share_text else {source.format for source in file_sources(run).values()}
-    kinds = sorted({{"text": "text", "chat": "chats"}.get(name, "tasks") for name in formats})
+    kinds = sorted({_KINDS_OF_TEXT.get(name, "tasks") for name in formats})
     needed = [f"--data FOLDER ({' and '.join(kinds)} of their own; this run shares none)"] if kinds else []
     if run.model.lora is not None and run.model.source is None and not shares_base(run):
         needed.append("--base FOLDER (a copy of the model)")
+    for phase in run.phases:
+        if phase.reward_digest:
+            needed.append(f"--reward {phase.reward} (their own copy of that file; code is never sent)")
     return f"They add {' and '.join(needed)}" if needed else ""
 
 
