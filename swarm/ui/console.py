@@ -11,7 +11,6 @@ import atexit
 import contextlib
 import os
 import queue
-import textwrap
 import threading
 import time
 from collections.abc import Callable
@@ -19,6 +18,7 @@ from typing import Protocol, TextIO
 
 from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
+from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.journal import json_line
 from swarm.ui.status import UiState, activity_line, apply_event, round_line, status_line, validation_line
 from swarm.units import printable
@@ -199,28 +199,3 @@ def check_line(check: Check, *, details: bool = False) -> str:
     text, *table = check.text.split("\n")
     lines = [f"  {printable(check.name):<10} {check.seconds:5.1f} s  {printable(text)}"]
     return "\n".join([*lines, *(f"{'':22}{printable(row)}" for row in table if details)])
-
-
-def join_block(ready: Ready) -> str:
-    """The whole command on one line, because a cut or wrapped one cannot be pasted."""
-    title, command, notes = friend_line(ready)
-    below = "".join(f"\n{textwrap.fill(printable(note), 79, break_on_hyphens=False)}" for note in notes)
-    return f"{title}\n\n  {printable(command, max_chars=10_000)}\n{below}\n".removesuffix("" if notes else "\n")
-
-
-def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
-    """(what it is, the command, what else to know)"""
-    title, command, notes = "Send this to a friend:", ready.join, [ready.to_add, ready.note]
-    if ready.invite:
-        title, command = "Only invited people can join. The run's starter invites a friend with:", ready.invite
-    elif ready.install.startswith("git clone"):
-        title, command = "Send this to a friend. It installs swarm and joins:", ready.install
-    elif ready.install:
-        script = ready.install.partition(" --")[0]
-        notes.insert(0, f"In a fresh copy of swarm, {script} with these options also installs it.")
-    return title, command, [note for note in notes if note]
-
-
-def ending_block(complete: Complete) -> str:
-    steps = [f"  {purpose + ':':<11}{command}" for purpose, command in complete.next_steps.items()]
-    return "\n".join([*complete.summary, "", *steps, ""])

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from swarm.events import Event, Progress
 from swarm.train.storage.validation_record import read_validations
-from swarm.ui.console import friend_line
+from swarm.ui.blocks import friend_line
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
 from swarm.ui.status import UiState, age_of, apply_event, detail_lines, headline

@@ -19,7 +19,7 @@ from rich.table import Table
 from rich.text import Text
 
 from swarm.events import Check, Complete, Event, Progress, Ready, Round, Warning
-from swarm.ui.console import ending_block, join_block
+from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.status import LOSS_EXPLAINED, UiState, apply_event, detail_lines, fold_fields, headline, round_line
 from swarm.units import printable
 

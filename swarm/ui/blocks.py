@@ -1,0 +1,33 @@
+"""The texts of several lines that all views share: the line for friends, and the end of a run."""
+
+from __future__ import annotations
+
+import textwrap
+
+from swarm.events import Complete, Ready
+from swarm.units import printable
+
+
+def join_block(ready: Ready) -> str:
+    """The whole command on one line, because a cut or wrapped one cannot be pasted."""
+    title, command, notes = friend_line(ready)
+    below = "".join(f"\n{textwrap.fill(printable(note), 79, break_on_hyphens=False)}" for note in notes)
+    return f"{title}\n\n  {printable(command, max_chars=10_000)}\n{below}\n".removesuffix("" if notes else "\n")
+
+
+def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
+    """(what it is, the command, what else to know)"""
+    title, command, notes = "Send this to a friend:", ready.join, [ready.to_add, ready.note]
+    if ready.invite:
+        title, command = "Only invited people can join. The run's starter invites a friend with:", ready.invite
+    elif ready.install.startswith("git clone"):
+        title, command = "Send this to a friend. It installs swarm and joins:", ready.install
+    elif ready.install:
+        script = ready.install.partition(" --")[0]
+        notes.insert(0, f"In a fresh copy of swarm, {script} with these options also installs it.")
+    return title, command, [note for note in notes if note]
+
+
+def ending_block(complete: Complete) -> str:
+    steps = [f"  {purpose + ':':<11}{command}" for purpose, command in complete.next_steps.items()]
+    return "\n".join([*complete.summary, "", *steps, ""])
