@@ -22,7 +22,7 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.model.chunked_loss import has_chunked_loss, head_log_probs, head_loss, target_log_probs, target_states
 from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
-from swarm.model.lora import LoraLinear
+from swarm.model.lora import adapters_off
 from swarm.model.model_builder import CausalModel
 
 
@@ -37,6 +37,8 @@ class LossBatch(BatchLike, Protocol):
 
     @property
     def weights(self) -> Sequence[Sequence[float]] | None: ...
+
+    def slice_rows(self, rows: slice) -> LossBatch: ...
 
 
 @dataclass(frozen=True)
@@ -158,15 +160,14 @@ def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
 @contextmanager
 def as_reference(model: nn.Module) -> Iterator[None]:
     """Within the block the model computes what its frozen base does, without a gradient."""
-    scales = {module: module.scale for module in model.modules() if isinstance(module, LoraLinear)}
-    try:
-        for module in scales:
-            module.scale = 0.0
-        with torch.no_grad():
-            yield
-    finally:
-        for module, scale in scales.items():
-            module.scale = scale
+    with adapters_off(model), torch.no_grad():
+        yield
+
+
+def row_shares(loss: TrainingLoss, batch: LossBatch, total: int) -> torch.Tensor:
+    """[rows]: the share of each row of `batch` in a mean over `total` terms."""
+    counts = [loss.count(batch.slice_rows(slice(row, row + 1))) for row in range(len(batch.tokens))]
+    return torch.tensor(counts) / max(1, total)
 
 
 def predictions_of(model: Any, batch: BatchLike) -> Predictions:

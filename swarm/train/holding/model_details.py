@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from swarm.config import LoraConfig, RunConfig, canonical_json, run_from_json
+from swarm.config import LoraConfig, PeerConfig, RunConfig, canonical_json, run_from_json
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
@@ -30,7 +30,7 @@ from swarm.model.adapters.experts import fused_names
 from swarm.model.architecture import architecture, from_values, match_folder, read_config
 from swarm.model.fragments import embedding_rows, find_blocks
 from swarm.model.lora import target_names
-from swarm.model.model_builder import CausalModel
+from swarm.model.model_builder import CausalModel, embed_local_config
 from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import skeleton_from_config
 from swarm.model.support.extras import extras_digest, pack_extras
@@ -66,6 +66,17 @@ def run_to_start(
     for note in notes:
         emit(Check("model", note, 0.0))
     return detailed
+
+
+def previewed_run(
+    run: RunConfig, config: PeerConfig, file: Path | None, *, files: LocalFiles,
+    emit: Callable[[Check | Warning], object],
+) -> RunConfig:
+    """`run_to_start` for a run as its file has it, whose model may be a folder."""
+    embedded = embed_local_config(run)
+    folder = config.base if config.base and Path(config.base).expanduser().is_dir() else None
+    folder = folder or (run.model.source if embedded.model.source is None else None)
+    return run_to_start(embedded, file, Path(config.home).expanduser(), folder=folder, files=files, emit=emit)
 
 
 def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles, say: Note) -> RunConfig:
