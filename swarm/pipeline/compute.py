@@ -35,8 +35,10 @@ from swarm.model.objectives.training_loss import (
     TrainingLoss,
     as_reference,
     prepare_for_loss,
+    row_shares,
 )
 from swarm.model.stage import Stage
+from swarm.model.support.balancing import with_balancing
 from swarm.pipeline.gradients import MicrobatchGradients
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices
 
@@ -303,7 +305,10 @@ class StageCompute:
     def _learn(self, graph: _Graph, span: slice) -> tuple[torch.Tensor, torch.Tensor]:
         """(inputs, outputs with their autograd graph) of these sequences."""
         inputs = _leaf(graph.inputs[span], graph)
-        return inputs, self._run(graph, span, inputs, learns=True)
+        return inputs, with_balancing(
+            graph.weights.stage.model, lambda: self._run(graph, span, inputs, learns=True),
+            lambda: row_shares(graph.loss, graph.batch.slice_rows(span), graph.count()),
+        )
 
     def _add(
         self, result: _BackwardResult, graph: _Graph, inputs: torch.Tensor, outputs: torch.Tensor,

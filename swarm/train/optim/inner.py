@@ -7,6 +7,7 @@ added up, in the type of the weights.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 
@@ -15,7 +16,8 @@ from swarm.data.base.batch import Batch
 from swarm.model.compute.autocast import bf16_autocast
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
-from swarm.model.objectives.training_loss import loss_of, predictions_of, prepare_for_loss
+from swarm.model.objectives.training_loss import loss_of, predictions_of, prepare_for_loss, row_shares
+from swarm.model.support.balancing import with_balancing
 from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.optim.optimizers import OptimizerSet
 
@@ -53,7 +55,9 @@ class InnerOptimizer(OptimizerSet):
             share = self.loss.count(microbatch) / max(1, count)
             if not share:
                 continue
-            loss = self._loss(microbatch) * share
+            loss = share * with_balancing(
+                self._model, partial(self._loss, microbatch), partial(row_shares, self.loss, microbatch, count)
+            )
             torch.autograd.backward(loss)
             total += loss.detach()
         return float(total)

@@ -5,13 +5,19 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+import pytest
 import torch
 from transformers.models.mixtral.modeling_mixtral import load_balancing_loss_func
 
+from swarm.data.base.batch import Batch
+from swarm.model.fragments import cut
+from swarm.model.loss import held_out_loss
 from swarm.model.model_builder import build_model
 from swarm.model.recompute import recompute_blocks
 from swarm.model.stage import Stage
 from swarm.model.support.balancing import is_balanced, with_balancing
+from swarm.pipeline.compute import StageCompute
+from swarm.train.optim.inner import InnerOptimizer
 from tests.unit.model.parts_support import BLOCKS, family, run_with
 
 IDS = torch.randint(0, 256, (2, 12), generator=torch.Generator().manual_seed(1))
@@ -48,3 +54,24 @@ def test_whole_and_in_stages_it_is_the_library_loss_of_each_layer_and_row() -> N
 
 def test_only_a_config_that_asks_for_it_gets_it() -> None:
     assert not is_balanced(mixtral(output_router_logits=False))
+
+
+def test_both_training_loops_have_the_same_gradient_and_report_the_cross_entropy() -> None:
+    """Also for packed chats, whose mask the library's own balancing loss cannot take."""
+    batch = Batch(IDS, (((0, 5), (0, 1), (-4, 6)), ((0, 12),)))
+    run, whole, other = run_with(family("mixtral")), mixtral(), mixtral()
+    fragments = cut(whole, 2)
+    loss = InnerOptimizer(whole, fragments, run, at_once=1).forward_backward(batch)
+    compute = StageCompute(Stage(other, 0, BLOCKS), dict(enumerate(fragments)), dict(other.named_parameters()))
+    hidden = compute.forward("first", IDS, start=0, end=1, tokens=IDS.numel(), segments=batch.segments)
+    found, gradient = compute.loss("last", hidden, IDS, start=1, end=2, segments=batch.segments)
+    assert found == pytest.approx(loss) and loss == pytest.approx(held_out_loss(whole, batch))
+    compute.backward("first", gradient)
+    for key in ("first", "last"):
+        compute.gradients.accumulate(key)
+    added = compute.gradients.take(0)[0] | compute.gradients.take(1)[0]
+    torch.testing.assert_close(added, gradients(whole))
+    plain = mixtral(output_router_logits=False)
+    InnerOptimizer(plain, fragments, run).forward_backward(batch)
+    router = "model.layers.0.mlp.gate.weight"
+    assert not torch.allclose(gradients(plain)[router], added[router], atol=1e-4)
