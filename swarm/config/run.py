@@ -19,7 +19,15 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
-from swarm.config.data import DataConfig, PhaseConfig, SourceConfig, check_data, check_phases, check_sources
+from swarm.config.data import (
+    DataConfig,
+    PhaseConfig,
+    SourceConfig,
+    check_data,
+    check_phases,
+    check_post_training,
+    check_sources,
+)
 from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS
 from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, short_repr
@@ -391,6 +399,7 @@ def _check_run(run: RunConfig) -> None:
         check_data(data)
     check_sources(run.sources)
     check_phases(run.phases, run.sources, total_tokens=train.total_tokens)
+    check_post_training(run.phases, has_adapters=model.lora is not None, sequence_length=train.sequence_length)
     need(1 <= run.fragments <= MAX_FRAGMENTS, f"fragments must be 1 to {MAX_FRAGMENTS}")
     need(0 <= run.seed < 2**31, "seed must be 0 to 2**31 - 1")
     why = f"got {short_repr(run.format)}; a higher one needs a newer version of this program"

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
+from swarm.data.rewards.rollouts import RolloutSampler
 from swarm.events import Event, Warning
 from swarm.network.network import Network
 from swarm.participant.mover import Mover, MoverContext
@@ -21,6 +23,7 @@ from swarm.train.loop.serving import PipelineService, start_pipeline_service
 from swarm.train.loop.stage import StageTrainer
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
+from swarm.train.optim.grpo import GrpoOptimizer
 from swarm.train.optim.inner import InnerOptimizer
 from swarm.train.optim.optimizers import OptimizerSet
 
@@ -38,10 +41,11 @@ def set_up_training(
     run: RunConfig, held: HeldModel, plan: HoldingPlan, averager: Averager, network: Network, boundary: Boundary, *,
     text: LazyText, may_move: bool, may_read_text: bool, emit: Callable[[Event], None],
     on_step: Callable[[float, int], None], fetch_base: Callable[[Iterable[int]], Awaitable[None]],
+    sampler: RolloutSampler | None = None,
 ) -> TrainingSetup:
     """`held`: all fragments of the plan, or one of them, with the swarm's newest weights. `may_move`: to other
     fragments, where the swarm needs them more. `may_read_text`: if not, it never moves to the first fragment.
-    `on_step`: as in `Trainer`. `fetch_base`: as in `MoverContext`.
+    `on_step`: as in `Trainer`. `fetch_base`: as in `MoverContext`. `sampler`: in a run with rewards.
 
     Of a part, nothing keeps `held` itself in memory, so that the mover can free fragments; the caller should not keep
     it, either."""
@@ -56,7 +60,8 @@ def set_up_training(
     mode = plan.planner.memory_mode
     if len(held.fragments) == run.fragments:
         serving: PipelineService
-        inner = InnerOptimizer(
+        make_inner = InnerOptimizer if sampler is None else partial(GrpoOptimizer, sampler=sampler)
+        inner = make_inner(
             held.model, held.fragments, run, between=lambda: serving.run_pending_work(), warn=warn,
             optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences, autocast=mode.autocast,
         )

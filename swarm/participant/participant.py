@@ -31,6 +31,7 @@ from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.heads import attested_tokens
 from swarm.config import PeerConfig, RunConfig
+from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes, choose_device
@@ -41,7 +42,7 @@ from swarm.network.discovery import join
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
-from swarm.participant import leave
+from swarm.participant import leave, post_training
 from swarm.participant.access_file import save_news
 from swarm.participant.amendment_keeper import AmendmentKeeper
 from swarm.participant.arrive import Meeting, SwarmEntry, enter_swarm
@@ -113,6 +114,7 @@ class Participant:
         self._paused: PausedState | None = None
         self._optimizers: OptimizerSet | None = None
         self._closing = threading.Lock()
+        self.reward: RewardSource | None = None
 
     @property
     def run(self) -> RunConfig:
@@ -158,6 +160,9 @@ class Participant:
         self._contributors = ContributorBook(entry.folder, network, entry.run.fragments)
 
         if config.role == "trainer":
+            self.reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
+            if objective := post_training.describe_objective(entry.run):
+                self.bus.emit(Check("learns", objective, 0.0))
             text = self._peer_text = PeerText(
                 entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
             )
@@ -270,6 +275,7 @@ class Participant:
                 self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
                 may_move=self.config.fragment_span is None and self.run.averaging.mode != "sync", emit=self.bus.emit,
                 may_read_text=self.entry.files.problem() is None, on_step=self._stepped, fetch_base=self._fetch_base,
+                sampler=post_training.sampler_of(self.run, self.reward, self.entry.base_folder, self.bus.emit),
             )
             status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
             self._optimizers = setup.optimizers
@@ -300,6 +306,9 @@ class Participant:
         """Why it is time to leave, or None. Raises SwarmError where training or libp2p's daemon has ended."""
         if self.trainer is not None and self.trainer.error is not None:
             error = self.trainer.error
+            if isinstance(error, RewardError):  # the weights are sound, so they go into a last round
+                self.leave()
+                raise error
             raise SwarmError(
                 "training has ended with an error", why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
@@ -401,7 +410,8 @@ class Participant:
         others = self.network.directory.alive()
         self.alive_statuses = {self.keypair.peer_id: self.status(), **others}
         for event in self._reporter.events(
-            self._status, self.alive_statuses, others, self.network.endpoint, swarm_tokens=self.swarm_tokens()
+            self._status, self.alive_statuses, others, self.network.endpoint, swarm_tokens=self.swarm_tokens(),
+            optimizers=self._optimizers,
         ):
             self.bus.emit(event)
 
