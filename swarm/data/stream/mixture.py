@@ -24,7 +24,6 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import PhaseConfig, RunConfig
-from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed
 from swarm.data.examples.row_packing import PackedRow, to_batch
@@ -32,7 +31,6 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.prefetcher import ChunkSource, Pause, Prefetcher, RowCursor, reason
 from swarm.data.stream.row_source import RowSource, SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor
-from swarm.data.text.chat_template import PLAIN
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.errors import ConfigError, StateError
 
@@ -256,8 +254,6 @@ def open_mixture(
         name: SampleSource(name, source, cache=cache, warn=warn, files=files)
         for name, source in run.named_sources().items() if name not in without
     }
-    if PLAIN in str(tokenizer.chat_template) and any(source.format in CHAT_FORMATS for source in run.sources.values()):
-        warn("the tokenizer has no chat template: chats are written as User: and Assistant:, and so is the export's")
     for found in samples.values():
         if found.source.hub is None:
             found.check_first_sample()  # also of later phases, so that a mistake shows at the start

@@ -28,6 +28,7 @@ PLAIN = (
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
 """for tokenizers without a chat template"""
+NO_TEMPLATE = "the tokenizer has no chat template: chats are written with User: and Assistant:, also by the export"
 TURNS_AT_ONCE = 32
 """Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
 _MARK = "\ufdd1"
@@ -54,6 +55,8 @@ class ChatTemplate:
         others follow, as some do with reasoning: each answer then stands after what its prompt will be.
 
         Raises TemplateError for a chat that the template refuses, and ConfigError if it can write none."""
+        if self._tokenizer.chat_template in (plain_template(start=False), plain_template(start=True)):
+            self._note(NO_TEMPLATE)
         escaped = self.tokens.escape(chat)
         if escaped != chat:
             self._note("control tokens inside messages are learnt as ordinary text")

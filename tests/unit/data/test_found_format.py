@@ -54,3 +54,19 @@ def test_chats_are_not_for_models_that_read_both_ways() -> None:
     with pytest.raises(ConfigError, match=r"phases\[0\].objective cannot be prefix") as caught:
         run_over({"a": {"files": ["a.jsonl"], "format": "chat"}}, phases=[{"objective": "prefix"}])
     assert "use answers" in caught.value.why
+
+
+def test_prompts_with_completions_need_no_chat_template(tmp_path: Path) -> None:
+    rows = [{"prompt": f"After {number} comes", "completion": f" {number + 1}"} for number in range(60)]
+    run = with_found_formats(RunConfig(
+        name="test", data=DataConfig(files=[str(write_jsonl(tmp_path / "a.jsonl", rows))]),
+        model=ModelConfig(config={"model_type": "gptj", "vocab_size": 320}),
+    ))
+    told: list[str] = []
+    mixture = open_mixture(
+        run, load_tokenizer(run), vocabulary=320, reader="a", swarm_tokens=lambda: 0, warn=told.append
+    )
+    mixture.start()
+    assert mixture.next_batch(2).num_targets and run.sources["data"].format == "chat"
+    mixture.close()
+    assert told == []
