@@ -17,6 +17,7 @@ from swarm.data.sources.shards import find_shards
 from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
+from swarm.events import Check, Warning
 from swarm.forecast.measured import measure_hardware
 from swarm.forecast.needs import costs_of
 from swarm.forecast.outlook import forecast_stage
@@ -27,6 +28,7 @@ from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.text.training_text import open_text
+from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.planner import HoldingPlan, plan_holding
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
@@ -53,6 +55,10 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     yield from _item("run", f"{run.name}: trains {adapters}{run.model.source or 'a model from random weights'}")
     yield from _item("access", describe_access(run))
     yield from _text(run, files)
+    events: list[Check | Warning] = []
+    run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
+    for event in events:
+        yield from _item("warning" if isinstance(event, Warning) else "model", event.text)
     yield from _needs(run, config)
 
 

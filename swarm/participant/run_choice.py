@@ -37,7 +37,9 @@ from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.first_part import plan_part
 from swarm.participant.text.text_origin import TEXT_FOLDER, is_text_origin, prepare_shared_text
+from swarm.train.holding.extras_sharing import store_extras
 from swarm.train.holding.held_model import HeldModel, build_held_model, check_model
+from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
 from swarm.train.holding.planner import HoldingPlan
 from swarm.units import is_path
@@ -88,13 +90,17 @@ def choose_run(
     if not config.new_swarm:
         return RunChoice(None if config.initial_peers else saved_run(home, config.run_id), config.base)
     draft = draft_run(config.run, config.base)
-    draft = dataclasses.replace(draft, run=with_owner(draft.run, peer_id))
+    files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
+    run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
+    draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
     config = dataclasses.replace(config, base=draft.base_folder)
     plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
     run, held = complete_run(draft, part=plan.fragment_span)
     run = as_started_here(run, home, file=run_file(config.run), peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
-    return RunChoice(prepare_shared_text(run, home, files, emit), draft.base_folder, plan, held)
+    run = prepare_shared_text(run, home, files, emit)
+    store_extras(run, draft.weights_from, home.run_folder(run.run_id))
+    return RunChoice(run, draft.base_folder, plan, held)
 
 
 def draft_run(file: str | None, base: str | None = None) -> RunDraft:
@@ -217,7 +223,8 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
         atomic_write(file, str(Path(base).expanduser().resolve()).encode())
     if file.is_file():
         return file.read_text(encoding="utf-8")
-    if base == FROM_PEERS or shares_tokenizer(run) or (shares_base(run) and run.model.source is None):
+    is_from_folder = run.extras_digest or (shares_base(run) and run.model.source is None)
+    if base == FROM_PEERS or shares_tokenizer(run) or is_from_folder:
         received.mkdir(exist_ok=True)
     return str(received) if received.is_dir() else None
 
