@@ -17,8 +17,9 @@ from swarm.model.skeleton import Skeleton
 
 WINDOW_ROWS = 64
 """rows that are read at a time. Unused tokens are neighbours of each other, or at the end of the vocabulary"""
-CLOSE = 0.3
-"""distance to zero or to another row below which a row counts as untrained, relative to that of ordinary tokens"""
+CLOSE = 0.1
+"""distance to zero or to another row below which a row counts as untrained, relative to that of ordinary tokens. The
+chat markers of SmolLM2-135M-Instruct, which were learnt late and do work, lie between 0.1 and 0.3"""
 
 
 def untrained_tokens(checkpoint: SafetensorsCheckpoint, whole: Skeleton, candidates: Collection[int]) -> list[int]:
