@@ -11,6 +11,7 @@ import gzip
 import json
 import os
 import resource
+import subprocess
 import sys
 import tempfile
 import time
@@ -56,6 +57,19 @@ def packed_text(folder, megabytes):
     return write(folder / "a.jsonl.zst", zstandard.compress(b'{"text": "' + WORDS + b'"}\n') * megabytes)
 
 
+def parquet(folder, megabytes, repeats=1):
+    """Written by another process, whose memory is not counted."""
+    column = f"pyarrow.DictionaryArray.from_arrays([0] * {repeats}, ['a ' * {megabytes * MB // 2}])"
+    table = f"pyarrow.table({{'text': {column}}})"
+    write_it = f"pyarrow.parquet.write_table({table}, sys.argv[1], compression='zstd', store_schema=False)"
+    subprocess.run([sys.executable, "-c", f"import sys, pyarrow.parquet; {write_it}", folder / "a.parquet"], check=True)
+    return folder / "a.parquet"
+
+
+def repeats(folder, count):
+    return parquet(folder, 1, repeats=count)
+
+
 def nesting(folder, levels):
     return write(folder / "chat.jsonl", b'{"question": "a", "answer": ', b"[" * levels, b"1", b"]" * levels, b"}")
 
@@ -98,6 +112,7 @@ def aliases(folder, levels):
 
 CASES = {
     line: ("MB", 1, 10, 100), packed_list: ("MB", 10, 100), packed_text: ("MB", 10, 100, 100_000),
+    parquet: ("MB", 1, 10, 100), repeats: ("rows", 300, 3_000),
     nesting: ("levels", 5, 50, 100_000), messages: ("messages", 200, 2_000, 100_000), notebook: ("MB", 1, 10, 300),
     docx: ("MB", 1, 10, 40), files: ("files", 1_000, 10_000, 1_100_000), aliases: ("levels", 2, 3, 30),
 }

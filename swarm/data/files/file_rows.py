@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.data.files.file_content import PACKED, ending, explain, open_unpacked, read_whole
 from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO, too_large
 from swarm.data.text.cell_values import without_nulls
 from swarm.errors import ConfigError
 from swarm.host.installation import require
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
 PARQUET_ENDING = ".parquet"
 ROWS_AT_ONCE, BUFFER = 1_000, 2**20
+BATCH_BYTES = 2**27
+"""Fewer rows of parquet are decoded at a time if they could be larger than this together."""
+SPLIT_ROW = "split its text into several rows"
 Row = tuple[str, int, dict[str, Any] | ConfigError]
 """(where, number, what the wanted columns hold, or what is wrong); `where` names the row in errors"""
 Pick = Callable[[Sequence[str], str], Sequence[str]]
@@ -32,11 +36,43 @@ def read_tables(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
     try:
         for start, batch in _batches(path, pick, first):
             skipped = max(0, first - start)
-            for number, row in enumerate(batch.slice(skipped).to_pylist(), start + skipped):
-                place.row = number + 1
-                yield f"{path}, row {number}", number, without_nulls(row)
+            for number, row in enumerate(_rows(batch.slice(skipped)), start + skipped):
+                place.row, where = number + 1, f"{path}, row {number}"
+                found = too_large(where, MAX_ROW_BYTES, do=SPLIT_ROW) if row is None else without_nulls(row)
+                yield where, number, found
     except ArrowException as error:
         raise explain(path, error) from None
+
+
+def _rows(batch: pyarrow.RecordBatch) -> Iterator[dict[str, Any] | None]:
+    """None for a row that is too large."""
+    if batch.nbytes <= MAX_ROW_BYTES:
+        yield from batch.to_pylist()
+    elif batch.num_rows == 1:
+        yield None
+    elif batch.num_rows:
+        yield from _rows(batch.slice(0, batch.num_rows // 2))
+        yield from _rows(batch.slice(batch.num_rows // 2))
+
+
+def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
+    """How many rows of a parquet row group to decode at a time, judged from its metadata. Raises ConfigError if the
+    group is too large to be decoded at all."""
+    columns = [
+        column for column in map(group.column, range(group.num_columns))
+        if any(f"{column.path_in_schema}.".startswith(f"{name}.") for name in wanted)
+    ]
+    unpacked, rows = sum(column.total_uncompressed_size for column in columns), max(1, group.num_rows)
+    if unpacked > rows * MAX_ROW_BYTES:
+        raise too_large(f"a row of {path}", MAX_ROW_BYTES, do=SPLIT_ROW)
+    if unpacked > (limit := max(MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO * path.stat().st_size)):
+        raise too_large(f"the unpacked content of a row group of {path}", limit, do="write smaller row groups")
+    # A dictionary stores a repeated text once, so each row can be as large as the whole dictionary.
+    dictionaries = sum(
+        (column.data_page_offset - column.dictionary_page_offset) * column.total_uncompressed_size
+        // max(1, column.total_compressed_size) for column in columns if column.dictionary_page_offset is not None
+    )
+    return int(max(1, min(ROWS_AT_ONCE, BATCH_BYTES // max(1, unpacked // rows, dictionaries))))
 
 
 def _batches(path: Path, pick: Pick, first: int) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
@@ -52,7 +88,8 @@ def _batches(path: Path, pick: Pick, first: int) -> Iterator[tuple[int, pyarrow.
             for group in range(file.num_row_groups):
                 end = start + file.metadata.row_group(group).num_rows
                 if end > first:
-                    for batch in file.iter_batches(ROWS_AT_ONCE, row_groups=[group], columns=wanted):
+                    at_once = _rows_at_once(file.metadata.row_group(group), wanted, path)
+                    for batch in file.iter_batches(at_once, row_groups=[group], columns=wanted):
                         yield start, batch
                         start += batch.num_rows
                 start = end

@@ -4,10 +4,12 @@ import gzip
 import json
 import tracemalloc
 
+import pyarrow
+import pyarrow.parquet
 import pytest
 
 from swarm.config import SourceConfig
-from swarm.data.files import csv_rows, file_content, json_rows
+from swarm.data.files import csv_rows, file_content, file_rows, json_rows
 from swarm.data.sources.file_samples import read_samples
 from swarm.errors import ConfigError
 
@@ -45,6 +47,34 @@ def test_a_long_line_is_refused_and_the_next_is_read(tmp_path, monkeypatch):
     for name, content in (("a.json", b"[" + long + b"]"), ("a.csv", b"text\n" + long)):
         with pytest.raises(ConfigError, match="larger than the limit"):
             list(read(tmp_path / name, content))
+
+
+def read_parquet(path, texts):
+    table = pyarrow.table({"text": texts, "ignored": ["y" * 5000] * len(texts)})
+    pyarrow.parquet.write_table(table, path, compression="zstd", write_statistics=False)
+    return read_samples(path, path.name, SourceConfig(files=["x"]))
+
+
+def test_a_large_row_of_parquet_is_refused_and_the_next_is_read(tmp_path, monkeypatch):
+    monkeypatch.setattr(file_rows, "MAX_ROW_BYTES", 1000)
+    first, bad, last = read_parquet(tmp_path / "a.parquet", ["a", "x" * 1001, "b" * 900])
+    assert "row 1 is larger than the limit" in bad.what and (first.text, last.name) == ("a", "a.parquet#2")
+
+
+@pytest.mark.parametrize(("limit", "says"), [("MAX_ROW_BYTES", "a row of"), ("MAX_UNPACKED_BYTES", "a row group of")])
+def test_parquet_that_is_far_too_large_is_not_decoded(limit, says, tmp_path, monkeypatch):
+    monkeypatch.setattr(file_rows, limit, 1000)
+    monkeypatch.delattr(pyarrow.parquet.ParquetFile, "iter_batches")
+    with pytest.raises(ConfigError, match=f"{says} .* is larger than the limit"):
+        list(read_parquet(tmp_path / "a.parquet", ["x" * 1_000_000, "a"]))
+
+
+def test_a_text_that_parquet_stores_once_is_not_decoded_for_many_rows_at_a_time(tmp_path, monkeypatch):
+    monkeypatch.setattr(file_rows, "BATCH_BYTES", 100_000)
+    before = pyarrow.total_allocated_bytes()
+    samples = read_parquet(tmp_path / "a.parquet", ["x" * 20_000] * 1000)
+    sizes = [pyarrow.total_allocated_bytes() - before for _ in samples]
+    assert len(sizes) == 1000 and max(sizes) < 3_000_000
 
 
 def test_a_file_may_not_unpack_without_end(tmp_path, monkeypatch):
