@@ -135,6 +135,7 @@ def _size(memory: MemoryPlan) -> str:
 
 def _item(name: str, text: str) -> list[str]:
     margin = " " * NAME_WIDTH
+    text = printable(text, max_chars=10_000)  # it can have names of files and columns
     return textwrap.wrap(
         text, PREVIEW_WIDTH, initial_indent=f"{name:<{NAME_WIDTH}}", subsequent_indent=margin, break_on_hyphens=False
     )

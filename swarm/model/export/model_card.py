@@ -32,6 +32,10 @@ ADAPTER_COST = {
     "bf16": "They were trained on the base in bfloat16.",
     "fp32": "On the original base the model computes what was trained.",
 }
+TOKEN_ROWS = (
+    "The rows are stored as PEFT's `trainable_token_indices`. For other programs, and instead of `merge_and_unload` on"
+    " a base with a tied head, use the merged model that `swarm export` writes."
+)
 Phases = Sequence[tuple[int | None, str, Mapping[str, float]]]
 """(length in swarm tokens, None: to the end; objective; share of each source) of each phase"""
 
@@ -57,6 +61,8 @@ class ModelCardFacts:
     """hub ids of the data sets"""
     is_adapter: bool = False
     """the folder has the adapters alone, in PEFT's layout"""
+    is_multimodal: bool = False
+    """the base has towers, and the adapters have the names of the model that includes them"""
     limits: Sequence[str] = ()
     """what programs other than transformers cannot do with the model"""
     amendments: Sequence[tuple[int, int, str]] = ()
@@ -90,14 +96,14 @@ def add_evaluation(folder: Path, table: str) -> None:
     path = folder.expanduser() / FILE
     try:
         text = path.read_text(encoding="utf-8")
-        before, begin, rest = text.partition(BEGIN)
-        _, end, after = rest.partition(END)
-        if not begin or not end:
+        # whole lines only, since the name of a folder in the card could contain the same words
+        place = re.search(rf"^{BEGIN} *$.*?^{END} *$", text, re.MULTILINE | re.DOTALL)
+        if place is None:
             raise ConfigError(
                 f"{path} has no place for an evaluation", why=f"it lacks the lines {BEGIN} and {END}",
                 do="export the model again with swarm export, or put these two lines where the table belongs",
             )
-        path.write_text(f"{before}{BEGIN}\n{table}\n{END}{after}", encoding="utf-8")
+        path.write_text(f"{text[:place.start()]}{BEGIN}\n{table}\n{END}{text[place.end():]}", encoding="utf-8")
     except FileNotFoundError:
         raise ConfigError(
             f"there is no model card {path}", why="only an export of swarm export has one", do="export it again",
@@ -143,12 +149,13 @@ def _front_matter(facts: ModelCardFacts) -> str:
 
 
 def _use(facts: ModelCardFacts) -> str:
+    auto = "AutoModelForImageTextToText" if facts.is_adapter and facts.is_multimodal else "AutoModelForCausalLM"
     lines = [
         "```python", *(["import torch"] if facts.leading_ids else []),
         *(["from peft import PeftModel"] if facts.is_adapter else []),
-        "from transformers import AutoModelForCausalLM, AutoTokenizer", "",
+        f"from transformers import {auto}, AutoTokenizer", "",
         'folder = "."  # or where you downloaded it to', "tokenizer = AutoTokenizer.from_pretrained(folder)",
-        *(_load_adapter(facts.run) if facts.is_adapter else ["model = AutoModelForCausalLM.from_pretrained(folder)"]),
+        *(_load_adapter(facts.run, auto) if facts.is_adapter else [f"model = {auto}.from_pretrained(folder)"]),
     ]
     if facts.has_bidirectional_prompt:
         lines.append("model.config.is_causal = False  # the prompt is read in both directions; only for generate")
@@ -167,12 +174,12 @@ def _use(facts: ModelCardFacts) -> str:
     return "\n".join(lines)
 
 
-def _load_adapter(run: RunConfig) -> list[str]:
+def _load_adapter(run: RunConfig, auto: str) -> list[str]:
     base, revision = run.model.source or "FOLDER", run.model.revision
     where = "" if run.model.source else "  # of the model that the run was made from"
     arguments = json.dumps(base) + (f", revision={json.dumps(revision)}" if revision else "")
     return [
-        f"base = AutoModelForCausalLM.from_pretrained({arguments}){where}",
+        f"base = {auto}.from_pretrained({arguments}){where}",
         "model = PeftModel.from_pretrained(base, folder)",
     ]
 
@@ -214,8 +221,10 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
     if lora is None:
         return []
     trained = f"Adapters of rank {lora.rank} on a frozen base ({lora.base})"
+    if lora.tokens:
+        trained += f", with the rows of {len(lora.tokens):,} of its tokens"
     if facts.is_adapter:
-        return [f"{trained}. {ADAPTER_COST[lora.base]}"]
+        return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.tokens else [])]
     return [
         f"{trained}, merged into it here. {MERGE_COST[lora.base]} What was trained, and what the digests are of, is the"
         " adapters:"
