@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 PARQUET_ENDING = ".parquet"
 ROWS_AT_ONCE, BUFFER = 1_000, 2**20
-BATCH_BYTES = 2**27
+BATCH_BYTES = 2**25
 """Fewer rows of parquet are decoded at a time if they could be larger than this together."""
 SPLIT_ROW = "split its text into several rows"
 Row = tuple[str, int, dict[str, Any] | ConfigError]

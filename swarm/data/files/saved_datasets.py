@@ -48,7 +48,8 @@ def _has_split(path: Path, split: str) -> bool:
 def _data_files(path: Path) -> set[str] | None:
     """The names that a state.json lists; None for one of another program."""
     files = _load(path).get("_data_files")
-    return {file["filename"] for file in files} if isinstance(files, list) else None
+    is_ours = isinstance(files, list) and all(isinstance(file, dict) and "filename" in file for file in files)
+    return {str(file["filename"]) for file in files or ()} if is_ours else None
 
 
 def _load(path: Path) -> dict[str, Any]:
