@@ -30,7 +30,7 @@ def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     if not _has_streams(device):
         return values.to(device)
     compute, copies = torch.cuda.current_stream(device), _stream(device, "to device")
-    with torch.cuda.stream(copies):
+    with torch.cuda.device(device), torch.cuda.stream(copies):  # or leaving it would touch GPU 0
         moved = torch.empty_like(values, device=device)
         for source, target in _pieces(values, moved):
             pinned = _pinned_like(source).copy_(source)
@@ -82,7 +82,7 @@ def read_in_background(read: Callable[[torch.Tensor], T], values: torch.Tensor) 
 def _on_reading_stream(device: torch.device) -> Iterator[torch.cuda.Stream]:
     copies = _stream(device, "to host")
     try:
-        with torch.cuda.stream(copies):
+        with torch.cuda.device(device), torch.cuda.stream(copies):
             yield copies
     finally:
         copies.synchronize()

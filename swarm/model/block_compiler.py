@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from swarm.errors import one_line
+from swarm.host.device import is_out_of_memory
 from swarm.model.compute.packed_mask import without_texts
 from swarm.model.recompute import plain_forward
 
@@ -40,9 +41,9 @@ class BlockCompiler:
         try:
             self._compiled = self._compiled or self._compile()
             return self._compiled(block, *args, **kwargs)
-        except torch.OutOfMemoryError:
-            raise
         except (RuntimeError, OSError, ImportError) as error:
+            if is_out_of_memory(error):
+                raise
             found = plain_forward(block, *args, **kwargs)  # raises where the fault is not the compiler's
             self._has_failed = True
             why = one_line(getattr(error, "inner_exception", error))

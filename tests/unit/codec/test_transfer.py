@@ -54,6 +54,7 @@ def calls(monkeypatch):
     monkeypatch.setattr(transfer, "_pinned_like", pinned_like)
     monkeypatch.setattr(torch.cuda, "current_stream", current_stream)
     monkeypatch.setattr(torch.cuda, "stream", on)
+    monkeypatch.setattr(torch.cuda, "device", contextlib.nullcontext)
     monkeypatch.setattr(torch.Tensor, "record_stream", lambda values, stream: noted.append(f"kept for {stream}"))
     return noted
 
