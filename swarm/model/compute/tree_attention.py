@@ -7,7 +7,8 @@ keys and those of its ancestors only.
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -23,71 +24,73 @@ MAX_KEY_COPIES = 2
 
 
 class _Block(NamedTuple):
-    row: int
-    start: int
-    end: int
-    ancestors: list[int]
-    """the nodes before `start` that the block sees"""
-    is_chain: bool
+    """Nodes are numbered through all rows."""
 
-    @property
-    def keys(self) -> list[int]:
-        return [*self.ancestors, *range(self.start, self.end)]
+    queries: range
+    keys: list[range]
+    """the ancestors that it sees, then the block itself"""
+    is_chain: bool
 
 
 def tree_mask(trees: Sequence[TokenTree], ends: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
     """The additive mask [rows, 1, length, length] of trees of one length. `ends`: theirs [rows, length], on the device
     of the model."""
-    rows, length = ends.shape
+    length = ends.shape[1]
     order = torch.arange(length, device=ends.device)
     hides = (order[None, :] > order[:, None]) | (ends[:, None, :] <= order[:, None])
     mask = torch.zeros(hides.shape, dtype=dtype, device=ends.device).masked_fill_(hides, torch.finfo(dtype).min)
     fewest = MEAN_TEXT if ends.is_cpu else GPU_MEAN_TEXT
-    blocks = [block for row, tree in enumerate(trees) for block in _blocks(row, tree, fewest)]
-    keys = [block.row * length + key for block in blocks for key in block.keys]
-    pairs = sum((block.end - block.start) * len(block.keys) for block in blocks)
-    if pairs > MAX_PAIRS_SHARE * mask.numel() or len(keys) > MAX_KEY_COPIES * rows * length:
+    blocks = [block for row, tree in enumerate(trees) for block in _blocks(tree, row * length, fewest)]
+    keys = [sum(map(len, block.keys)) for block in blocks]
+    pairs = sum(len(block.queries) * count for block, count in zip(blocks, keys, strict=True))
+    if pairs > MAX_PAIRS_SHARE * mask.numel() or sum(keys) > MAX_KEY_COPIES * ends.numel():
         return mask[:, None]
-    index = torch.tensor(keys).to(ends.device, non_blocking=True)
-    masks = [
-        None if block.is_chain else mask[block.row, block.start:block.end].index_select(1, own % length)
-        for block, own in zip(blocks, torch.split(index, [len(block.keys) for block in blocks]), strict=True)
-    ]
-    sizes = [(block.end - block.start, len(block.keys)) for block in blocks]
-    attend = functools.partial(_attend_in_blocks, sizes, masks, index if len(keys) > rows * length else None)
-    return with_attention(mask[:, None], attend)
+
+    def mask_of(block: _Block) -> torch.Tensor:
+        own, first = mask.flatten(0, 1)[block.queries.start:block.queries.stop], block.queries.start // length * length
+        return torch.cat([own[:, span.start - first:span.stop - first] for span in block.keys], dim=1)
+
+    masks = [None if block.is_chain else mask_of(block) for block in blocks]
+    return with_attention(mask[:, None], functools.partial(_attend_in_blocks, blocks, masks))
 
 
-def _blocks(row: int, tree: TokenTree, fewest: int) -> list[_Block]:
-    """Blocks that begin where a branch does, with at least `fewest` nodes each, except for the last."""
+def _blocks(tree: TokenTree, first: int, fewest: int) -> Iterator[_Block]:
+    """Blocks that begin where a branch does, with at least `fewest` nodes each, except for the last. `first`: the
+    number of the tree's first node."""
     depths, starts = tree.depths, [0]
     for node in range(1, len(depths)):
         if depths[node] <= depths[node - 1] and node - starts[-1] >= fewest:
             starts.append(node)
-    return [
-        _Block(
-            row, start, end, [node for node in range(start if depths[start] else 0) if tree.ends[node] > start],
-            is_chain=depths[start:end] == list(range(end - start)),
-        ) for start, end in zip(starts, [*starts[1:], len(depths)], strict=True)
-    ]
+    for start, end in itertools.pairwise([*starts, len(depths)]):
+        keys: list[range] = []
+        for node in (first + node for node in range(start if depths[start] else 0) if tree.ends[node] > start):
+            keys.append(range(keys.pop().start if keys and keys[-1].stop == node else node, node + 1))
+        queries = range(first + start, first + end)
+        yield _Block(queries, [*keys, queries], is_chain=depths[start:end] == list(range(end - start)))
 
 
 def _attend_in_blocks(
-    sizes: list[tuple[int, int]], masks: list[torch.Tensor | None], index: torch.Tensor | None,
-    tensors: Sequence[torch.Tensor], options: dict[str, Any],
+    blocks: list[_Block], masks: list[torch.Tensor | None], tensors: Sequence[torch.Tensor], options: dict[str, Any]
 ) -> torch.Tensor:
-    """`sizes`: (queries, keys) of each block. `masks`: None for a causal block. `index`: the keys of all blocks, or
-    None if each has only its own. `tensors`: queries, keys and values [rows, heads, length, size]."""
-    queries, *others = (tensor.transpose(1, 2).flatten(0, 1) for tensor in tensors)
-    if index is not None:
-        others = [tensor.index_select(0, index) for tensor in others]
-    num_queries, num_keys = zip(*sizes, strict=True)
-    parts = [
-        torch.split(tensor[None].transpose(1, 2), list(lengths), dim=2)
-        for tensor, lengths in zip((queries, *others), (num_queries, num_keys, num_keys), strict=True)
-    ]
+    """`masks`: None for a causal block. `tensors`: queries, keys and values [rows, heads, length, size]."""
+    queries, keys, values = (tensor.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2) for tensor in tensors)
+    parts = zip(
+        masks, torch.split(queries, [len(block.queries) for block in blocks], dim=2), _keys_of(blocks, keys),
+        _keys_of(blocks, values), strict=True,
+    )
     found = [
         scaled_dot_product_attention(*block, attn_mask=mask, is_causal=mask is None, **options).transpose(1, 2)
-        for mask, *block in zip(masks, *parts, strict=True)
+        for mask, *block in parts
     ]
-    return torch.unflatten(torch.cat(found, dim=1)[0], 0, (len(tensors[0]), -1)).transpose(1, 2)
+    return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)
+
+
+def _keys_of(blocks: list[_Block], keys: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Each block's part of the keys or values [1, heads, nodes, size]. They are split once and joined again, since the
+    backward pass of a slice or an index would fill a tensor of the full size for each block."""
+    cuts = sorted({cut for block in blocks for span in block.keys for cut in (span.start, span.stop)})
+    pieces = torch.split(keys, [end - start for start, end in itertools.pairwise(cuts)], dim=2)
+    numbers = {cut: number for number, cut in enumerate(cuts)}
+    for block in blocks:
+        own = [piece for span in block.keys for piece in pieces[numbers[span.start]:numbers[span.stop]]]
+        yield own[0] if len(own) == 1 else torch.cat(own, dim=2)
