@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn import functional
 from transformers.pytorch_utils import Conv1D
 
 from swarm.config import LoraConfig
 from swarm.model import frozen_matrix
+from swarm.model.adapters.fused_product import fused_product
 from swarm.model.frozen_matrix import Matrix
 
 EQUIVALENT_CLASSES = ("FalconLinear",)
@@ -23,10 +23,9 @@ def adapted_linear(
     scale: float,
 ) -> torch.Tensor:
     """W x + bias + scale * B A x. Without `a` and `b`, only the frozen product."""
-    found = frozen_matrix.linear(inputs, matrix, bias)
     if a is None or b is None:
-        return found
-    return found + functional.linear(functional.linear(inputs, a.to(inputs.dtype)), b.to(inputs.dtype)) * scale
+        return frozen_matrix.linear(inputs, matrix, bias)
+    return fused_product(inputs, matrix, bias, a, b, scale)
 
 
 def is_linear(module: nn.Module) -> bool:

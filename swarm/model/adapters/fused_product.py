@@ -1,0 +1,48 @@
+"""W x + bias + scale * B A x as one node of the autograd graph.
+
+The adapter's products are added to those of the frozen matrix in place. Separate operations would scale and add tensors
+of the size of the output four times, and a layer would have a dozen nodes.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from swarm.model import frozen_matrix
+from swarm.model.compute.autocast import product_dtype
+from swarm.model.frozen_matrix import Matrix
+
+
+def fused_product(
+    inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None, a: torch.Tensor, b: torch.Tensor, scale: float
+) -> torch.Tensor:
+    """[..., in] -> [..., out], with gradients for `inputs`, `a` [rank, in] and `b` [out, rank]."""
+    dtype = product_dtype(inputs)
+    flat = inputs.to(dtype).reshape(-1, inputs.shape[-1])
+    found: torch.Tensor = _Product.apply(  # type: ignore[no-untyped-call]
+        flat, a.to(dtype), b.to(dtype), matrix, bias, scale
+    )
+    return found.view(*inputs.shape[:-1], matrix.shape[0])
+
+
+class _Product(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, inputs: torch.Tensor, a: torch.Tensor, b: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None,
+        scale: float,
+    ) -> torch.Tensor:
+        low = inputs @ a.T
+        ctx.save_for_backward(inputs, low, a, b)
+        ctx.matrix, ctx.scale = matrix, scale
+        return frozen_matrix.linear(inputs, matrix, bias).addmm_(low, b.T, alpha=scale)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        (inputs, low, a, b), gradient = ctx.saved_tensors, gradients[0]
+        of_low, of_inputs = (gradient @ b).mul_(ctx.scale), None
+        of_b = (gradient.T @ low).mul_(ctx.scale)
+        if ctx.needs_input_grad[0]:
+            of_inputs = (gradient @ frozen_matrix.values_of(ctx.matrix, gradient.dtype)).addmm_(of_low, a)
+        return of_inputs, of_low.T @ inputs, of_b, None, None, None
