@@ -13,6 +13,7 @@ import torch
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
+from swarm.model.adapters.token_rows import logit_shift
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
@@ -52,8 +53,9 @@ def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Ten
 def head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     """The mean loss of the targets `ids`, from the input of the head [targets, width]."""
     head = model.get_output_embeddings()
+    columns, shift = logit_shift(head, hidden)
     loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
-        hidden, head.weight, head.bias, ids, torch.is_grad_enabled()
+        hidden, head.weight, head.bias, shift, columns, ids, torch.is_grad_enabled()
     )
     return loss / max(1, len(ids))
 
@@ -98,21 +100,27 @@ def _log_probs(logits: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
 
 
 class _HeadLoss(torch.autograd.Function):
-    """The sum of the losses of `ids` [targets], from `hidden` [targets, width]."""
+    """The sum of the losses of `ids` [targets], from `hidden` [targets, width]. `shift` is added to the logits of the
+    tokens `columns`."""
 
     @staticmethod
     def forward(
-        ctx: Any, hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, ids: torch.Tensor, learns: bool
+        ctx: Any, hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, shift: torch.Tensor | None,
+        columns: torch.Tensor | None, ids: torch.Tensor, learns: bool,
     ) -> torch.Tensor:
-        ctx.gradients = of_hidden, of_weight, of_bias = [
+        ctx.gradients = of_hidden, of_weight, of_bias, of_shift = [
             torch.zeros_like(tensor) if learns and is_needed and tensor is not None else None
-            for tensor, is_needed in zip((hidden, weight, bias), ctx.needs_input_grad[:3], strict=True)
+            for tensor, is_needed in zip((hidden, weight, bias, shift), ctx.needs_input_grad[:4], strict=True)
         ]
         dtype = product_dtype(hidden)
         hidden, weight, total = hidden.to(dtype), weight.to(dtype), torch.zeros((), device=hidden.device)
         for start in range(0, len(ids), CHUNK_TARGETS):
             span = slice(start, start + CHUNK_TARGETS)
-            log_chances = functional.linear(hidden[span], weight, bias).log_softmax(1, dtype=torch.float32)
+            logits = functional.linear(hidden[span], weight, bias)
+            if shift is not None and columns is not None:
+                logits.index_add_(1, columns, shift[span].to(logits.dtype))
+            log_chances = logits.log_softmax(1, dtype=torch.float32)
+            del logits
             right = log_chances.gather(1, ids[span, None])
             total -= right.sum()
             of_logits = log_chances.exp_().scatter_(1, ids[span, None], right.expm1()).to(dtype)
@@ -122,12 +130,14 @@ class _HeadLoss(torch.autograd.Function):
                 _add_product(of_weight, of_logits.T, hidden[span])
             if of_bias is not None:
                 of_bias += of_logits.sum(0)
+            if of_shift is not None:
+                of_shift[span] = of_logits[:, columns]
         return total
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         found, ctx.gradients = ctx.gradients, None
-        return *(None if values is None else values.mul_(gradients[0]) for values in found), None, None
+        return *(None if values is None else values.mul_(gradients[0]) for values in found), None, None, None
 
 
 def _add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:

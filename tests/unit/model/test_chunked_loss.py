@@ -4,10 +4,12 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from swarm.config import LoraConfig
 from swarm.data.base.batch import Batch
 from swarm.model import chunked_loss as module
 from swarm.model.chunked_loss import LINEAR_HEADS, chunked_loss, has_chunked_loss
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
+from swarm.model.lora import adapt
 from swarm.model.objectives.training_loss import predictions_of
 
 OWN_SIZES = {
@@ -34,6 +36,16 @@ def test_loss_and_gradients_are_those_of_transformers(family, monkeypatch):
     assert has_chunked_loss(model)
     torch.testing.assert_close(*losses)
     torch.testing.assert_close(*(torch.autograd.grad(0.3 * loss, list(model.parameters())) for loss in losses))
+
+
+def test_trained_rows_of_a_frozen_head_count_and_learn():
+    model = small("gptj")
+    adapt(model, LoraConfig(base="fp32", tokens=IDS[0, 2:4].tolist()), 0)
+    model.lm_head.token_rows.data += 0.3
+    losses = chunked_loss(model, IDS, input_ids=IDS), model(input_ids=IDS, labels=IDS).loss
+    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    torch.testing.assert_close(*losses)
+    torch.testing.assert_close(*(torch.autograd.grad(loss, trained) for loss in losses))
 
 
 def test_a_model_that_caps_its_logits_keeps_its_own_loss():
