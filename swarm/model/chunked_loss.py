@@ -17,6 +17,7 @@ from swarm.model.adapters.token_rows import logit_shift
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
+from swarm.model.compute.sliced_head import has_sliced_head, sliced_log_probs
 
 LINEAR_HEADS = frozenset({
     "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
@@ -24,7 +25,7 @@ LINEAR_HEADS = frozenset({
 })
 """families for which the tests show that this is their own loss"""
 LARGE_VOCABULARY = 1024
-CHUNK_TARGETS = 512
+CHUNK_TARGETS = 256
 """enough for matrix products at full speed"""
 
 
@@ -53,6 +54,8 @@ def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Ten
 def head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     """The mean loss of the targets `ids`, from the input of the head [targets, width]."""
     head = model.get_output_embeddings()
+    if has_sliced_head(head, hidden):
+        return sliced_log_probs(head, hidden, ids).sum() / -max(1, len(ids))
     columns, shift = logit_shift(head, hidden)
     loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
         hidden, head.weight, head.bias, shift, columns, ids, torch.is_grad_enabled()
@@ -73,6 +76,8 @@ def head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch
 
     Their gradients are not known yet, so the logits of all chunks but the last are computed again in the backward."""
     head = model.get_output_embeddings()
+    if has_sliced_head(head, hidden):
+        return sliced_log_probs(head, hidden, ids)
 
     def of_chunk(hidden: torch.Tensor, chunk_ids: torch.Tensor) -> torch.Tensor:
         return _log_probs(head(hidden), chunk_ids)
@@ -108,11 +113,15 @@ class _HeadLoss(torch.autograd.Function):
         ctx: Any, hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, shift: torch.Tensor | None,
         columns: torch.Tensor | None, ids: torch.Tensor, learns: bool,
     ) -> torch.Tensor:
+        dtype, needed = product_dtype(hidden), [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
+        # The head's gradient from a single chunk is computed in the backward pass, from scaled inputs. That saves
+        # clearing it and scaling it, which take half as long as the product. Scaled inputs could overflow in 16 bits.
+        is_deferred = needed[1] and 0 < len(ids) <= CHUNK_TARGETS and dtype == weight.dtype == torch.float32
+        needed[1], ctx.deferred = needed[1] and not is_deferred, None
         ctx.gradients = of_hidden, of_weight, of_bias, of_shift = [
-            torch.zeros_like(tensor) if learns and is_needed and tensor is not None else None
-            for tensor, is_needed in zip((hidden, weight, bias, shift), ctx.needs_input_grad[:4], strict=True)
+            torch.zeros_like(tensor) if is_needed and tensor is not None else None
+            for tensor, is_needed in zip((hidden, weight, bias, shift), needed, strict=True)
         ]
-        dtype = product_dtype(hidden)
         hidden, weight, total = hidden.to(dtype), weight.to(dtype), torch.zeros((), device=hidden.device)
         for start in range(0, len(ids), CHUNK_TARGETS):
             span = slice(start, start + CHUNK_TARGETS)
@@ -132,12 +141,19 @@ class _HeadLoss(torch.autograd.Function):
                 of_bias += of_logits.sum(0)
             if of_shift is not None:
                 of_shift[span] = of_logits[:, columns]
+            if is_deferred:
+                ctx.deferred = of_logits, hidden.detach()
+            del log_chances, of_logits  # or two chunks would be in memory at once
         return total
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
-        found, ctx.gradients = ctx.gradients, None
-        return *(None if values is None else values.mul_(gradients[0]) for values in found), None, None, None
+        found = [None if values is None else values.mul_(gradients[0]) for values in ctx.gradients]
+        if ctx.deferred is not None:
+            of_logits, hidden = ctx.deferred
+            found[1] = of_logits.T @ (hidden * gradients[0])
+        ctx.gradients = ctx.deferred = None
+        return *found, None, None, None
 
 
 def _add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:
