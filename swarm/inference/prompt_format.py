@@ -12,7 +12,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config.data import CAUSAL_OBJECTIVES
+from swarm.config.data import CAUSAL_OBJECTIVES, CHAT_FORMATS
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.inference.generation import PromptFormat
@@ -46,7 +46,7 @@ def prompt_format_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase, voc
     phase, sources = run.all_phases()[-1], run.named_sources()
     return make_prompt_format(
         tokenizer, sequence_length=run.train.sequence_length, objective=phase.objective, vocabulary=vocabulary,
-        is_chat=any(sources[name].format == "chat" for name in phase.mixture),
+        is_chat=any(sources[name].format in CHAT_FORMATS for name in phase.mixture),
     )
 
 
