@@ -18,6 +18,7 @@ from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
 from swarm.model.compute.sliced_head import has_sliced_head, sliced_log_probs
+from swarm.model.frozen_matrix import input_gradient, plain_matrix, product
 
 LINEAR_HEADS = frozenset({
     "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
@@ -122,10 +123,11 @@ class _HeadLoss(torch.autograd.Function):
             torch.zeros_like(tensor) if is_needed and tensor is not None else None
             for tensor, is_needed in zip((hidden, weight, bias, shift), needed, strict=True)
         ]
-        hidden, weight, total = hidden.to(dtype), weight.to(dtype), torch.zeros((), device=hidden.device)
+        hidden, total = hidden.to(dtype), torch.zeros((), device=hidden.device)
+        head = plain_matrix(weight.to(dtype) if weight.requires_grad else weight)  # a frozen one is converted in slices
         for start in range(0, len(ids), CHUNK_TARGETS):
             span = slice(start, start + CHUNK_TARGETS)
-            logits = functional.linear(hidden[span], weight, bias)
+            logits = product(hidden[span], head, bias)
             if shift is not None and columns is not None:
                 logits.index_add_(1, columns, shift[span].to(logits.dtype))
             log_chances = logits.log_softmax(1, dtype=torch.float32)
@@ -134,7 +136,7 @@ class _HeadLoss(torch.autograd.Function):
             total -= right.sum()
             of_logits = log_chances.exp_().scatter_(1, ids[span, None], right.expm1()).to(dtype)
             if of_hidden is not None:
-                of_hidden[span] = of_logits @ weight
+                of_hidden[span] = input_gradient(of_logits, head)
             if of_weight is not None:
                 _add_product(of_weight, of_logits.T, hidden[span])
             if of_bias is not None:

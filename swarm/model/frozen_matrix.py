@@ -3,7 +3,8 @@
 NF4 (QLoRA, https://arxiv.org/abs/2305.14314) stores for each weight the nearest of 16 values, which are the quantiles
 of a normal distribution, times the largest weight of its block of 64. With the bfloat16 scale that is 4.25 bits per
 weight. Each operation is rounded separately, so that the same file gives the same codes, and the same digest, on every
-machine. It is plain torch, so it works on every device.
+machine. It is plain torch, so it works on every device. On CUDA, bitsandbytes decodes the same codes faster if it is
+installed and passes a comparison (`base/nf4_kernel.py`).
 
 A product with such a matrix decodes it in the forward pass and again in the backward pass. So the autograd graph keeps
 the codes, and not a decoded copy for each layer.
@@ -12,18 +13,24 @@ the codes, and not a decoded copy for each layer.
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch.nn import functional
 
+from swarm.errors import one_line
+from swarm.model.base.nf4_kernel import decode_swapped, swap_pairs
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
 
 WEIGHTS_PER_SCALE = 64
 """weights that share a scale"""
-WEIGHTS_AT_ONCE = 2**22
-"""weights that are encoded at a time: a multiple of `WEIGHTS_PER_SCALE`"""
+WEIGHTS_AT_ONCE = 2**18
+"""weights that are encoded at a time, so that they stay in the CPU's cache: a multiple of `WEIGHTS_PER_SCALE`"""
+LARGE_MATRIX_WEIGHTS, CONVERTED_WEIGHTS = 2**25, 2**22
+"""a matrix of the first size, such as a head, is converted to another type in slices of the second size"""
 NF4 = (
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
@@ -45,8 +52,13 @@ class Matrix(NamedTuple):
         return sum(t.numel() * t.element_size() for t in (self.values, self.scales) if t is not None)
 
 
+def plain_matrix(weight: torch.Tensor) -> Matrix:
+    """A tensor [rows, columns] as a `Matrix`, without a copy."""
+    return Matrix(weight, None, (weight.shape[0], weight.shape[1]))
+
+
 def freeze_matrix(weight: torch.Tensor, kind: str) -> Matrix:
-    """`weight`: fp32 [rows, columns], contiguous, also on the meta device; `kind`: nf4, bf16 or fp32."""
+    """`weight`: [rows, columns] in 16 or 32 bits, on the CPU or the meta device; `kind`: nf4, bf16 or fp32."""
     shape = (weight.shape[0], weight.shape[1])
     if kind != "nf4":
         return Matrix(weight.detach().to(torch.bfloat16 if kind == "bf16" else torch.float32), None, shape)
@@ -55,7 +67,7 @@ def freeze_matrix(weight: torch.Tensor, kind: str) -> Matrix:
     scales = torch.empty(padded // WEIGHTS_PER_SCALE, dtype=torch.bfloat16, device=weight.device)
     flat = weight.detach().reshape(-1)
     for start in range(0, 0 if weight.is_meta else padded, WEIGHTS_AT_ONCE):
-        part = flat[start:start + WEIGHTS_AT_ONCE]
+        part = flat[start:start + WEIGHTS_AT_ONCE].float()
         if len(part) % WEIGHTS_PER_SCALE:
             part = functional.pad(part, (0, -len(part) % WEIGHTS_PER_SCALE))
         end = start + len(part)
@@ -85,18 +97,81 @@ def linear(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> t
     return found
 
 
+def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = None) -> torch.Tensor:
+    """`inputs @ matrix.T + bias` in the type of `inputs`, for use outside of autograd."""
+    bias = None if bias is None else bias.to(inputs)
+    if _uses_kernel(matrix):
+        return functional.linear(swap_pairs(inputs), _swapped_values(matrix, inputs.dtype), bias)
+    if not _is_sliced(matrix, inputs.dtype):
+        return functional.linear(inputs, values_of(matrix, inputs.dtype), bias)
+    outputs = inputs.new_empty(*inputs.shape[:-1], matrix.shape[0])
+    for rows in _row_slices(matrix):
+        values = matrix.values[rows].to(inputs.dtype)
+        outputs[..., rows] = functional.linear(inputs, values, None if bias is None else bias[rows])
+    return outputs
+
+
+def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
+    """`gradient @ matrix` in the type of `gradient`: the backward pass of `product`."""
+    if _uses_kernel(matrix):
+        return swap_pairs(gradient @ _swapped_values(matrix, gradient.dtype))
+    if not _is_sliced(matrix, gradient.dtype):
+        return gradient @ values_of(matrix, gradient.dtype)
+    total = gradient.new_zeros(*gradient.shape[:-1], matrix.shape[1], dtype=torch.float32)
+    for rows in _row_slices(matrix):
+        total += gradient[..., rows] @ matrix.values[rows].to(gradient.dtype)
+    return total.to(gradient.dtype)
+
+
+@functools.cache
+def kernel_problem(device: torch.device) -> str:
+    """Why bitsandbytes cannot decode NF4 on this device, or "" if it gives the values of `values_of` for every byte."""
+    codes = torch.arange(256, dtype=torch.uint8).repeat(3)
+    scales = torch.logspace(-4, 1, 2 * len(codes) // WEIGHTS_PER_SCALE).to(torch.bfloat16)
+    matrix = Matrix(codes, scales, (16, 96))  # so that some blocks span two rows
+    try:
+        on_device = Matrix(codes.to(device), scales.to(device), matrix.shape)
+        for dtype in (torch.float32, torch.bfloat16, torch.float16):
+            decoded, exact = swap_pairs(_swapped_values(on_device, dtype)).cpu(), values_of(matrix, dtype)
+            if not torch.allclose(decoded, exact, rtol=2 * torch.finfo(dtype).eps, atol=1e-7):
+                return f"bitsandbytes decodes other values on {device}"
+    except ImportError:
+        return "bitsandbytes is not installed"
+    except Exception as error:  # a library that does not match the driver fails in many ways
+        return f"bitsandbytes does not work on {device}: {one_line(error)}"
+    return ""
+
+
 class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> torch.Tensor:
         ctx.matrix = matrix
-        return functional.linear(inputs, values_of(matrix, inputs.dtype), None if bias is None else bias.to(inputs))
+        return product(inputs, matrix, bias)
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, None, None]:
-        gradient = gradients[0]
-        if not ctx.needs_input_grad[0]:
-            return None, None, None
-        return gradient @ values_of(ctx.matrix, gradient.dtype), None, None
+        return input_gradient(gradients[0], ctx.matrix) if ctx.needs_input_grad[0] else None, None, None
+
+
+def _uses_kernel(matrix: Matrix) -> bool:
+    if matrix.scales is None or not matrix.values.is_cuda or matrix.shape[1] % 2:
+        return False
+    # torch.compile fuses the steps of `values_of` by itself
+    return not torch.compiler.is_compiling() and not kernel_problem(matrix.values.device)
+
+
+def _swapped_values(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
+    assert matrix.scales is not None
+    return decode_swapped(matrix.values, matrix.scales, matrix.shape, block=WEIGHTS_PER_SCALE, dtype=dtype)
+
+
+def _is_sliced(matrix: Matrix, dtype: torch.dtype) -> bool:
+    return matrix.scales is None and matrix.values.dtype != dtype and matrix.values.numel() >= LARGE_MATRIX_WEIGHTS
+
+
+def _row_slices(matrix: Matrix) -> Iterator[slice]:
+    step = max(1, CONVERTED_WEIGHTS // matrix.shape[1])
+    return (slice(start, start + step) for start in range(0, matrix.shape[0], step))
 
 
 def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
@@ -105,10 +180,12 @@ def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     scales = blocks.abs().amax(dim=1).to(torch.bfloat16)
     divisor = scales.to(torch.float32)
     divisor[divisor == 0] = 1.0
-    levels = torch.tensor(NF4, device=flat.device)
-    middles = (levels[1:] + levels[:-1]) / 2
-    codes = torch.bucketize((blocks / divisor[:, None]).view(-1), middles, out_int32=True).to(torch.uint8)
-    return codes[0::2] | (codes[1::2] << 4), scales
+    scaled, levels = (blocks / divisor[:, None]).view(-1).numpy(), np.array(NF4, dtype=np.float32)
+    # the result of torch.bucketize, several times as fast: its binary search does not use vector instructions
+    codes = np.full(len(scaled), len(NF4) - 1, dtype=np.uint8)
+    for middle in (levels[1:] + levels[:-1]) / 2:
+        codes -= (scaled <= middle).view(np.uint8)
+    return torch.from_numpy(codes[0::2] | (codes[1::2] << 4)), scales
 
 
 @functools.cache

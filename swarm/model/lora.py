@@ -33,14 +33,17 @@ from swarm.model.adapters import token_rows
 from swarm.model.adapters.experts import LoraStack, adapt_experts, fused_names, restore_experts
 from swarm.model.adapters.linear import FrozenLayer, is_linear
 from swarm.model.adapters.linear import LoraLinear as LoraLinear
+from swarm.model.base.tables import compact_weights, keep_large_tables_compact
 from swarm.model.fragments import find_blocks
 from swarm.model.weight_init import module_seed
 
 TRAINED_NAMES = ("lora_a", "lora_b", token_rows.PARAMETER)
+HASHED_VALUES = 2**20
+"""values that are copied from a device and converted at a time"""
 
 
 def adapt(model: PreTrainedModel, lora: LoraConfig, seed: int) -> None:
-    """Freeze `model` and add adapters, in place. It can be the model of a stage, and on the meta device.
+    """Freeze `model` and add adapters, in place. It can be the model of a stage, in 16 bits, and on the meta device.
 
     Raises ConfigError if a model with all its blocks has no layer with the name of a target, or no row of a token.
     """
@@ -56,10 +59,14 @@ def adapt(model: PreTrainedModel, lora: LoraConfig, seed: int) -> None:
             adapt_experts(module, lora)
     if lora.tokens:
         _add_token_rows(model, lora.tokens)
+    if lora.base != "fp32":
+        keep_large_tables_compact(model)
+    compact = compact_weights(model)
     for parameter in _frozen_parameters(model):
         parameter.requires_grad_(False)
-        if lora.base != "fp32" and parameter.is_floating_point():
-            parameter.data = parameter.data.to(torch.bfloat16).to(parameter.dtype)
+        if parameter.is_floating_point():
+            rounded = parameter.data if lora.base == "fp32" else parameter.data.to(torch.bfloat16)
+            parameter.data = rounded if parameter in compact else rounded.float()
     draw_adapters(model, seed)
 
 
@@ -112,20 +119,28 @@ def largest_matrix(model: nn.Module) -> int:
 
 
 def cast_frozen_parameters(model: nn.Module, dtype: torch.dtype) -> None:
-    """Convert the frozen parameters beside the matrices to the type that this peer computes with."""
-    for parameter in _frozen_parameters(model):
-        if parameter.is_floating_point():
-            parameter.data = parameter.data.to(dtype)
+    """Convert the frozen parameters, except compact tables, to the type that this peer computes with. A head that
+    shares the memory of the embedding continues to do so."""
+    compact, converted = compact_weights(model), dict[int, torch.Tensor]()
+    floats = [one for one in _frozen_parameters(model) if one.is_floating_point() and one not in compact]
+    for parameter, address in [(one, one.data_ptr() or id(one)) for one in floats]:
+        if address not in converted:
+            converted[address] = parameter.data.to(dtype)
+        parameter.data = converted[address]
 
 
 def base_digest(held: Iterable[tuple[str, torch.Tensor]]) -> str:
-    """32 hex digits that name these frozen tensors of a fragment (name, tensor on the CPU, before
-    `cast_frozen_parameters`)."""
+    """32 hex digits that name the frozen tensors of a fragment, given as (name, tensor on any device).
+
+    Floating-point tensors other than the matrices are hashed as fp32, whatever type a peer stores them in.
+    """
     digest = hashlib.sha256()
     for name, tensor in sorted(held, key=lambda named: named[0]):
-        kind = str(tensor.dtype).removeprefix("torch.")
-        digest.update(f"{name} {kind} {tuple(tensor.shape)}\0".encode())
-        digest.update(tensor.detach().contiguous().view(-1).view(torch.uint8).numpy().data)
+        dtype = torch.float32 if tensor.is_floating_point() and not is_frozen_matrix_name(name) else tensor.dtype
+        digest.update(f"{name} {str(dtype).removeprefix('torch.')} {tuple(tensor.shape)}\0".encode())
+        flat = tensor.detach().contiguous().view(-1)
+        for start in range(0, len(flat), HASHED_VALUES):
+            digest.update(flat[start:start + HASHED_VALUES].cpu().to(dtype).view(torch.uint8).numpy().data)
     return digest.hexdigest()[:32]
 
 

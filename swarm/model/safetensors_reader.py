@@ -4,7 +4,7 @@ A checkpoint is in safetensors and Hugging Face layout: one file, or several wit
 Names in the files can differ from those in the model (GPT-NeoX calls the head `embed_out`), and some families store a
 tensor in several parts (one for each expert). Both are converted with the library's own mapping, as its loader does.
 From the hub only the files with needed tensors are downloaded, and of large ones only these tensors
-(`hub_tensors.py`). All values become fp32.
+(`hub_tensors.py`). Values become fp32, except those of a frozen base.
 """
 
 from __future__ import annotations
@@ -131,9 +131,10 @@ class _Part(NamedTuple):
 
 def read_tensors(
     checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, names: Collection[str], *,
-    tied: tuple[str, str] | None = None
+    tied: tuple[str, str] | None = None, keep_dtype: bool = False,
 ) -> dict[str, torch.Tensor]:
-    """The values of these tensors of a model by name, in fp32 (integers keep their type).
+    """The values of these tensors of a model by name, in fp32 (integers keep their type). With `keep_dtype`, parameters
+    that are stored in 16 bits stay so.
 
     `whole`: the skeleton of the whole model. `tied`: see `Skeleton`; if one of the two is missing, the other is read
     for it. Tensors that the library does not store, or that it allows to be missing, are left out. Raises ConfigError
@@ -155,7 +156,8 @@ def read_tensors(
                 part = part_of[at]
                 for file in {checkpoint.file_of[key] for key, _ in part.keys} - files.keys():
                     files[file] = checkpoint.open(file, stack)
-                values = _values(part, at, files, checkpoint, whole)
+                is_kept = keep_dtype and part.converter is None and isinstance(stored[name], torch.nn.Parameter)
+                values = _values(part, at, files, checkpoint, whole, keep_dtype=is_kept)
                 found |= {key: tensor for key, tensor in values.items() if key in names and key != at}
                 if at in values and values[at].shape == stored[name].shape:
                     found[name] = values[at]
@@ -188,11 +190,12 @@ def read_stored(checkpoint: SafetensorsCheckpoint, key: str, rows: slice | None 
 
 
 def _values(
-    part: _Part, name: str, files: dict[str, Any], checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel
+    part: _Part, name: str, files: dict[str, Any], checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, *,
+    keep_dtype: bool,
 ) -> dict[str, torch.Tensor]:
     def fetch(key: str) -> torch.Tensor:
         tensor: torch.Tensor = files[checkpoint.file_of[key]].get_tensor(key)
-        return tensor.float() if tensor.is_floating_point() else tensor
+        return tensor.float() if tensor.is_floating_point() and not (keep_dtype and tensor.itemsize == 2) else tensor
 
     try:
         if part.converter is None:

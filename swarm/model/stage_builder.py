@@ -34,6 +34,7 @@ from swarm.model.skeleton import (
     skeleton_from_config,
 )
 from swarm.model.stage import Stage
+from swarm.model.support.extras import persistent_buffers
 from swarm.model.weight_init import init_weights
 
 
@@ -42,18 +43,29 @@ def build_stage(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | 
 
     Weights and errors are those of `build_model`. Raises ConfigError also if there are no such blocks, and for the few
     families whose parts cannot be built alone. Needs memory for the tensors of the stage and their conversion; the last
-    stage of a model with a tied head also needs the embedding for a moment. A frozen base (`lora.py`) is built block by
-    block, so that there is never more than one in fp32.
+    stage of a model with a tied head also needs the embedding for a moment. A frozen base (`lora.py`) is made from the
+    weights in the type that they are stored in; `train/holding/base_loader.py` builds a large one in portions.
     """
-    if run.model.lora is None:
-        return _build(run, blocks, weights_from=weights_from)
-    values: dict[str, torch.Tensor] = {}
-    first, end = blocks
-    for block in range(first, max(end, first + 1)):
-        part = _build(run, (block, block + 1), weights_from=weights_from)
-        adapt(part.model, run.model.lora, run.seed)
-        values |= dict(named_tensors(part.model))
-    return join_stages(run, blocks, values)
+    source = weights_from or run.model.source
+    config = architecture(run)
+    if source is not None and is_folder(source):
+        match_folder(source, config)
+    whole = skeleton_from_config(config)
+    held = {name for name, _ in named_tensors(Stage(copy.deepcopy(whole.model), *blocks).model)}
+    if source is None:
+        _draw(whole, held, run.seed)
+    else:
+        checkpoint = SafetensorsCheckpoint(source, revision=None if weights_from else run.model.revision)
+        is_frozen = run.model.lora is not None
+        set_tensors(whole.model, read_tensors(checkpoint, whole.model, held, tied=whole.tied, keep_dtype=is_frozen))
+        _complete(whole, held, run.seed)
+    stage = Stage(whole.model, *blocks)
+    if run.model.lora is not None:
+        adapt(stage.model, run.model.lora, run.seed)
+    if getattr(config, "is_decoder", None) is False:
+        check_causal(stage, stage.model, _hidden_size(whole) if not stage.is_first else None)
+    stage.train()
+    return stage
 
 
 def build_stage_on_base(run: RunConfig, blocks: tuple[int, int], base: Mapping[str, torch.Tensor]) -> Stage:
@@ -70,25 +82,14 @@ def build_stage_on_base(run: RunConfig, blocks: tuple[int, int], base: Mapping[s
     return stage
 
 
-def _build(run: RunConfig, blocks: tuple[int, int], *, weights_from: str | None) -> Stage:
-    """`build_stage` without adapters."""
-    source = weights_from or run.model.source
-    config = architecture(run)
-    if source is not None and is_folder(source):
-        match_folder(source, config)
-    whole = skeleton_from_config(config)
-    held = {name for name, _ in named_tensors(Stage(copy.deepcopy(whole.model), *blocks).model)}
-    if source is None:
-        _draw(whole, held, run.seed)
-    else:
+def read_buffers(run: RunConfig, stage: Stage, *, weights_from: str | None = None) -> None:
+    """Set the persistent buffers of a stage from the run's checkpoint, if it has one. Errors are those of
+    `build_stage`."""
+    source, buffers = weights_from or run.model.source, persistent_buffers(stage.model)
+    if source is not None and buffers:
         checkpoint = SafetensorsCheckpoint(source, revision=None if weights_from else run.model.revision)
-        set_tensors(whole.model, read_tensors(checkpoint, whole.model, held, tied=whole.tied))
-        _complete(whole, held, run.seed)
-    stage = Stage(whole.model, *blocks)
-    if getattr(config, "is_decoder", None) is False:
-        check_causal(stage, stage.model, _hidden_size(whole) if not stage.is_first else None)
-    stage.train()
-    return stage
+        for name, values in read_tensors(checkpoint, skeleton_from_config(architecture(run)).model, buffers).items():
+            buffers[name].copy_(values)
 
 
 def join_stages(run: RunConfig, blocks: tuple[int, int], values: Mapping[str, torch.Tensor]) -> Stage:

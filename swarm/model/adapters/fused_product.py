@@ -36,7 +36,7 @@ class _Product(torch.autograd.Function):
         low = inputs @ a.T
         ctx.save_for_backward(inputs, low, a, b)
         ctx.matrix, ctx.scale = matrix, scale
-        return frozen_matrix.linear(inputs, matrix, bias).addmm_(low, b.T, alpha=scale)
+        return frozen_matrix.product(inputs, matrix, bias).addmm_(low, b.T, alpha=scale)
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
@@ -44,5 +44,5 @@ class _Product(torch.autograd.Function):
         of_low, of_inputs = (gradient @ b).mul_(ctx.scale), None
         of_b = (gradient.T @ low).mul_(ctx.scale)
         if ctx.needs_input_grad[0]:
-            of_inputs = (gradient @ frozen_matrix.values_of(ctx.matrix, gradient.dtype)).addmm_(of_low, a)
+            of_inputs = frozen_matrix.input_gradient(gradient, ctx.matrix).addmm_(of_low, a)
         return of_inputs, of_low.T @ inputs, of_b, None, None, None

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.segment_attention import Segments
 from swarm.model.compute.token_tree import TokenTree, build_token_tree
 from swarm.model.compute.tree_attention import tree_mask
@@ -57,7 +58,7 @@ def _hidden_states(model: Any, trees: list[TokenTree], length: int) -> torch.Ten
     ids, depths, ends = on_device([[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")])
     inputs = {}
     if not all(tree.is_chain for tree in trees):
-        inputs = {"attention_mask": tree_mask(padded, ends, model.dtype), "position_ids": depths}
+        inputs = {"attention_mask": tree_mask(padded, ends, activation_dtype(model)), "position_ids": depths}
     nodes = [row * length + node for row, tree in enumerate(trees) for node in tree.nodes]
     block = model.get_submodule(find_blocks(model)[0])[-1]
     # a block that is recomputed would run again in the backward pass, without the hooks

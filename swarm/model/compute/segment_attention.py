@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 import torch
 
+from swarm.model.base.tables import activation_dtype
 from swarm.model.compute.packed_mask import with_texts
 
 IGNORED = -100
@@ -61,7 +62,7 @@ def model_inputs(model: Any, segments: Segments | None) -> dict[str, Any]:
     """`attention_inputs` for a whole Hugging Face model, to pass with its token ids."""
     if are_causal(segments):
         return {}
-    found = attention_inputs(segments, dtype=model.dtype, device=model.device)
+    found = attention_inputs(segments, dtype=activation_dtype(model), device=model.device)
     if not takes_positions(model):
         del found["position_ids"]
     return found

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import torch
 
@@ -15,15 +14,18 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.model.architecture import architecture
 from swarm.model.compute import split_bf16
-from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
-from swarm.model.lora import base_digest, frozen_tensors
+from swarm.model.fragments import FragmentSpec, fragments_of
 from swarm.model.model_builder import CausalModel, build_model
-from swarm.model.received_base import build_received_stage, is_received
+from swarm.model.received_base import is_received
 from swarm.model.segment_support import check_objectives
 from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage
 from swarm.model.support.extras import restore_buffers
+from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.base_loader import BaseLoader
+
+CPU = torch.device("cpu")
 
 
 @dataclass
@@ -45,61 +47,41 @@ class HeldModel:
 
 
 def build_held_model(
-    run: RunConfig, *, part: tuple[int, int] | None = None, weights_from: str | None = None
+    run: RunConfig, *, part: tuple[int, int] | None = None, weights_from: str | None = None,
+    device: torch.device = CPU, cache: BaseCache | None = None,
 ) -> HeldModel:
     """Build the fragments [first, end) of `part`, or the whole model without it.
 
-    `weights_from`: folder with the initial weights. Raises ConfigError where the run has no such fragments, or where
-    this computer has another frozen base model than the run."""
-    lora = run.model.lora is not None
-    part = part or (0, run.fragments)
-    received, weights_from = (weights_from, None) if is_received(weights_from) else (None, weights_from)
-    if part == (0, run.fragments) and not lora:
-        model = build_model(run, weights_from=weights_from)
+    `weights_from`: folder with the initial weights. A frozen base is loaded straight to `device`, and through `cache`
+    if there is one; trained weights are on the CPU until the caller moves the model. Raises ConfigError if the run has
+    no such fragments, or if this computer has another frozen base model than the run."""
+    part, digests = part or (0, run.fragments), dict[int, str]()
+    folder = None if is_received(weights_from) else weights_from
+    if part == (0, run.fragments) and run.model.lora is None:
+        model = build_model(run, weights_from=folder)
         fragments = held = fragments_of(run, model)
         stage = Stage(model, 0, fragments[-1].blocks[1])
     else:
-        fragments = fragments_of(run, build_skeleton(run))
+        skeleton = build_skeleton(run)
+        fragments = fragments_of(run, skeleton)
         held = fragments[slice(*part)]
         if not held or part[1] > run.fragments:
             raise ConfigError(
                 f"there are no fragments {part[0]}:{part[1]}", why=f"the run has {run.fragments}, counted from 0",
                 do=f"choose from 0:{run.fragments}",
             )
-        if lora and received is not None:
-            stage = build_received_stage(run, held, Path(received))
+        if run.model.lora is None:
+            stage = build_stage(run, (held[0].blocks[0], held[-1].blocks[1]), weights_from=folder)
         else:
-            stage = build_stage(run, (held[0].blocks[0], held[-1].blocks[1]), weights_from=weights_from)
-    if weights_from is None:
-        restore_buffers(stage.model, run, received)
+            loader = BaseLoader(run, skeleton, weights_from=weights_from, device=device, cache=cache)
+            stage, digests = loader.load(held), loader.digests
+    if folder is None:
+        restore_buffers(stage.model, run, weights_from)
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held}
     parameters = dict(stage.held())
     num_buffers = outer_step.num_buffers(run)
     states = {i: initial_state(i, layout.flatten(parameters), num_buffers) for i, layout in layouts.items()}
-    digests = _base_digests(stage, held) if lora else {}
-    _check_base(run, digests)
     return HeldModel(stage.model, stage, fragments, held, layouts, states, digests)
-
-
-def _base_digests(stage: Stage, held: Iterable[FragmentSpec]) -> dict[int, str]:
-    block_of = block_of_each(stage.model)
-    tensors = list(frozen_tensors(stage.model))
-    return {
-        fragment.index: base_digest(
-            (name, tensor) for name, tensor in tensors if fragment.blocks[0] <= block_of[name] < fragment.blocks[1]
-        ) for fragment in held
-    }
-
-
-def _check_base(run: RunConfig, digests: Mapping[int, str]) -> None:
-    for index, digest in digests.items():
-        if run.base_digests and run.base_digests[index] != digest:
-            raise ConfigError(
-                f"the frozen base of fragment {index} is not the one that this run's adapters are for",
-                why=f"its digest is {digest}, the run's {run.base_digests[index]}",
-                do="give the folder of the model that the run was made from (--base DIR), or get it from peers that "
-                "hold this fragment (--base swarm)",
-            )
 
 
 def load_states(held: HeldModel, states: Iterable[GlobalState]) -> None:

@@ -18,7 +18,6 @@ from typing import Annotated, Any
 
 import torch
 from pydantic import Field
-from safetensors.torch import save
 
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
@@ -33,9 +32,12 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, parse
+from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.base_reader import BaseReader
 from swarm.train.holding.extras_sharing import fetch_extras, lacks_extras
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel
+from swarm.train.storage.state_file import write_tensors
 from swarm.units import format_bytes, is_path
 
 SHARED_CHUNK_BYTES, CHUNKS_AT_ONCE, SHARED_CHUNK_S = 2**18, 4, 30.0
@@ -72,9 +74,13 @@ def shares_tokenizer(run: RunConfig) -> bool:
 class ModelSender:
     """Answers newcomers, on the network's event loop."""
 
-    def __init__(self, run: RunConfig, endpoint: Endpoint, tensors: HeldTensors, *, base: str | None) -> None:
+    def __init__(
+        self, run: RunConfig, endpoint: Endpoint, tensors: HeldTensors, *, base: str | None,
+        cache: BaseCache | None = None,
+    ) -> None:
         """`base`: the folder where this machine has the run's model."""
-        self._run, self._endpoint, self._tensors = run, endpoint, tensors
+        self._run, self._endpoint, self._tensors, self._base, self._cache = run, endpoint, tensors, base, cache
+        self._reader = BaseReader(self._file_of)
         self._layouts = base_layouts(run) if shares_base(run) else []
         folder = tokenizer_folder(run, base) if shares_tokenizer(run) else None
         self._files = {} if folder is None else read_tokenizer_files(str(folder))
@@ -88,8 +94,14 @@ class ModelSender:
         if tensor is None or asked.start >= tensor.numel():
             raise PeerRefused("that part of the base is not here")
         dtype = wire_dtype(self._run, tensor)
-        values = tensor.detach().reshape(-1)[asked.start:asked.start + SHARED_CHUNK_BYTES // dtype.itemsize]
-        return {}, await asyncio.to_thread(lambda: values.to("cpu", dtype).view(torch.uint8).numpy().tobytes())
+        span = slice(asked.start, asked.start + SHARED_CHUNK_BYTES // dtype.itemsize)
+        return {}, await self._reader.read(asked.fragment, asked.name, tensor, span, dtype)
+
+    def _file_of(self, fragment: int) -> Path | None:
+        if self._base is not None and (received := base_file(Path(self._base), fragment)).is_file():
+            return received
+        cached = None if self._cache is None else self._cache.find(digest=self._run.base_digests[fragment])
+        return None if cached is None else cached[0]
 
     async def _on_tokenizer(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = self._admit(link, header)
@@ -106,7 +118,7 @@ class ModelSender:
 
 class ModelReceiver:
     """Fills a folder with what this machine lacks, on the network's event loop. Where no peer sends it, `say` gets the
-    reasons, and whoever needs it later tries the run's own source."""
+    reasons, and the code that needs it later tries the run's own source."""
 
     def __init__(self, run: RunConfig, network: Network, folder: Path, *, say: Callable[[str], None]) -> None:
         self._run, self._network, self._folder, self._say = run, network, folder, say
@@ -157,10 +169,9 @@ class ModelReceiver:
                 chunk.view(torch.uint8).numpy().data[:] = body
 
         def keep() -> None:
-            digest = base_digest((name, tensor.to(layout[name].dtype)) for name, tensor in tensors.items())
-            if digest != self._run.base_digests[index]:
+            if base_digest(tensors.items()) != self._run.base_digests[index]:
                 raise BadMessage("what it sent does not match the run's digest")
-            atomic_write(base_file(self._folder, index), save(tensors))
+            write_tensors(base_file(self._folder, index), tensors, {})
 
         try:
             await asyncio.gather(*(fill() for _ in range(CHUNKS_AT_ONCE)))

@@ -1,0 +1,36 @@
+"""bitsandbytes' kernel for decoding NF4, which moves 2.5 bytes per weight where plain torch moves 14.5.
+
+bitsandbytes keeps the first code of a byte in the high four bits, and a run keeps it in the low ones. The codes are
+hashed, cached and sent to peers as they are, so the kernel gets them unchanged and returns each pair of neighbouring
+columns swapped. A product is the same if the columns of its other operand are swapped too.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from typing import Any
+
+import torch
+
+
+def decode_swapped(
+    codes: torch.Tensor, scales: torch.Tensor, shape: tuple[int, int], *, block: int, dtype: torch.dtype
+) -> torch.Tensor:
+    """`swap_pairs` of an NF4 matrix with an even number of columns. `block`: weights that share a scale.
+
+    Raises ImportError without bitsandbytes, and whatever it raises on a device that it does not support."""
+    library = _library()
+    state = library.QuantState(scales.float(), shape=torch.Size(shape), blocksize=block, quant_type="nf4", dtype=dtype)
+    values: torch.Tensor = library.dequantize_4bit(codes[:shape[0] * shape[1] // 2, None], state)
+    return values
+
+
+def swap_pairs(values: torch.Tensor) -> torch.Tensor:
+    """Swap entries 0 and 1, 2 and 3, ... of the last dimension."""
+    return values.reshape(*values.shape[:-1], values.shape[-1] // 2, 2).flip(-1).flatten(-2)
+
+
+@functools.cache
+def _library() -> Any:
+    return importlib.import_module("bitsandbytes.functional")

@@ -1,0 +1,101 @@
+"""The embedding and the head of a frozen base, whose values are rounded to bfloat16 unless the base is fp32.
+
+Small tables are stored in the type that the peer computes with. Large ones always stay in bfloat16, and only the rows
+in use are converted: the two tables of Llama-3-8B would take 4.2 GB in fp32, more than all of its NF4 matrices. They
+remain parameters of their own modules, so names, fragments and digests do not depend on this.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from swarm.model import frozen_matrix
+from swarm.model.compute.split_bf16 import value_ranges
+from swarm.model.fragments import find_blocks
+
+COMPACT_TABLE_VALUES = 2**25
+"""a smaller table would save less than 67 MB, and is not worth a conversion in each step"""
+COMPACT_FAMILIES = frozenset({
+    "bloom", "cohere", "cohere2", "falcon", "gemma", "gemma2", "gemma3_text", "glm", "glm4", "gpt2", "gpt_neox", "gptj",
+    "granite", "llama", "ministral", "mistral", "mixtral", "olmo", "olmo2", "olmo3", "opt", "phi", "phi3", "qwen2",
+    "qwen2_moe", "qwen3", "qwen3_moe", "smollm3", "stablelm", "starcoder2",
+})
+"""families for which the tests show that their code does not depend on the type of the tables"""
+
+
+def keep_large_tables_compact(model: Any) -> None:
+    """Let the large tables of a model or stage compute in any type with weights that are stored in bfloat16."""
+    if model.config.model_type not in COMPACT_FAMILIES:
+        return
+    for table in (model.get_input_embeddings(), model.get_output_embeddings()):
+        if isinstance(table, (nn.Embedding, nn.Linear)) and table.weight.numel() >= COMPACT_TABLE_VALUES:
+            if isinstance(table, nn.Embedding):
+                vars(table)["first_block"] = model.get_submodule(find_blocks(model)[0])[0]  # not as a submodule
+            table.__class__ = _compact_class(type(table))
+
+
+def compact_weights(model: Any) -> set[torch.Tensor]:
+    """The weights of the tables that stay in bfloat16."""
+    return {module.weight for module in model.modules() if isinstance(module, (_CompactEmbedding, _CompactHead))}
+
+
+def activation_dtype(model: Any) -> torch.dtype:
+    """The type of a model's hidden states. `model.dtype` is that of the embedding, which may be a compact table."""
+    embedding = model.get_input_embeddings()
+    dtype: torch.dtype = embedding.output_dtype() if isinstance(embedding, _CompactEmbedding) else model.dtype
+    return dtype
+
+
+def table_names(model: Any) -> tuple[str, str] | None:
+    """The names of the weights of the embedding and the head of a whole model; None if it has no head."""
+    names = {module: name for name, module in model.named_modules()}
+    head = model.get_output_embeddings()
+    return None if head is None else (f"{names[model.get_input_embeddings()]}.weight", f"{names[head]}.weight")
+
+
+def have_equal_values(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """`torch.equal` for tensors that may be on different devices, without a second copy of either."""
+    if (one.shape, one.dtype) != (other.shape, other.dtype):
+        return False
+    one, other = one.detach().reshape(-1), other.detach().reshape(-1)
+    return all(torch.equal(one[start:end], other[start:end].to(one.device)) for start, end in value_ranges(one))
+
+
+@functools.cache
+def _compact_class(kind: type) -> type:
+    """A subclass, as in `torch.nn.utils.parametrize`, since a family may have its own kind of embedding."""
+    return type(kind.__name__, (_CompactHead if issubclass(kind, nn.Linear) else _CompactEmbedding, kind), {})
+
+
+class _CompactHead(nn.Module):
+    weight: torch.Tensor
+
+    def forward(self: Any, hidden: torch.Tensor) -> Any:
+        if self.weight.requires_grad:  # a copy with merged adapters is an ordinary model again
+            return super().forward(hidden)
+        return frozen_matrix.linear(hidden, frozen_matrix.plain_matrix(self.weight), self.bias)
+
+
+class _CompactEmbedding(nn.Module):
+    weight: torch.Tensor
+    first_block: nn.Module
+
+    def forward(self: Any, ids: torch.Tensor) -> Any:
+        """The family's own forward, which may scale its result, on a table of the converted rows of `ids`."""
+        dtype = self.output_dtype()
+        if self.weight.dtype == dtype:
+            return super().forward(ids)
+        rows, small = functional.embedding(ids.flatten(), self.weight).to(dtype), copy.copy(self)
+        vars(small).update(_parameters={"weight": rows}, padding_idx=None)
+        return small.forward(torch.arange(len(rows), device=ids.device).view(ids.shape))
+
+    def output_dtype(self) -> torch.dtype:
+        """That of the first block's norms, since its adapters may be more precise."""
+        floats = [parameter for parameter in self.first_block.parameters() if parameter.is_floating_point()]
+        return next((parameter for parameter in floats if not parameter.requires_grad), floats[0]).dtype

@@ -1,0 +1,169 @@
+"""Builds a stage of a run with adapters without ever having its frozen base in main memory as a whole.
+
+Each fragment comes from the first of these that has it: what peers have sent, the cache of the home folder, or the
+run's source. Files are read a tensor at a time, and a source is read and quantised a few blocks at a time. Each part
+goes to the device before the next one is read. Every fragment is checked against its digest.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import torch
+from safetensors import SafetensorError, safe_open
+
+from swarm.config import RunConfig
+from swarm.errors import ConfigError, StateError, one_line
+from swarm.host.device import is_single_threaded
+from swarm.model.base.tables import have_equal_values, table_names
+from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
+from swarm.model.lora import base_digest, frozen_tensors
+from swarm.model.model_builder import CausalModel
+from swarm.model.received_base import base_file, is_received, wire_dtype
+from swarm.model.skeleton import named_tensors
+from swarm.model.stage import Stage
+from swarm.model.stage_builder import build_stage, build_stage_on_base, join_stages, read_buffers
+from swarm.train.holding.base_cache import BaseCache, source_key
+
+SOURCE_VALUES_AT_ONCE = 2**27
+"""weights that are read from the source together, unless one block has more"""
+MIN_CACHED_WEIGHTS = 2**24
+"""a smaller model is quantised within a fraction of a second"""
+
+Tensors = dict[str, torch.Tensor]
+
+
+class BaseLoader:
+    """Loads consecutive fragments once."""
+
+    def __init__(
+        self, run: RunConfig, skeleton: CausalModel, *, weights_from: str | None, device: torch.device,
+        cache: BaseCache | None,
+    ) -> None:
+        """`weights_from`: the folder of the model, or that of what peers have sent."""
+        assert run.model.lora is not None
+        self._run, self._device = run, device
+        self._received = Path(weights_from) if weights_from is not None and is_received(weights_from) else None
+        self._folder = weights_from if self._received is None else None
+        self._frozen, self._block_of = dict(frozen_tensors(skeleton)), block_of_each(skeleton)
+        self._counts, self._tables = frozen_counts(skeleton), table_names(skeleton)
+        self._embedding: torch.Tensor | None = None
+        self._cache = cache
+        is_slow = run.model.lora.base == "nf4" and sum(self._counts.values()) >= MIN_CACHED_WEIGHTS
+        # only the training thread may use Apple's GPU, so newcomers get the base from a file (base_reader.py)
+        self._stores = is_slow or (is_single_threaded(device) and run.model.source is None)
+        self.digests: dict[int, str] = {}
+        """of the fragments that are loaded"""
+
+    def load(self, fragments: Sequence[FragmentSpec]) -> Stage:
+        """Their stage, with the frozen tensors on the device and the adapters on the CPU.
+
+        Raises ConfigError for another base than the run's, StateError for a damaged file from peers, and the errors of
+        `build_stage`."""
+        values: Tensors = {}
+        stored = ((fragment, self._read_stored(fragment)) for fragment in fragments)
+        for is_stored, group in itertools.groupby(stored, key=lambda pair: bool(pair[1])):
+            if is_stored:  # one stage for all of them, since a skeleton takes longer than reading a fragment
+                specs, bases = zip(*group, strict=True)
+                base = {name: tensor for one in bases for name, tensor in one.items()}
+                stage = build_stage_on_base(self._run, _blocks(specs), base)
+                read_buffers(self._run, stage, weights_from=self._folder)
+                values |= dict(named_tensors(stage.model))
+            else:
+                for fragment, _ in group:
+                    values |= self._read_source(fragment)
+        return join_stages(self._run, _blocks(fragments), values)
+
+    def _read_stored(self, fragment: FragmentSpec) -> Tensors:
+        """The fragment's frozen tensors from a file in the home folder; empty if there is none."""
+        if self._received is not None and (file := base_file(self._received, fragment.index)).is_file():
+            try:
+                tensors = self._read_file(file, fragment)
+            except (OSError, SafetensorError) as error:
+                do = "delete it: it is fetched again"
+                raise StateError(f"cannot read {file}", why=one_line(error), do=do) from None
+            self._accept(fragment, base_digest(tensors.items()))
+            return tensors
+        if self._cache is None or (found := self._find_cached(self._cache, fragment)) is None:
+            return {}
+        file, digest = found
+        try:
+            tensors = self._read_file(file, fragment)
+            if base_digest(tensors.items()) == digest:
+                self._cache.mark_used(file)
+                self._accept(fragment, digest)
+                return tensors
+            self._cache.discard(file, "its digest is wrong")
+        except (OSError, SafetensorError) as error:
+            self._cache.discard(file, one_line(error))
+        if fragment.blocks[0] == 0:
+            self._embedding = None
+        return {}
+
+    def _find_cached(self, cache: BaseCache, fragment: FragmentSpec) -> tuple[Path, str] | None:
+        if self._run.base_digests:
+            return cache.find(digest=self._run.base_digests[fragment.index])
+        key = source_key(self._run, self._folder, self._layout(fragment)) if self._stores else None
+        return None if key is None else cache.find(source=key)
+
+    def _read_file(self, file: Path, fragment: FragmentSpec) -> Tensors:
+        with safe_open(file, framework="pt", backend="pread") as opened:
+            return {name: self._place(name, opened.get_tensor(name)) for name in self._layout(fragment)}
+
+    def _read_source(self, fragment: FragmentSpec) -> Tensors:
+        """All tensors of the fragment's stage."""
+        layout, values = self._layout(fragment), Tensors()
+        key = source_key(self._run, self._folder, layout) if self._cache is not None and self._stores else None
+        for blocks in self._portions(fragment):
+            for name, tensor in named_tensors(build_stage(self._run, blocks, weights_from=self._folder).model):
+                if name in layout:
+                    tensor.data = self._place(name, tensor.data)
+                values[name] = tensor
+        digest = base_digest((name, values[name]) for name in layout)
+        self._accept(fragment, digest)
+        if self._cache is not None and key is not None:
+            compact = {name: values[name].detach().to(wire_dtype(self._run, values[name])) for name in layout}
+            self._cache.store(compact, digest=digest, source=key, keep=self._run.base_digests)
+        return values
+
+    def _portions(self, fragment: FragmentSpec) -> Iterator[tuple[int, int]]:
+        """Ranges of the fragment's blocks that are read together."""
+        start, total = fragment.blocks[0], 0
+        for block in range(*fragment.blocks):
+            count = sum(count for name, count in self._counts.items() if self._block_of[name] == block)
+            if total and total + count > SOURCE_VALUES_AT_ONCE:
+                yield start, block
+                start, total = block, 0
+            total += count
+        yield start, fragment.blocks[1]
+
+    def _place(self, name: str, tensor: torch.Tensor) -> torch.Tensor:
+        """A frozen tensor on the device. A head with the values of the embedding shares its memory."""
+        embedding, head = self._tables or ("", "")
+        tensor = tensor.to(self._frozen[name].dtype)
+        if name == head and self._embedding is not None and have_equal_values(self._embedding, tensor):
+            return self._embedding
+        placed = tensor.to(self._device)
+        if name == embedding:
+            self._embedding = placed
+        return placed
+
+    def _layout(self, fragment: FragmentSpec) -> Tensors:
+        return {name: like for name, like in self._frozen.items() if self._block_of[name] in range(*fragment.blocks)}
+
+    def _accept(self, fragment: FragmentSpec, digest: str) -> None:
+        index, wanted = fragment.index, self._run.base_digests
+        if wanted and wanted[index] != digest:
+            raise ConfigError(
+                f"the frozen base of fragment {index} is not the one that this run's adapters are for",
+                why=f"its digest is {digest}, the run's {wanted[index]}",
+                do="give the folder of the model that the run was made from (--base DIR), or get it from peers that "
+                "hold this fragment (--base swarm)",
+            )
+        self.digests[index] = digest
+
+
+def _blocks(fragments: Sequence[FragmentSpec]) -> tuple[int, int]:
+    return fragments[0].blocks[0], fragments[-1].blocks[1]
