@@ -70,6 +70,8 @@ def run(options: argparse.Namespace) -> int:
 
 def talk(conversation: Conversation, asked: OpenedModel, options: argparse.Namespace) -> None:
     """Answer each line of the input until its end."""
+    from swarm.inference.model_placement import explained_memory_errors
+
     is_person = sys.stdin.isatty()
     if is_person:
         with contextlib.suppress(ImportError):
@@ -84,7 +86,8 @@ def talk(conversation: Conversation, asked: OpenedModel, options: argparse.Names
             _print_stderr(CHAT_HELP)
         elif line:
             try:
-                print_answer(conversation, asked, options, line)
+                with explained_memory_errors("begin a shorter conversation (/new), "):
+                    print_answer(conversation, asked, options, line)
             except SwarmError as error:  # a swarm may answer again later
                 _print_stderr(str(error))
             except KeyboardInterrupt:

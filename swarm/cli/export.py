@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 SAMPLE_TOKENS = 160
 SHARD = "5GB"
+DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -48,6 +49,9 @@ def run(options: argparse.Namespace) -> int:
             "--evaluate is for a whole model", why="adapters answer only together with their base",
             do="leave out --adapter, or evaluate the home folder with swarm evaluate",
         )
+    dtype = getattr(options, "dtype", "auto")  # callers may pass options of their own making
+    if options.adapter and dtype != "auto":
+        raise ConfigError("--dtype is for a whole model", why="adapters are always in fp32", do="leave it out")
     if options.best and options.initial_peers:
         raise ConfigError(
             "--best is for a home folder", why="each peer keeps what did best on its own held-out text",
@@ -64,7 +68,7 @@ def run(options: argparse.Namespace) -> int:
             options.home, run_id=options.run_id, base=options.base, with_base=not options.adapter, say=say,
             which=chosen_checkpoint(options),
         )
-    result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter)
+    result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=dtype)
     if not options.json:
         versions, which = ", ".join(map(str, result["versions"])), " (the best checkpoint)" if found.is_best else ""
         what = f"{result['tokens']:,} tokens{which}, versions {versions}"
@@ -80,16 +84,19 @@ def run(options: argparse.Namespace) -> int:
 
 
 def write(
-    found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, adapter: bool = False
+    found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, adapter: bool = False, dtype: str = "auto"
 ) -> dict[str, Any]:
-    """Write the model with these global weights, or only its adapters, to `out`; returns what it is. Raises ConfigError
-    or HomeError."""
+    """Write the model with these global weights, or only its adapters, to `out`; returns what it is. `dtype`: as for
+    --dtype. Raises ConfigError or HomeError."""
+    import torch
+
     from swarm.inference import run_export
 
     if adapter:
         run_export.export_adapter(found, out)
     else:
-        run_export.export_run(found, out, max_shard_bytes=max_shard_bytes)
+        chosen = None if dtype == "auto" else getattr(torch, DTYPES[dtype])
+        run_export.export_run(found, out, max_shard_bytes=max_shard_bytes, dtype=chosen, say=say)
     return {
         "run_id": found.run.run_id,
         "tokens": found.tokens,
@@ -117,10 +124,13 @@ def evaluate_export(
 
 
 def reload(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
-    """As anybody would load it, without any code of ours."""
+    """Load an export on the CPU with transformers alone, as any user would."""
+    from swarm.inference.model_placement import plain_model
     from swarm.inference.opened_model import load_export
+    from swarm.train.holding.held_model import CPU
 
-    return load_export(folder)
+    model, tokenizer = load_export(folder)
+    return plain_model(model, CPU), tokenizer
 
 
 def evaluate_held_out(
@@ -188,17 +198,21 @@ def make_parser() -> argparse.ArgumentParser:
         help="write only the adapters of a run that trains adapters, for PEFT, vLLM or llama.cpp",
     )
     parser.add_argument(
+        "--dtype", choices=("auto", *DTYPES), default="auto",
+        help="type of the weights; auto: that of the model that the run started from (auto)",
+    )
+    parser.add_argument(
         "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
     )
     parser.add_argument(
         "--max-shard-size", type=size, default=size(SHARD), metavar="SIZE",
-        help=f"the weights are cut into files of at most so much ({SHARD})",
+        help=f"largest size of a file of weights ({SHARD})",
     )
     parser.add_argument(
         "--evaluate", action="store_true",
         help="reload it, show held-out loss and a text sample, and put the loss into the card",
     )
-    parser.add_argument("--prompt", default="The ", metavar="TEXT", help="what the sample goes on from")
+    parser.add_argument("--prompt", default="The ", metavar="TEXT", help="the text that the sample continues")
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
     return parser
 

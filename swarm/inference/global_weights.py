@@ -33,7 +33,8 @@ from swarm.observer import Observer
 from swarm.participant import report, run_choice
 from swarm.participant.contributor_book import read_names
 from swarm.train.holding import held_model
-from swarm.train.holding.held_model import HeldModel
+from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage import checkpoint
 from swarm.train.storage.validation_record import read_validations
@@ -49,8 +50,8 @@ BEST_BY_DEFAULT_FORMAT = 3
 
 @dataclass(frozen=True)
 class GlobalWeights:
-    """All fragments of a run. `held.model` has the initial weights until `load` is called; for a run that was opened
-    without its base it has no weights at all, and only `parameters` can be used."""
+    """All fragments of a run. `held.model` has the initial weights until `load` is called. In a run with adapters it
+    may be a skeleton: the frozen base is then read only where it is needed."""
 
     run: RunConfig
     held: HeldModel
@@ -65,15 +66,22 @@ class GlobalWeights:
     """folder of the frozen base of a run with adapters, if it is not on the hub"""
     is_best: bool = False
     """this is the checkpoint that did best on held-out text"""
+    cache: BaseCache | None = None
+    """of the home folder, read-only"""
 
     def model(self) -> CausalModel:
-        """A plain transformers model with these weights; adapters are merged into the layers that they adapt."""
+        """A plain transformers model in fp32; adapters are merged into the layers that they adapt."""
         return merge_adapters(self.load().model)
 
     @property
     def tokens(self) -> int:
         """Tokens that the swarm has trained, in the fragment with the fewest."""
         return min(state.tokens for state in self.states)
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether `held` has values, and is not only a skeleton."""
+        return bool(self.held.states)
 
     def parameters(self) -> dict[str, torch.Tensor]:
         """The trained tensors by name."""
@@ -82,9 +90,16 @@ class GlobalWeights:
             for name, values in self.held.layouts[state.fragment].views(state.weights)
         }
 
-    def load(self) -> HeldModel:
-        held_model.load_states(self.held, self.states)
-        return self.held
+    def load(self, device: torch.device = CPU) -> HeldModel:
+        """The whole model with these weights on `device`. Raises ConfigError if the frozen base is not the run's."""
+        held = self.held if self.is_loaded else self.initial_part((0, self.run.fragments), device)
+        held_model.load_states(held, self.states)
+        held.model.to(device)  # type: ignore[arg-type]
+        return held
+
+    def initial_part(self, part: tuple[int, int], device: torch.device = CPU) -> HeldModel:
+        """The fragments [first, end) as they were at the start of the run, newly built."""
+        return held_model.build_held_model(self.run, part=part, weights_from=self.base, device=device, cache=self.cache)
 
 
 def from_folder(
@@ -95,7 +110,7 @@ def from_folder(
     (.../checkpoints/000042). `say` gets messages for the user.
 
     `base`: folder of the frozen base of a run with adapters, if it is not the one that the peer used. `with_base`
-    False: the base is not read, since only the adapters are needed. Raises SwarmError."""
+    False: only the adapters are needed, so it is an error if the run has none. Raises SwarmError."""
     folder = path.expanduser().resolve()
     for run_folder in (folder, folder.parent, folder.parent.parent):
         if (run_folder / "run.json").is_file() and not (folder / "runs").is_dir():
@@ -128,7 +143,7 @@ def from_swarm(
     with Observer(initial_peers, run_id=run_id, join_timeout_s=join_timeout_s) as observer:
         observer.ask_everybody()
         base = fetch_model(observer, base, with_base=with_base, say=say)
-        held = held_model.build_held_model(observer.run, weights_from=base) if with_base else _names(observer.run)
+        held = _unloaded(observer.run, base, with_base=with_base)
         states = []
         for index, layout in held.layouts.items():
             say(f"fragment {index + 1} of {len(held.layouts)}")
@@ -179,8 +194,10 @@ def _read_run(path: Path) -> RunConfig:
         raise ConfigError(f"cannot read {path}", why=str(error.strerror or error), do="check the folder") from None
 
 
-def _names(run: RunConfig) -> HeldModel:
-    """The adapters of a run by name and shape. Raises ConfigError if it has none."""
+def _unloaded(run: RunConfig, base: str | None, *, with_base: bool) -> HeldModel:
+    """The initial model of a run that trains all weights, or the skeleton of one with adapters."""
+    if run.model.lora is None and with_base:
+        return held_model.build_held_model(run, weights_from=base)
     if run.model.lora is None:
         raise ConfigError(
             f"{run.run_id} has no adapters", why="it trains all weights of its model", do="export the whole model"
@@ -196,7 +213,7 @@ def _saved(
 ) -> GlobalWeights:
     run_choice.check_has_base(run, base)
     base = base or run_choice.resolve_base_folder(run, run_folder, None)
-    held = held_model.build_held_model(run, weights_from=base) if with_base else _names(run)
+    held = _unloaded(run, base, with_base=with_base)
     numels = {index: layout.numel for index, layout in held.layouts.items()}
     num_buffers = outer_step.num_buffers(run)
     newest_in = partial(
@@ -242,4 +259,5 @@ def _saved(
     return GlobalWeights(
         run, held, saved.states, journal_names(run_folder / JOURNAL_FILE), read_names(run_folder),
         run_choice.noted_files(run, run_folder) or LocalFiles(), base, is_best,
+        BaseCache(run_folder.parent.parent, writable=False, say=say),
     )

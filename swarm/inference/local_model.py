@@ -16,10 +16,14 @@ import torch
 from transformers import PreTrainedModel
 
 from swarm.data.base.batch import Batch
+from swarm.host.device import is_out_of_memory
+from swarm.model.chunked_loss import LARGE_VOCABULARY
 from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.loss import held_out_loss, mean_loss
+from swarm.model.support.unpacking import unpack_when_needed
 
-SEQUENCES_AT_ONCE = 8
+SEQUENCES_AT_ONCE, LOGITS_AT_ONCE = 8, 2**26
+"""limits for one forward pass; the logits take 270 MB in fp32, and their loss as much again"""
 
 
 class LocalModel:
@@ -27,20 +31,36 @@ class LocalModel:
 
     def __init__(self, model: PreTrainedModel) -> None:
         self._model: Any = model.train(False)
+        unpack_when_needed(model)
+        text_config: Any = model.config.get_text_config()
+        if getattr(text_config, "output_router_logits", False):  # its balancing loss cannot handle packed rows
+            text_config.output_router_logits = False
         self._asked: list[int] = []
         self._prefix = 0
         self._cache: Any = None
         # transformers 5.23 has renamed it, and warns at each call with the old name
-        is_renamed = "cache" in inspect.signature(self._model.forward).parameters
-        self._cache_name = "cache" if is_renamed else "past_key_values"
+        accepted = inspect.signature(self._model.forward).parameters
+        self._cache_name = "cache" if "cache" in accepted else "past_key_values"
+        self._vocabulary = text_config.vocab_size
+        # a long prompt would otherwise get logits at every position
+        self._skips_logits = "logits_to_keep" in accepted and self._vocabulary >= LARGE_VOCABULARY
 
     def loss(
         self, batch: Batch, *, on_progress: Callable[[int, int], None] = lambda done, total: None
     ) -> tuple[float, int]:
-        parts, done = [], 0
-        for part in batch.split(SEQUENCES_AT_ONCE):
-            parts.append((held_out_loss(self._model, part), part.num_targets))
-            done += len(part)
+        """If the GPU runs out of memory, it continues with fewer sequences at once."""
+        at_once = max(1, min(SEQUENCES_AT_ONCE, LOGITS_AT_ONCE // (batch.tokens.shape[1] * self._vocabulary)))
+        waiting, parts, done = list(batch.split(at_once)), [], 0
+        while waiting:
+            try:
+                parts.append((held_out_loss(self._model, waiting[0]), waiting[0].num_targets))
+            except RuntimeError as error:
+                if not is_out_of_memory(error) or len(waiting[0]) == 1:
+                    raise
+                at_once = len(waiting[0]) // 2
+                waiting = [smaller for part in waiting for smaller in part.split(at_once)]
+                continue
+            done += len(waiting.pop(0))
             on_progress(done, len(batch))
         return mean_loss(parts), batch.num_targets
 
@@ -54,6 +74,8 @@ class LocalModel:
         how: dict[str, Any] = {self._cache_name: self._cache} if goes_on else {}
         if prefix and not goes_on:
             how |= model_inputs(self._model, [[(prefix, len(ids))]])
+        if self._skips_logits:
+            how["logits_to_keep"] = 1
         self._cache = None  # the call changes it, so it is useless if the call is interrupted
         found = self._model(input_ids=inputs, use_cache=True, **how)
         self._asked, self._prefix, self._cache = ids, prefix, getattr(found, self._cache_name, None)

@@ -6,10 +6,10 @@ import contextlib
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, ModelConfig, RunConfig, run_from_json
@@ -21,6 +21,13 @@ from swarm.inference import global_weights
 from swarm.inference.generation import InferenceModel, PromptFormat
 from swarm.inference.global_weights import GlobalWeights, Which
 from swarm.inference.local_model import LocalModel
+from swarm.inference.model_placement import (
+    ModelBuilder,
+    checkpoint_model,
+    explained_memory_errors,
+    place_model,
+    plain_model,
+)
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
 from swarm.model.architecture import architecture, hub_error, max_positions
@@ -31,6 +38,8 @@ from swarm.observer import Observer
 SEQUENCE_LENGTH_DEFAULT = 1024
 """for a model whose config has no number of positions"""
 LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError)
+
+Placer = Callable[[ModelBuilder], PreTrainedModel]
 
 
 @dataclass(frozen=True)
@@ -63,7 +72,7 @@ def open_model(
     checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
 
     `device` is for a model on this machine; `base` is the folder of the frozen base, for a checkpoint of adapters.
-    Raises SwarmError."""
+    Raises SwarmError, also if the GPU runs out of memory while the model is open."""
     if which == "best" and (path is None or not path.expanduser().is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
             "--best is for a home folder", why="each peer keeps what did best on its own held-out text",
@@ -83,15 +92,18 @@ def open_model(
             do="check the path, start a peer first, or ask a live swarm: --initial-peers MADDR",
         )
     chosen, _ = choose_device(device, 0)
-    if not is_on_hub and not _is_model_folder(folder):
-        yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), chosen)
-        return
-    if base is not None:
+    place = partial(place_model, device=chosen, may_use_cpu=device == "auto", say=say)
+    is_checkpoint = not is_on_hub and not _is_model_folder(folder)
+    if base is not None and not is_checkpoint:
         raise ConfigError(
             "--base is for a home folder or a checkpoint", why=f"{folder} is a model that has its base in it",
             do="leave it out",
         )
-    yield _from_hub(path.as_posix(), chosen) if is_on_hub else _export(folder, chosen)
+    with explained_memory_errors():
+        if is_checkpoint:
+            yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), place)
+        else:
+            yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place)
 
 
 def is_hub_id(path: Path) -> bool:
@@ -114,8 +126,8 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
     )
 
 
-def _checkpoint(found: GlobalWeights, device: torch.device) -> OpenedModel:
-    run, model = found.run, _on(found.model(), device)
+def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
+    run, model = found.run, place(partial(checkpoint_model, found))
     tokenizer, vocabulary = load_tokenizer(run, base=found.base), embedding_rows(model)
     return OpenedModel(
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
@@ -125,27 +137,26 @@ def _checkpoint(found: GlobalWeights, device: torch.device) -> OpenedModel:
     )
 
 
-def _export(folder: Path, device: torch.device) -> OpenedModel:
+def _export(folder: Path, place: Placer) -> OpenedModel:
     model, tokenizer = load_export(folder)
+    model = place(partial(plain_model, model))
     vocabulary, run = embedding_rows(model), run_of_export(folder)
     prompt_format = _usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
-        f"the model in {folder}", LocalModel(_on(model, device)), tokenizer, vocabulary, prompt_format, run,
-        folder=folder,
+        f"the model in {folder}", LocalModel(model), tokenizer, vocabulary, prompt_format, run, folder=folder,
         facts={"folder": str(folder.resolve()), **({} if run is None else {"run_id": run.run_id})},
     )
 
 
-def _from_hub(name: str, device: torch.device) -> OpenedModel:
+def _from_hub(name: str, place: Placer) -> OpenedModel:
     # refuses what a peer would refuse, such as models that need code from the hub
     architecture(RunConfig(name="hub", model=ModelConfig(source=name), data=DataConfig(stdlib=True)))
     try:
-        # half precision is slow on a CPU, and exports, with which the model is compared, are in fp32
-        model, tokenizer = _load(name, dtype=torch.float32 if device.type == "cpu" else "auto")
+        model, tokenizer = _load(name)
     except LOAD_ERRORS as error:
         raise hub_error(name, error) from None
     return OpenedModel(
-        f"the model {name}", LocalModel(_on(model, device)), tokenizer, embedding_rows(model),
+        f"the model {name}", LocalModel(place(partial(plain_model, model))), tokenizer, embedding_rows(model),
         _usual_format(model, tokenizer), facts={"model": name},
     )
 
@@ -156,12 +167,6 @@ def _usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) ->
     return make_prompt_format(
         tokenizer, sequence_length=length, objective=CAUSAL, vocabulary=embedding_rows(model), is_chat=True
     )
-
-
-def _on(model: PreTrainedModel, device: torch.device) -> PreTrainedModel:
-    moved: Any = model
-    found: PreTrainedModel = moved.to(device)
-    return found
 
 
 def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
@@ -175,8 +180,8 @@ def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]
         ) from None
 
 
-def _load(source: str, **options: Any) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
-    model = AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False, **options)
+def _load(source: str) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
+    model = AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False)
     tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
     if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # what transformers makes where there are no files
         raise ValueError("there is no tokenizer in it that has an end-of-text token")

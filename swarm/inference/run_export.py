@@ -3,32 +3,47 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
+import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.averaging.state.credit import mean_credit
 from swarm.config import RunConfig, canonical_json
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.inference import exported_tokenizer
-from swarm.inference.global_weights import GlobalWeights
+from swarm.inference.global_weights import GlobalWeights, Say
+from swarm.inference.merged_weights import original_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run
+from swarm.model.architecture import architecture
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
 from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import has_equal_head
+from swarm.model.support.extras import is_multimodal, open_extras
 from swarm.ui.contributors import contributor_rows
 
 
-def export_run(found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None) -> None:
-    """Write the run to the folder `out`. Raises ConfigError if `out` holds anything but an earlier export, HomeError if
-    it cannot be written."""
-    run, model = found.run, found.model()
-    tokenizer = load_tokenizer(run, base=found.base)
-    facts = model_card_facts(found, model, tokenizer, limits=limits_elsewhere(run, model))
+def export_run(
+    found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, dtype: torch.dtype | None = None,
+    with_adapters: bool = True, say: Say = lambda text: None,
+) -> None:
+    """Write the run to the folder `out`, by default in the `dtype` of the model that it started from. Without adapters
+    it is the run's base. Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the
+    run's, HomeError if it cannot be written."""
+    run, weights, dtype = found.run, plain_weights(found, with_adapters=with_adapters), dtype or original_dtype(found)
+    model, tokenizer, extras = weights.model, load_tokenizer(run, base=found.base), open_extras(run, found.base)
+    limits = limits_elsewhere(run, model, is_tied=weights.is_tied)
+    if extras.warning:
+        say(extras.warning)
+        limits.append(extras.warning)
+    facts = dataclasses.replace(
+        model_card_facts(found, model, tokenizer, limits=limits), parameters=weights.num_parameters,
+        dtype=str(dtype).removeprefix("torch."),
+    )
     generation = dict(exported_tokenizer.generation_settings(run, found.base))
     prompt_format = prompt_format_of_run(run, tokenizer, embedding_rows(model))
     if prompt_format.is_chat and prompt_format.end_of_turn is not None:  # a base model's settings do not list it
@@ -36,8 +51,8 @@ def export_run(found: GlobalWeights, out: Path, *, max_shard_bytes: int | None =
             generation.get("eos_token_id"), prompt_format.end_of_turn
         )
     export(
-        model, _tokenizer(found, model), out, max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
-        generation=generation,
+        weights, _tokenizer(found, model), out, dtype=dtype, max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
+        generation=generation, extras=extras,
         more_files={
             **exported_tokenizer.vocabulary_files(run, found.base), RUN_FILE: canonical_json(run),
             model_card.FILE: model_card.render_model_card(facts).encode(),
@@ -77,11 +92,12 @@ def model_card_facts(
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
         has_bidirectional_prompt=prompt_format.has_bidirectional_prompt, leading_ids=prompt_format.leading_ids,
         datasets=[source.hub for source in run.named_sources().values() if source.hub is not None],
+        is_multimodal=is_multimodal(architecture(run)),
         is_adapter=is_adapter, limits=limits, amendments=found.states[0].course.described_amendments(),
     )
 
 
-def limits_elsewhere(run: RunConfig, model: CausalModel) -> list[str]:
+def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> list[str]:
     """What other programs than transformers cannot do with this model, or would do wrong without a word."""
     found, family = [], str(model.config.model_type)
     if run.tokenizer == BYTES and not exported_tokenizer.is_gguf_byte_model(
@@ -91,7 +107,7 @@ def limits_elsewhere(run: RunConfig, model: CausalModel) -> list[str]:
             "llama.cpp cannot convert it to GGUF: its converter knows byte tokens only in Llama and Mistral models with"
             " a `vocab_size` of 257."
         )
-    if family.startswith("gemma") and not has_equal_head(model):
+    if family.startswith("gemma") and not is_tied:
         found.append(
             "Its head was trained apart from the embedding. llama.cpp and vLLM expect tied weights in Gemma models, and"
             " leave the trained head out. Use transformers."

@@ -6,7 +6,6 @@ A peer that holds a part of a model allocates memory for that part only, and rem
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -86,22 +85,6 @@ def has_equal_head(model: PreTrainedModel) -> bool:
     head: Any = model.get_output_embeddings()  # type: ignore[no-untyped-call]
     embedding: Any = model.get_input_embeddings()
     return head is not None and bool(model._tied_weights_keys) and torch.equal(head.weight, embedding.weight)
-
-
-@contextlib.contextmanager
-def tied_if_equal(model: PreTrainedModel) -> Iterator[None]:
-    """Make the head and the embedding one tensor for a while if they have the same values, as in a run that leaves
-    both frozen. Files then hold it once, and programs that expect tied weights of a family find them."""
-    equal = has_equal_head(model)
-    if equal:
-        model.config.tie_word_embeddings = True
-        model.all_tied_weights_keys = model.get_expanded_tied_weights_keys(all_submodels=True)
-        model.tie_weights()
-    try:
-        yield
-    finally:
-        if equal:
-            untie(model)
 
 
 def named_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

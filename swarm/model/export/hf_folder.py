@@ -14,11 +14,13 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
 from transformers import AddedToken, PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.errors import ConfigError, HomeError
 from swarm.model.export import export_settings
-from swarm.model.skeleton import tied_if_equal
+from swarm.model.export.plain_weights import NO_EXTRAS, PlainWeights
+from swarm.model.support.extras import Extras
 
 MARKER = ".swarm-export"
 """file with the names of the exported files; a folder that has it, and no other files, may be replaced"""
@@ -27,23 +29,25 @@ MAX_SHARD_BYTES = 5_000_000_000
 
 
 def export(
-    model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, folder: Path, *, max_shard_bytes: int = MAX_SHARD_BYTES,
-    generation: Mapping[str, Any] = {}, more_files: Mapping[str, bytes] = {},
+    model: PreTrainedModel | PlainWeights, tokenizer: PreTrainedTokenizerBase, folder: Path, *,
+    dtype: torch.dtype = torch.float32, max_shard_bytes: int = MAX_SHARD_BYTES, generation: Mapping[str, Any] = {},
+    more_files: Mapping[str, bytes] = {}, extras: Extras = NO_EXTRAS,
 ) -> None:
     """Write config.json, the weights, generation_config.json and the tokenizer's files to `folder`.
 
-    The weights are model.safetensors, or, of more than `max_shard_bytes`, model-00001-of-0000N.safetensors with index.
-    `AutoModelForCausalLM.from_pretrained(folder)` then gives bit-identical logits. The model must not be trained during
-    the export. `generation`: settings of the model that this one was trained from, as in its generation_config.json.
-    `more_files`: name -> content, such as the model card.
+    The weights are model.safetensors, or, above `max_shard_bytes`, model-00001-of-0000N.safetensors with an index. In
+    fp32, `AutoModelForCausalLM.from_pretrained(folder)` then gives bit-identical logits. The model must not be trained
+    during the export. `generation`: settings of the model that this one was trained from, as in its
+    generation_config.json. `more_files`: name -> content, such as the model card. `extras`: the towers and processor
+    files of a multimodal checkpoint.
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written.
     """
+    weights = model if isinstance(model, PlainWeights) else PlainWeights.of(model)
     with new_folder(folder) as fresh:
-        with tied_if_equal(model):
-            model.save_pretrained(fresh, max_shard_size=max_shard_bytes)
+        weights.write(fresh, dtype=dtype, max_shard_bytes=max_shard_bytes, extras=extras)
         tokenizer.save_pretrained(fresh)
         export_settings.for_use(fresh, tokenizer, generation)
-        for name, content in more_files.items():
+        for name, content in {**extras.files, **more_files}.items():
             (fresh / name).write_bytes(content)
 
 

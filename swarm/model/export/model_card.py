@@ -67,6 +67,8 @@ class ModelCardFacts:
     """what programs other than transformers cannot do with the model"""
     amendments: Sequence[tuple[int, int, str]] = ()
     """(version of the first fragment, tokens, what changed) of each change by the run's owner"""
+    dtype: str = "float32"
+    """of the weights of a whole model"""
 
 
 def render_model_card(facts: ModelCardFacts) -> str:
@@ -84,6 +86,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
         *_amendments(facts.amendments),
         "## Who trained it", _people(facts.contributors, facts.names),
         "## What is in it",
+        *([] if facts.dtype == "float32" else [f"The weights are rounded to {facts.dtype}."]),
         *_adapters(facts),
         "SHA-256 of each fragment's global weights, outer momentum and version. Peers of the run have the same bits:",
         _heads(facts.heads),
@@ -225,9 +228,9 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
         trained += f", with the rows of {len(lora.tokens):,} of its tokens"
     if facts.is_adapter:
         return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.tokens else [])]
+    cost = "" if lora.base == "fp32" and facts.dtype != "float32" else f"{MERGE_COST[lora.base]} "
     return [
-        f"{trained}, merged into it here. {MERGE_COST[lora.base]} What was trained, and what the digests are of, is the"
-        " adapters:"
+        f"{trained}, merged into it here. {cost}What was trained, and what the digests are of, is the adapters:"
     ]
 
 

@@ -96,7 +96,7 @@ def test_where_the_peer_had_none_the_base_is_given(
     assert not (run_folder / "base.txt").exists(), "who asks writes nothing into a peer's home"
     for place in (run_folder, run_folder / "checkpoints" / "000001"):
         found = global_weights.from_folder(place, base=str(base), say=print)
-        assert found.held.base_digests == dict(enumerate(weights.run.base_digests))
+        assert found.load().base_digests == dict(enumerate(weights.run.base_digests))
 
 
 def test_a_base_that_is_none(home: Path, base: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,66 @@
+"""The weights that an export writes, and their type.
+
+Adapters are merged into their base a fragment at a time, so an export needs far less memory than the model has.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+
+from swarm.inference.global_weights import GlobalWeights
+from swarm.model.architecture import architecture, from_values, read_config
+from swarm.model.base.tables import have_equal_values, table_names
+from swarm.model.export.plain_weights import PlainWeights
+from swarm.model.fragments import block_of_each
+from swarm.model.lora import merged_tensor
+from swarm.model.model_builder import CausalModel
+from swarm.model.received_base import is_received
+from swarm.model.skeleton import named_tensors, skeleton_from_config
+from swarm.train.holding.held_model import load_states
+
+
+def plain_weights(found: GlobalWeights, *, with_adapters: bool = True) -> PlainWeights:
+    """The weights of a run. Without adapters they are those of its base, as it is in training. Raises ConfigError, also
+    while the tensors are read, if the frozen base is not the run's."""
+    run = found.run
+    if run.model.lora is None:
+        return PlainWeights.of(found.load().model)
+
+    def build(index: int) -> CausalModel:
+        held = found.held if found.is_loaded else found.initial_part((index, index + 1))
+        load_states(held, [found.states[index] if with_adapters else held.states[index]])
+        return held.model
+
+    skeleton, last = skeleton_from_config(architecture(run)).model, run.fragments - 1
+    # the headers of the files depend on whether the head is tied, so both ends are read first
+    ends = {index: build(index) for index in sorted({0, last})}
+    names = table_names(skeleton) if skeleton._tied_weights_keys else None
+    is_tied = names is not None and all(  # merging trained rows copies a table, so the frozen ones are compared first
+        have_equal_values(read(ends[0], names[0]), read(ends[last], names[1]))
+        for read in (torch.nn.Module.get_parameter, merged_tensor)
+    )
+
+    block_of, stored = block_of_each(skeleton), skeleton.state_dict()
+
+    def of_fragment(index: int) -> Iterator[tuple[str, torch.Tensor]]:
+        model, blocks = ends.pop(index) if index in ends else build(index), range(*found.held.fragments[index].blocks)
+        held = dict(named_tensors(model))  # buffers outside of the blocks belong to no fragment in particular
+        for name in stored:
+            if block_of[name] in blocks if name in block_of else name in held:
+                yield name, merged_tensor(model, name)
+
+    order = [*ends, *range(1, last)]
+    return PlainWeights(skeleton, itertools.chain.from_iterable(map(of_fragment, order)), is_tied)
+
+
+def original_dtype(found: GlobalWeights) -> torch.dtype:
+    """The type of the model that the run started from; fp32 for one that started from random weights."""
+    dtype = architecture(found.run).dtype
+    if dtype is None and found.base is not None and not is_received(found.base):
+        # the config of an older run from a folder does not say it
+        dtype = from_values(read_config(Path(found.base).expanduser())).dtype
+    return dtype if dtype in (torch.bfloat16, torch.float16) else torch.float32

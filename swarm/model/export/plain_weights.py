@@ -1,0 +1,112 @@
+"""The weights of a model without adapters, as a stream of tensors, and how they are written to a Hugging Face folder.
+
+Only the tensors of one block are in memory at a time: transformers stores some families in another layout than it
+computes with, and converts the tensors of a block together.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import json
+import re
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+from transformers import PreTrainedModel
+from transformers.core_model_loading import revert_weight_conversion
+
+from swarm.errors import ConfigError
+from swarm.model.base.tables import table_names
+from swarm.model.export.shard_writer import ShardWriter
+from swarm.model.fragments import find_blocks
+from swarm.model.skeleton import has_equal_head
+from swarm.model.support.extras import Extras
+
+NO_EXTRAS = Extras()
+
+
+class PlainWeights(NamedTuple):
+    model: PreTrainedModel
+    """gives the config, names and shapes; it may be on the meta device"""
+    tensors: Iterable[tuple[str, torch.Tensor]]
+    """the entries of its state dict on the CPU, those of a block one after the other; can be read once"""
+    is_tied: bool
+    """the head equals the embedding, and the family can store one tensor for both"""
+
+    @classmethod
+    def of(cls, model: PreTrainedModel) -> PlainWeights:
+        return cls(model, model.state_dict().items(), has_equal_head(model))
+
+    @property
+    def num_parameters(self) -> int:
+        head = self._tied_head()
+        return sum(parameter.numel() for name, parameter in self.model.named_parameters() if name != head)
+
+    def write(self, folder: Path, *, dtype: torch.dtype, max_shard_bytes: int, extras: Extras = NO_EXTRAS) -> None:
+        """Write the weights, config.json and generation_config.json, as `save_pretrained` does. `extras`: the towers of
+        a multimodal checkpoint, which are copied. Raises OSError, and ConfigError if a value is too large for `dtype`.
+        """
+        model: Any = self.model
+
+        def stored(tensors: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+            return {extras.stored_name(name): one for name, one in revert_weight_conversion(model, tensors).items()}
+
+        layout, towers = self._layout(dtype), {name: tensor.to("meta") for name, tensor in extras.tensors()}
+        writer = ShardWriter(folder, stored(layout) | towers, max_shard_bytes=max_shard_bytes)
+        for block in self._blocks(layout):
+            writer.write(stored(block).items())
+            block.clear()
+        writer.write(extras.tensors())
+        writer.finish()
+        config = copy.deepcopy(model.config)
+        config.dtype, config.architectures, config.tie_word_embeddings = dtype, [type(model).__name__], self.is_tied
+        config.save_pretrained(folder)
+        values = extras.config(json.loads((folder / "config.json").read_bytes()))
+        (folder / "config.json").write_text(json.dumps(values, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+        if model.can_generate():
+            model.generation_config.save_pretrained(folder)
+
+    def _tied_head(self) -> str | None:
+        names = table_names(self.model)
+        return names[1] if names is not None and self.is_tied else None
+
+    def _layout(self, dtype: torch.dtype) -> dict[str, torch.Tensor]:
+        """The tensors to store, on the meta device, each under its first name. Buffers keep their type, and so do the
+        parameters that the family needs in fp32."""
+        model: Any = self.model
+        precise = [*(model._keep_in_fp32_modules_strict or ())]
+        precise += (model._keep_in_fp32_modules or ()) if dtype == torch.float16 else ()
+        left_out = {*(model._keys_to_ignore_on_save or ()), self._tied_head()}
+        layout, seen = {}, set()
+        for name, tensor in model.state_dict(keep_vars=True).items():
+            if name not in left_out and tensor not in seen:
+                seen.add(tensor)
+                is_weight = isinstance(tensor, nn.Parameter) and tensor.is_floating_point()
+                is_cast = is_weight and not any(re.search(pattern, name) for pattern in precise)
+                layout[name] = torch.empty(tensor.shape, dtype=dtype if is_cast else tensor.dtype, device="meta")
+        return layout
+
+    def _blocks(self, layout: dict[str, torch.Tensor]) -> Iterator[dict[str, torch.Tensor]]:
+        """The tensors of `layout` in their types: those of a block together, the others one by one."""
+        in_block = re.compile(re.escape(find_blocks(self.model)[0]) + r"\.\d+\.")
+        waiting = dict(layout)  # several fragments may hold a tensor from outside the blocks
+        converted = (
+            (name, _converted(name, tensor, waiting.pop(name).dtype))
+            for name, tensor in self.tensors if name in waiting
+        )
+        for _, group in itertools.groupby(converted, lambda pair: (in_block.match(pair[0]) or pair)[0]):
+            yield dict(group)
+
+
+def _converted(name: str, tensor: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    tensor = tensor.detach()
+    if dtype == torch.float16 and tensor.numel() and max(tensor.max(), -tensor.min()) > torch.finfo(dtype).max:
+        raise ConfigError(
+            "the model cannot be exported in fp16", why=f"{name} has values that are too large for it",
+            do="add --dtype bf16 or --dtype fp32",
+        )
+    return tensor.to(dtype)

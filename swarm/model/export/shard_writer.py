@@ -1,0 +1,82 @@
+"""Writes the weights of a Hugging Face folder a tensor at a time.
+
+The safetensors library needs all tensors of a file in memory at once. Here the headers are written first, from names,
+shapes and types (https://huggingface.co/docs/safetensors), and the values follow in any order.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+
+import torch
+
+from swarm.model.safetensors_reader import INDEX, ONE
+
+SAFETENSORS_DTYPES = {
+    torch.int64: "I64", torch.float64: "F64", torch.float32: "F32", torch.int32: "I32", torch.bfloat16: "BF16",
+    torch.float16: "F16", torch.int16: "I16", torch.int8: "I8", torch.uint8: "U8", torch.bool: "BOOL",
+}
+"""in the order in which the library writes them, which aligns all tensors"""
+
+
+class ShardWriter:
+    """model.safetensors, or for more than `max_shard_bytes` model-00001-of-0000N.safetensors with an index. A tensor
+    that is larger than that gets a file of its own. All methods raise OSError."""
+
+    def __init__(self, folder: Path, layout: Mapping[str, torch.Tensor], *, max_shard_bytes: int) -> None:
+        """`layout`: name -> a tensor of that shape and type, usually on the meta device."""
+        self._layout = layout
+        self._unwritten: dict[str, tuple[Path, int]] = {}
+        shards = _shards(layout, max_shard_bytes)
+        for number, names in enumerate(shards, 1):
+            file = ONE if len(shards) == 1 else f"model-{number:05d}-of-{len(shards):05d}.safetensors"
+            self._write_header(folder / file, names)
+        if len(shards) > 1:
+            index = {
+                "metadata": {
+                    "total_parameters": sum(tensor.numel() for tensor in layout.values()),
+                    "total_size": sum(tensor.nbytes for tensor in layout.values()),
+                },
+                "weight_map": {name: path.name for name, (path, _) in self._unwritten.items()},
+            }
+            (folder / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
+
+    def write(self, tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
+        for name, tensor in tensors:
+            like = self._layout[name]
+            assert (tensor.shape, tensor.dtype) == (like.shape, like.dtype), f"{name} does not match the layout"
+            path, offset = self._unwritten.pop(name)
+            with path.open("r+b") as file:
+                file.seek(offset)
+                file.write(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+
+    def finish(self) -> None:
+        assert not self._unwritten, f"{min(self._unwritten)} was not written"
+
+    def _write_header(self, path: Path, names: list[str]) -> None:
+        entries: dict[str, object] = {"__metadata__": {"format": "pt"}}
+        starts, end, order = {}, 0, list(SAFETENSORS_DTYPES)
+        for name in sorted(names, key=lambda name: (order.index(self._layout[name].dtype), name)):
+            like = self._layout[name]
+            starts[name], end = end, end + like.nbytes
+            entries[name] = {
+                "dtype": SAFETENSORS_DTYPES[like.dtype], "shape": list(like.shape), "data_offsets": [starts[name], end]
+            }
+        header = json.dumps(entries, separators=(",", ":")).encode()
+        header += b" " * (-len(header) % 8)
+        path.write_bytes(len(header).to_bytes(8, "little") + header)
+        self._unwritten |= {name: (path, 8 + len(header) + start) for name, start in starts.items()}
+
+
+def _shards(layout: Mapping[str, torch.Tensor], max_bytes: int) -> list[list[str]]:
+    shards: list[list[str]] = [[]]
+    size = 0
+    for name, tensor in layout.items():
+        if shards[-1] and size + tensor.nbytes > max_bytes:
+            shards.append([])
+            size = 0
+        shards[-1].append(name)
+        size += tensor.nbytes
+    return shards

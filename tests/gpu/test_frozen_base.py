@@ -1,0 +1,120 @@
+"""A frozen base on a GPU: loading, the 4-bit kernel, sharing, and answering with too little memory."""
+
+import asyncio
+import json
+
+import pytest
+import torch
+
+from swarm import chat, evaluate
+from swarm.data.base.batch import Batch
+from swarm.inference import run_export
+from swarm.inference.local_model import LocalModel
+from swarm.inference.opened_model import open_model
+from swarm.model import frozen_matrix
+from swarm.model.base import tables
+from swarm.model.frozen_matrix import Matrix, freeze_matrix
+from swarm.model.lora import frozen_tensors, is_adapted
+from swarm.participant import run_choice
+from swarm.train.holding import base_cache, base_loader
+from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.base_reader import BaseReader
+from swarm.train.holding.held_model import build_held_model
+from tests.unit.inference.support import adapted, make_home, make_weights
+from tests.unit.train.holding.test_base_loader import lora_run, write_model
+
+pytestmark = pytest.mark.slow
+GPU = torch.device("cuda")
+
+
+@pytest.fixture(scope="module")
+def places(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("places")
+    found = make_weights(folder / "run", **adapted(folder / "base"))
+    run_choice.resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    run_export.export_run(found, folder / "export")
+    make_home(folder / "full", make_weights(folder / "full-run"))
+    return folder
+
+
+def test_a_base_reaches_the_device_compact_and_tied_from_source_and_cache(meter, tmp_path, monkeypatch):
+    monkeypatch.setattr(tables, "COMPACT_TABLE_VALUES", 0)
+    monkeypatch.setattr(base_loader, "MIN_CACHED_WEIGHTS", 0)
+    monkeypatch.setattr(base_cache, "DISK_RESERVE_BYTES", 0)
+    folder = write_model(tmp_path / "model")
+    wanted = build_held_model(lora_run(), weights_from=folder)
+    for _ in range(2):
+        held = build_held_model(lora_run(), weights_from=folder, device=GPU, cache=BaseCache(tmp_path))
+        assert held.base_digests == wanted.base_digests and len(list(tmp_path.glob("cache/bases/*"))) == 2
+        assert all(tensor.is_cuda for _, tensor in frozen_tensors(held.model))
+        held.model.to(GPU)
+        embedding, head = held.model.model.embed_tokens.weight, held.model.lm_head.weight
+        assert head.data_ptr() == embedding.data_ptr() and head.dtype == torch.bfloat16
+        ids = torch.tensor([[1, 2, 3]])
+        torch.testing.assert_close(held.model(input_ids=ids.to(GPU)).logits.cpu(), wanted.model(input_ids=ids).logits)
+
+
+@pytest.mark.parametrize("problem", ["", "bitsandbytes is not installed"])
+def test_nf4_is_decoded_by_one_kernel_or_by_torch(meter, monkeypatch, problem):
+    matrix, inputs = freeze_matrix(torch.randn(256, 128), "nf4"), torch.randn(3, 128)
+    on_gpu, moved = Matrix(matrix.values.to(GPU), matrix.scales.to(GPU), matrix.shape), inputs.to(GPU)
+    assert frozen_matrix.kernel_problem(moved.device) == ""
+    monkeypatch.setattr(frozen_matrix, "kernel_problem", lambda device: problem)
+    with meter.measure() as used:
+        found = frozen_matrix.linear(moved, on_gpu, None)
+    torch.testing.assert_close(found.cpu(), frozen_matrix.linear(inputs, matrix, None), rtol=1e-4, atol=1e-4)
+    assert used.launches["dequantize_4bit"] == (0 if problem else 1)
+    assert problem or (used.launches.total() <= 4 and not used.waits), used
+
+
+def test_chunks_for_newcomers_wait_for_training_only_once(monkeypatch):
+    waits, values = [], torch.arange(8.0)
+    monkeypatch.setattr(torch.cuda.Stream, "wait_stream", lambda self, other: waits.append(other))
+    reader, tensor = BaseReader(lambda fragment: None), values.to(GPU)
+    chunks = [asyncio.run(reader.read(0, "a", tensor, slice(start, start + 4), torch.bfloat16)) for start in (0, 4)]
+    assert b"".join(chunks) == values.bfloat16().view(torch.uint8).numpy().tobytes() and len(waits) == 1
+
+
+def test_a_checkpoint_answers_from_its_compact_base(places):
+    logits = {}
+    for device in ("cuda", "cpu"):
+        with open_model(places / "home", device=device, say=print) as opened:
+            logits[device] = opened.model.next_logits([84, 104, 101])
+            assert is_adapted(opened.model._model) == (device == "cuda")
+    torch.testing.assert_close(logits["cuda"], logits["cpu"], rtol=0, atol=0.01)
+
+
+@pytest.mark.parametrize("place", ["home", "full", "export"])
+def test_a_model_that_does_not_fit_runs_on_the_cpu_or_says_why_not(meter, places, place, capsys):
+    arguments = [str(places / place), "--prompt", "The", "--max-tokens", "3", "--temperature", "0", "--json"]
+    assert chat.main([*arguments, "--device", "cpu"]) == 0
+    wanted = json.loads(capsys.readouterr().out)["text"]
+    with meter.limited(25_000):
+        assert chat.main(arguments) == 0
+        said = capsys.readouterr()
+        assert json.loads(said.out)["text"] == wanted and "so it runs on the CPU" in said.err
+        assert chat.main([*arguments, "--device", "cuda"]) == 1
+        assert evaluate.main([str(places / place), "--device", "cuda"]) == 1
+    said = capsys.readouterr().err
+    assert said.count("the GPU has run out of memory") == 2 and "--device cpu" in said
+
+
+def test_a_conversation_survives_an_answer_that_runs_out_of_memory(meter, places, monkeypatch, capsys):
+    def lines(is_person):
+        with meter.limited(0):
+            yield "first"
+        yield "second"
+
+    monkeypatch.setattr(chat, "input_lines", lines)
+    assert chat.main([str(places / "home"), "--max-tokens", "2", "--json"]) == 0
+    said = capsys.readouterr()
+    assert "(/new)" in said.err and json.loads(said.out)["prompt"] == "second"
+
+
+def test_a_loss_is_measured_with_fewer_sequences_at_once(meter):
+    model = LocalModel(build_held_model(lora_run()).model.to(GPU))
+    batch = Batch(torch.randint(0, 256, (8, 32), generator=torch.Generator().manual_seed(0)))
+    with meter.measure() as used:
+        wanted = model.loss(batch)
+    with meter.limited((used.peak_bytes - meter.allocated_bytes) // 3):
+        assert model.loss(batch) == pytest.approx(wanted)

@@ -1,0 +1,99 @@
+"""An export of adapters is merged a fragment at a time, in the type of its base. So is the model for Python."""
+
+import gc
+import json
+import weakref
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from transformers import AutoModelForCausalLM
+
+from swarm import export
+from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.errors import ConfigError
+from swarm.inference import global_weights, model_placement
+from swarm.inference.current_model import load_current_model
+from swarm.inference.merged_weights import plain_weights
+from swarm.inference.opened_model import open_model
+from swarm.model.lora import is_adapted
+from swarm.participant import run_choice
+from tests.unit.inference.support import make_home, make_weights
+from tests.unit.model.parts_support import trained
+
+IDS = torch.tensor([[84, 104, 101, 32]])
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("merged")
+    trained("llama", tie_word_embeddings=True).bfloat16().save_pretrained(folder / "base")
+    byte_tokenizer().save_pretrained(folder / "base")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def logits(folder):
+    """Of the model that was trained, whose checkpoint is in the folder's `home`."""
+    model = {"config": None, "source": str(folder / "base"), "lora": {"rank": 2}}
+    found = make_weights(folder / "run", model=model, fragments=4)
+    run_choice.resolve_base_folder(found.run, make_home(folder / "home", found), str(folder / "base"))
+    return found.load().model.eval()(input_ids=IDS).logits.detach()
+
+
+@pytest.mark.parametrize(("options", "dtype", "error"), [([], "bfloat16", 0.02), (["--dtype=fp32"], "float32", 1e-5)])
+def test_an_export_has_the_type_of_its_base_unless_another_is_given(folder, logits, tmp_path, options, dtype, error):
+    assert export.main([str(tmp_path / "out"), "--home", str(folder / "home"), *options]) == 0
+    stored = load_file(tmp_path / "out/model.safetensors")
+    config = json.loads((tmp_path / "out/config.json").read_text())
+    assert {tensor.dtype for tensor in stored.values()} == {getattr(torch, dtype)} and config["dtype"] == dtype
+    assert "lm_head.weight" not in stored and config["tie_word_embeddings"]
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype=torch.float32)
+    torch.testing.assert_close(model(input_ids=IDS).logits, logits, rtol=0, atol=error)
+    card = (tmp_path / "out/README.md").read_text()
+    assert f"of {model.num_parameters():,} parameters" in card and ("rounded to bfloat16." in card) == (not options)
+
+
+def test_adapters_take_no_dtype(folder, logits, tmp_path, capsys):
+    assert export.main([str(tmp_path / "out"), "--home", str(folder / "home"), "--adapter", "--dtype", "bf16"]) == 2
+    assert "--dtype is for a whole model" in capsys.readouterr().err
+
+
+def test_at_most_two_fragments_are_in_memory(folder, logits, monkeypatch):
+    build, built, alive = global_weights.GlobalWeights.initial_part, [], []
+
+    def noted(self, part):
+        held = build(self, part)
+        built.append(weakref.ref(held.model.model.layers[part[0]].mlp.up_proj.base))
+        alive.append(sum(one() is not None for one in built))
+        return held
+
+    monkeypatch.setattr(global_weights.GlobalWeights, "initial_part", noted)
+    gc.disable()  # the export must not depend on when Python looks for cycles
+    try:
+        weights = plain_weights(global_weights.from_folder(folder / "home", say=print))
+        assert {name for name, _ in weights.tensors} == weights.model.state_dict().keys()
+    finally:
+        gc.enable()
+    assert alive == [1, 2, 1, 1]
+
+
+def test_a_cpu_without_memory_to_spare_answers_from_the_compact_base(folder, logits, monkeypatch):
+    monkeypatch.setattr(model_placement, "available_bytes", lambda: 100_000)
+    with open_model(folder / "home", device="cpu", say=print) as opened:
+        assert is_adapted(opened.model._model)
+        torch.testing.assert_close(opened.model.next_logits(IDS[0].tolist()), logits[0, -1])
+
+
+@pytest.mark.parametrize("as_peft", [False, True])
+def test_the_current_model_computes_what_was_trained(folder, logits, as_peft):
+    model, tokenizer = load_current_model(folder / "home", as_peft=as_peft, dtype=torch.float32)
+    assert type(model).__name__ == ("PeftModelForCausalLM" if as_peft else "LlamaForCausalLM") and not model.training
+    torch.testing.assert_close(model(input_ids=tokenizer("The ", return_tensors="pt").input_ids).logits, logits)
+    assert all(one.requires_grad == ("lora" in name or not as_peft) for name, one in model.named_parameters())
+
+
+def test_a_run_without_adapters_is_no_peft_model(tmp_path):
+    make_home(tmp_path / "home", make_weights(tmp_path / "run"))
+    with pytest.raises(ConfigError, match="has no adapters"):
+        load_current_model(tmp_path / "home", as_peft=True)
