@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import itertools
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -16,6 +17,8 @@ DLPACK_DEVICES = {"cuda": 2, "mps": 8}
 VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "is_set_to"}
 WAITS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount"}
 """the host needs a value, or the size of the result"""
+ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
+PRODUCTS, TILE = {"mm", "addmm", "addmm_", "bmm", ATTENTION, f"{ATTENTION}_backward"}, 2048
 INDEXING = {"index", "_index_put_impl_"}
 
 _C: Any = torch._C
@@ -88,7 +91,31 @@ def _compute(operator: Any, name: str, args: list[Any], options: dict[str, Any])
         return operator(args[0].float(), args[1], False, **options)
     if name.endswith("softmax_backward_data") and args[0].dtype != args[3]:
         return operator(*args[:3], args[0].dtype, **options).to(args[3])
+    if name in PRODUCTS and "out" not in options and args[0].itemsize == 2:
+        return _in_fp32(operator, name, args, options)
     return operator(*args, **options)
+
+
+def _in_fp32(operator: Any, name: str, args: list[Any], options: dict[str, Any]) -> Any:
+    """A product of 16-bit operands with sums in fp32, as on tensor cores. Most CPUs have no instructions for 16 bits,
+    and would take 30 times as long."""
+    if name == "mm":  # in tiles, so that a head of a gigabyte is not copied
+        left, right = args
+        total = torch.zeros(len(left), right.shape[1])
+        for row, column in itertools.product(range(0, len(right), TILE), range(0, right.shape[1], TILE)):
+            inner, outer = slice(row, row + TILE), slice(column, column + TILE)
+            total[:, outer].addmm_(left[:, inner].float(), right[inner, outer].float())
+        return total.to(left.dtype)
+
+    def widen(value: Any) -> Any:
+        return value.float() if isinstance(value, torch.Tensor) and value.dtype == args[0].dtype else value
+
+    found = operator(*map(widen, args), **{key: widen(value) for key, value in options.items()})
+    if name == "addmm_":
+        return args[0].copy_(found)
+    if name == ATTENTION:
+        return found[0].to(args[0].dtype), found[1]  # the second result is always fp32
+    return _map(lambda tensor: tensor.to(args[0].dtype), found)
 
 
 def _waits(name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
