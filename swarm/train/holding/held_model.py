@@ -15,6 +15,7 @@ from swarm.errors import ConfigError
 from swarm.model.architecture import architecture
 from swarm.model.compute import split_bf16
 from swarm.model.fragments import FragmentSpec, fragments_of
+from swarm.model.frozen_matrix import kernel_problem
 from swarm.model.model_builder import CausalModel, build_model
 from swarm.model.received_base import is_received
 from swarm.model.segment_support import check_objectives
@@ -82,6 +83,13 @@ def build_held_model(
     num_buffers = outer_step.num_buffers(run)
     states = {i: initial_state(i, layout.flatten(parameters), num_buffers) for i, layout in layouts.items()}
     return HeldModel(stage.model, stage, fragments, held, layouts, states, digests)
+
+
+def slow_base_note(run: RunConfig, device: torch.device) -> str:
+    """What to tell the user if this GPU cannot use the fast kernel for the run's frozen base; otherwise ""."""
+    has_kernel = device.type == "cuda" and run.model.lora is not None and run.model.lora.base == "nf4"
+    problem = kernel_problem(device) if has_kernel else ""
+    return problem and f"4-bit weights are decoded with plain torch, which is slower: {problem}"
 
 
 def load_states(held: HeldModel, states: Iterable[GlobalState]) -> None:
