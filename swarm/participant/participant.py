@@ -59,8 +59,9 @@ from swarm.participant.run_choice import RunChoice, choose_run, noted_folder
 from swarm.participant.text.lazy_text import LazyText
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.text_origin import sharing_checks
+from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.extras_sharing import serve_extras
-from swarm.train.holding.held_model import HeldModel, build_held_model
+from swarm.train.holding.held_model import HeldModel, build_held_model, slow_base_note
 from swarm.train.holding.model_sharing import HeldTensors, ModelReceiver, ModelSender, tensors_of
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
@@ -103,6 +104,7 @@ class Participant:
         self._join_line: JoinLine | None = None
         self._all_threads = torch.get_num_threads()
         self._receiver: ModelReceiver | None = None
+        self._base_cache = BaseCache(home.path, say=lambda text: bus.emit(Check("model", text, 0.0)))
         self._peer_text: PeerText | None = None
         self._text: LazyText | None = None
         self._on_step, self._was_idle = on_step, False
@@ -171,7 +173,10 @@ class Participant:
                 text.shared.join()
             plan, self._held = self._build_part(choice, device)
             self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
-            ModelSender(entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder)
+            ModelSender(
+                entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder,
+                cache=self._base_cache,
+            )
             serve_extras(entry.run, network.endpoint, entry.folder)
             self._restore_state(plan, self._held, text)
             if config.new_swarm:
@@ -207,7 +212,11 @@ class Participant:
             self._status.plan = plan  # before the model is built, which can take minutes: other peers plan with it
             part = first_part(entry.run, plan, entry.folder, statuses=statuses, peer_id=peer_id)
             self.network.run(self._fetch_base(range(*part)))
-            held = build_held_model(entry.run, part=part, weights_from=entry.base_folder)
+            held = build_held_model(
+                entry.run, part=part, weights_from=entry.base_folder, device=device, cache=self._base_cache
+            )
+        if note := slow_base_note(entry.run, device):
+            self.bus.emit(Check("model", note, 0.0))
         held_blocks = [block for one in held.all_fragments[slice(*plan.fragment_span)] for block in range(*one.blocks)]
         most = f"{format_layers(held_blocks)}, at most {format_bytes(plan.memory_plan.main_bytes)} when busiest"
         self._check("memory", f"{plan.description}; {most}\n{plan.memory_plan.table()}", began)
