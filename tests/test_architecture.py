@@ -24,6 +24,7 @@ LAYERS = [
 ROOMS = {
     "averaging": ["state", "commits", "reduce", "round", "sync", "spares"],
     "data": ["base", "text", "examples", "files", "shared", "sources", "stream", "rewards"],
+    "network": ["wire", "access", "transport", "nat", "discovery"],
     "participant": ["text"],
     "train": ["optim", "storage", "holding", "loop"],
 }

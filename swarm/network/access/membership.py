@@ -19,7 +19,7 @@ import json
 import re
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from pydantic import Field
 
@@ -29,9 +29,6 @@ from swarm.network.access.tickets import Ticket, decode
 from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
-
-if TYPE_CHECKING:
-    from swarm.network.transport.link import Link
 
 MAX_PEOPLE = 2000
 """whom a run for invited people has, and whom its owner has removed"""
@@ -110,11 +107,12 @@ class Membership:
         """To be kept on the disk, and given to the next start."""
         return AccessMemory(ticket=self.ticket, notice=self.signed_notice.decode(), met=dict(self._met))
 
-    def reason_to_refuse(self, link: Link, method: str) -> str:
-        """Why a request is refused before its handler sees it; empty: it is not."""
+    def reason_to_refuse(self, peer_id: str, method: str, *, greeted: bool) -> str:
+        """Why a request is refused before its handler sees it; empty if it is not. `greeted`: its link has had a
+        hello."""
         if method == "hello":
             return ""
-        return "say hello first" if not link.greeted else self._removal(link.peer_id)
+        return "say hello first" if not greeted else self._removal(peer_id)
 
     def admit(self, peer_id: str, word: object) -> str:
         """May a peer that shows this ticket take part? Empty: yes; otherwise the reason why it may not."""

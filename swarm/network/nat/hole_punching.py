@@ -21,18 +21,16 @@ import asyncio
 import contextlib
 import ipaddress
 import socket
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.nat.dial_guard import MIN_PORT, reaches_as_far
+from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import host_and_port, host_of
-
-if TYPE_CHECKING:
-    from swarm.network.transport.endpoint import Endpoint
 
 INTRODUCE_S = 5.0
 KNOCK_S = 8.0

@@ -2,25 +2,30 @@
 
 Bodies count while they arrive and until their requests are answered. Where all together are too many, room is made at
 the cost of the peer with most of them, and of strangers first: a contribution that is under way must not lose its link
-because somebody else began more than he ends.
+because another peer leaves its requests unfinished.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from swarm.errors import BadMessage
-
-if TYPE_CHECKING:
-    from swarm.network.transport.link import Link
 
 MAX_BYTES = 1024**3
 """of all bodies together, where there is memory for that"""
 PEER_SHARE = 0.25
 """One peer's unfinished bodies may take this share of it, or be a single longer one. This program sends one body after
 another, so usually only one is unfinished"""
+
+
+class BodySender(Protocol):
+    """The link on which a body arrives."""
+
+    peer_id: str
+
+    def close(self, reason: str) -> None: ...
 
 
 class BodyBudget:
@@ -31,11 +36,11 @@ class BodyBudget:
     ) -> None:
         """`limit`: bytes of all bodies together. `is_known(peer_id)`: does that peer take part in the run?"""
         self.used, self._limit, self._is_known = 0, limit, is_known
-        self._held: Counter[Link] = Counter()
+        self._held: Counter[BodySender] = Counter()
         self._unfinished: Counter[str] = Counter()
         """peer id -> bytes of its unfinished bodies, on all its links"""
 
-    def add(self, link: Link, size: int, *, body_bytes: int) -> None:
+    def add(self, link: BodySender, size: int, *, body_bytes: int) -> None:
         """`size` more bytes have come of a body that will have `body_bytes`. Raises BadMessage where the sender has too
         many."""
         unfinished, limit = self._unfinished[link.peer_id] + size, max(int(self._limit * PEER_SHARE), body_bytes)
@@ -47,20 +52,20 @@ class BodyBudget:
         self._held[link] += size
         self._unfinished[link.peer_id] = unfinished
 
-    def finish(self, link: Link, size: int) -> None:
+    def finish(self, link: BodySender, size: int) -> None:
         """A body of `size` bytes has arrived as a whole, or no more of it will come."""
         self._unfinished[link.peer_id] -= size
         if not self._unfinished[link.peer_id]:
             del self._unfinished[link.peer_id]
 
-    def free(self, link: Link, size: int) -> None:
+    def free(self, link: BodySender, size: int) -> None:
         """A finished body is no longer in memory."""
         self.used -= size
         self._held[link] -= size
         if not self._held[link]:
             del self._held[link]
 
-    def _make_room(self, sender: Link) -> None:
+    def _make_room(self, sender: BodySender) -> None:
         held: Counter[str] = Counter()
         for link, size in self._held.items():
             held[link.peer_id] += size

@@ -11,17 +11,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.access.membership import Membership
-from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.body_budget import BodyBudget, BodySender
 from swarm.network.transport.send_queue import SendQueue
 from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRate, CallRates
-
-if TYPE_CHECKING:
-    from swarm.network.transport.link import Link
 
 MAX_CALLS = 64
 """unanswered requests that one peer may have with us"""
@@ -38,7 +35,16 @@ MAX_QUEUED_HEADS = 2000
 log = logging.getLogger(__name__)
 
 Answer = tuple[dict[str, Any], bytes]
-Handler = Callable[["Link", dict[str, Any], bytes], Awaitable[Answer]]
+Handler = Callable[[Any, dict[str, Any], bytes], Awaitable[Answer]]
+"""Called with the link, the request's header and its body"""
+
+
+class RequestSender(BodySender, Protocol):
+    """The link on which requests arrive."""
+
+    greeted: bool
+    last_heard: float
+    last_body_at: float
 
 
 @dataclass
@@ -68,8 +74,8 @@ class IncomingRequests:
     """The requests of one link. `methods`: by name."""
 
     def __init__(
-        self, link: Link, outbox: SendQueue, methods: dict[str, Method], membership: Membership, budget: BodyBudget,
-        rates: CallRates,
+        self, link: RequestSender, outbox: SendQueue, methods: dict[str, Method], membership: Membership,
+        budget: BodyBudget, rates: CallRates,
     ) -> None:
         self._link, self._outbox, self._methods, self._membership = link, outbox, methods, membership
         self._budget, self._rates = budget, rates
@@ -113,7 +119,7 @@ class IncomingRequests:
             return f"too many calls of {known}"
         if method is None:
             return "no such method"
-        return self._membership.reason_to_refuse(self._link, name)
+        return self._membership.reason_to_refuse(self._link.peer_id, name, greeted=self._link.greeted)
 
     def on_body(self, call: int, payload: bytes) -> None:
         request = self._requests.get(call)
