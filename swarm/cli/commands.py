@@ -22,7 +22,7 @@ COMMANDS = {
     "plan": "what a run needs and how it would go, before it starts",
     "invite": "the line with which a friend joins a run for invited people",
     "run": "change your run for all: learning rate, length, stop, rollback",
-    "remove": "put somebody out of your run",
+    "remove": "remove a peer from your run",
     "identity": "save who you are to a file, and bring it back",
     "completion": "let the shell complete these commands and their options",
 }

@@ -27,6 +27,8 @@ from swarm.units import DURATIONS, parse_quantity
 
 MAX_DURATION_S = 3660 * 86400.0
 """ten years"""
+MAX_INVITED = 50_000
+"""`MAX_USES` of network/access/tickets.py, which --help must not wait for"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -107,8 +109,8 @@ def duration_s(text: str) -> float:
 
 
 def number_of_people(text: str) -> int:
-    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= 1000):
-        raise argparse.ArgumentTypeError("must be 1 to 1000")
+    if not (text.isascii() and text.isdigit() and 1 <= int(text) <= MAX_INVITED):
+        raise argparse.ArgumentTypeError(f"must be 1 to {MAX_INVITED}")
     return int(text)
 
 

@@ -1,11 +1,11 @@
-"""swarm remove: put somebody out of your run, or withdraw an invitation.
+"""swarm remove: remove a peer from your run, or withdraw an invitation.
 
     swarm remove kitchen                 the name that swarm monitor shows
     swarm remove 12D3KooWDpJ7As7BWAwR... its id, or that of an invitation
 
 An id works also while the peer is away. All peers know of a removal within seconds, those that are away when they come
-back. The invitation that the peer came with is withdrawn, too. What it has contributed stays in the model. Only the
-owner of a run can do this, and only for runs with `access` in their config.
+back. The invitation that the peer came with is withdrawn, too, unless it is for more than 1,000 people. What it has
+contributed stays in the model. Only the owner of a run can do this, and only for runs with `access` in their config.
 """
 
 from __future__ import annotations
@@ -63,6 +63,9 @@ def run(options: argparse.Namespace) -> int:
         members.enter(config, memory)
         members.remove(keypair, key)
         print(f"{key} is out, but nobody of the run answers now: your peer tells them when it runs")
+    if invitation := members.open_invitation_of(key):
+        print(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}")
+        print("withdraws it, and also removes all who came with it and whom your peer has not met.")
     keep(home, config, members)
     return 0
 

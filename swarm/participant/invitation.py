@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
-from swarm.network.access.tickets import encode
+from swarm.network.access.tickets import MAX_RELEASED_USES, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
 from swarm.participant.access_file import own_ticket
@@ -28,6 +28,11 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: str = "member
         raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
     if run.access is None or run.access.join == "open":
         return FriendLine(join_command(home.join_maddrs, others=home.address_book))
+    if uses > MAX_RELEASED_USES and run.lowest_format < 3:
+        raise ConfigError(
+            f"an invitation to this run is for at most {MAX_RELEASED_USES} people",
+            why=f"it has format {run.format}, whose peers may refuse a larger one", do="make several invitations",
+        )
     keypair, key = Keypair(home.key_bytes()), secrets.token_bytes(32)
     invited = Keypair(key).peer_id
     try:

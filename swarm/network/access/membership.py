@@ -4,12 +4,13 @@
     join: open              everybody whom the run's owner has not removed
     join: invite            whoever shows a ticket (tickets.py), on links that this peer dialled, too
 
-The owner removes people with a notice that he signs. The one with the highest number counts. Peers keep it and pass it
+The owner removes people with a signed notice. The one with the highest number counts. Peers keep it and pass it
 on (removal_notices.py), so it also holds while the owner is away.
 
 Nobody counts for all peers how often an invitation was used. Each peer admits the first ones that it meets with it, as
 many as the invitation says, and remembers them. So a line that was passed on can let in more people than it says, but
-each of them only at peers that have not met the others before.
+each of them only at peers that have not met the others before. A peer remembers the last `MAX_MET` people, so a run
+can have any number of them.
 """
 
 from __future__ import annotations
@@ -18,20 +19,24 @@ import contextlib
 import json
 import re
 import time
+from collections import Counter
 from collections.abc import Callable
 from typing import Annotated
 
 from pydantic import Field
 
 from swarm.config import RunConfig
-from swarm.errors import BadMessage
-from swarm.network.access.tickets import Ticket, decode
+from swarm.errors import BadMessage, ConfigError
+from swarm.network.access.tickets import MAX_RELEASED_USES, Ticket, decode
 from swarm.network.wire import frames
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_PEOPLE = 2000
-"""whom a run for invited people has, and whom its owner has removed"""
+"""in each list of a notice"""
+MAX_MET = 10_000
+UNSAVED_SHARE = 0.01
+"""The people that were met are saved once this share of them is new, so that the writes for each stay constant"""
 MAX_NOTICE_BYTES = 256 * 1024
 NOT_ADMITTED = "not admitted"
 """begins what a peer is told whose hello is refused here"""
@@ -59,8 +64,10 @@ class AccessMemory(Strict):
     """its own"""
     notice: str = ""
     """the newest one, as its owner signed it"""
-    met: Annotated[dict[PeerIdText, list[PeerIdText]], Field(max_length=MAX_PEOPLE)] = {}
+    met: Annotated[dict[PeerIdText, list[PeerIdText]], Field(max_length=MAX_MET)] = {}
     """peer that was admitted with a ticket -> keys that the ticket depends on, as in `Ticket.entries`"""
+    crowd_invitations: Annotated[list[PeerIdText], Field(max_length=MAX_MET)] = []
+    """those of these keys that are invitations for more than `MAX_RELEASED_USES` people"""
 
 
 class Membership:
@@ -79,6 +86,8 @@ class Membership:
         """the same as its owner signed it, to be passed on; empty: there is none"""
         self._removed, self._staying = frozenset[str](), frozenset[str]()
         self._met: dict[str, list[str]] = {}
+        """the oldest first"""
+        self._uses, self._crowd_invitations, self._num_unsaved = Counter[str](), set[str](), 0
         self.has_news = False
         """there is something new in `memory`; whoever keeps it sets this back"""
         self.removed_by: set[str] = set()
@@ -91,7 +100,10 @@ class Membership:
         if run.access is None or run.access.owner is None:
             return
         self._set_rules(run.run_id, run.access.owner, is_open=run.access.join == "open")
-        self._met, self.has_news = memory.met | self._met, self.has_news or self.ticket != memory.ticket
+        self._met = dict(list((memory.met | self._met).items())[-MAX_MET:])
+        self._uses = Counter(signers[-1] for signers in self._met.values() if signers)
+        self._crowd_invitations |= set(memory.crowd_invitations)
+        self.has_news = self.has_news or self.ticket != memory.ticket
         with contextlib.suppress(BadMessage):  # a damaged file; others have the notice, too
             self.take(memory.notice.encode())
 
@@ -105,7 +117,10 @@ class Membership:
     @property
     def memory(self) -> AccessMemory:
         """To be kept on the disk, and given to the next start."""
-        return AccessMemory(ticket=self.ticket, notice=self.signed_notice.decode(), met=dict(self._met))
+        return AccessMemory(
+            ticket=self.ticket, notice=self.signed_notice.decode(), met=dict(self._met),
+            crowd_invitations=sorted(key for key in list(self._crowd_invitations) if self._uses[key]),
+        )
 
     def reason_to_refuse(self, peer_id: str, method: str, *, greeted: bool) -> str:
         """Why a request is refused before its handler sees it; empty if it is not. `greeted`: its link has had a
@@ -163,13 +178,25 @@ class Membership:
         """Remember who has come with which invitation. Returns why it is one too many."""
         for peer_id, invitation, signers in ticket.entries():
             if self._met.get(peer_id) != signers:
-                if sum(known[-1] == invitation.key for known in self._met.values()) >= invitation.uses:
+                if self._uses[invitation.key] >= invitation.uses:
                     return f"its invitation was for {invitation.uses}, and others have used it"
-                if len(self._met) >= MAX_PEOPLE:
-                    return f"this run has {MAX_PEOPLE} people, and no room for more"
-                self._met[peer_id] = signers
-                self.has_news = True
+                self._remember(peer_id, signers)
+                if invitation.uses > MAX_RELEASED_USES:
+                    self._crowd_invitations.add(invitation.key)
         return ""
+
+    def _remember(self, peer_id: str, signers: list[str]) -> None:
+        if peer_id in self._met or len(self._met) >= MAX_MET:
+            for key in self._met.pop(peer_id if peer_id in self._met else next(iter(self._met)))[-1:]:
+                self._uses[key] -= 1
+                if not self._uses[key]:
+                    del self._uses[key]
+                    self._crowd_invitations.discard(key)
+        self._met[peer_id] = signers
+        self._uses[signers[-1]] += 1
+        self._num_unsaved += 1
+        if self._num_unsaved >= UNSAVED_SHARE * len(self._met):
+            self._num_unsaved, self.has_news = 0, True
 
     def take(self, signed: bytes) -> bool:
         """Keep a notice where it is newer than the one that is known; returns whether it is. Raises BadMessage where
@@ -182,16 +209,28 @@ class Membership:
         return True
 
     def remove(self, keypair: Keypair, key: str) -> None:
-        """Sign a notice that removes a peer, or withdraws an invitation. `keypair`: the owner's.
+        """Sign a notice that removes a peer, or withdraws an invitation. `keypair`: the owner's. Raises ConfigError if
+        the notice has no room for that.
 
         The invitation that a removed peer came with is withdrawn, too, because the peer could come back with it under
-        another identity. Others who have used it stay."""
-        removed = {*self._removed, key, *self._met.get(key, [])[-1:]}
+        another identity. Others who have used it stay, as far as the owner has met them. An invitation for a crowd is
+        not withdrawn, because the owner meets only a small part of a crowd."""
+        invitations = [one for one in self._met.get(key, [])[-1:] if one not in self._crowd_invitations]
+        removed = {*self._removed, key, *invitations}
         staying = {*self._staying, *(peer for peer, signers in self._met.items() if removed.intersection(signers))}
+        if max(len(removed), len(staying - removed)) > MAX_PEOPLE:
+            raise ConfigError(
+                f"cannot remove {key}", why=f"a run's notice has room for {MAX_PEOPLE:,} removals, and for as many "
+                "peers that stay although their invitation is withdrawn", do="start a new run from an export",
+            )
         number = self.notice.number + 1 if self.notice is not None else 1
         notice = Notice(run_id=self._run_id, number=number, removed=sorted(removed), staying=sorted(staying - removed))
         payload = notice.model_dump_json()
         self.take(json.dumps({"payload": payload, "sig": keypair.sign(_signed_bytes(payload)).hex()}).encode())
+
+    def open_invitation_of(self, peer_id: str) -> str | None:
+        """The invitation that a peer came with, if it is known here and has not been withdrawn."""
+        return next((key for key in self._met.get(peer_id, [])[-1:] if key not in self._removed), None)
 
     def _read(self, signed: bytes) -> Notice:
         if len(signed) > MAX_NOTICE_BYTES:

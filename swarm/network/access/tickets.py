@@ -31,7 +31,8 @@ from swarm.network.wire.keys import Keypair, key_of_peer_id, peer_id_of_key, ver
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_WORD_CHARACTERS = 1000
-MAX_USES = 1000
+MAX_USES, MAX_RELEASED_USES = 50_000, 1000
+"""of one invitation; peers that speak only formats 1 and 2 refuse more than the second"""
 GUEST_S = 24 * 3600
 """a guest's key is valid for this long"""
 AHEAD_S = 60

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from swarm.config import AccessConfig
-from swarm.errors import BadMessage
+from swarm.errors import BadMessage, ConfigError
 from swarm.network.access import membership
 from swarm.network.access.membership import NOT_INVITED, REMOVED, AccessMemory, Membership
 from swarm.network.access.tickets import GUEST_S, Ticket, encode
@@ -82,11 +82,27 @@ def test_an_invitation_to_invite_others_is_counted_too():
         assert ("was for 1" in reason) if place else reason == ""
 
 
-def test_there_is_an_end_to_what_is_remembered(monkeypatch):
-    monkeypatch.setattr(membership, "MAX_PEOPLE", 2)
+def test_there_is_room_for_everybody_and_an_end_to_what_is_remembered(monkeypatch):
+    monkeypatch.setattr(membership, "MAX_MET", 2)
     members = member_of()
     reasons = [members.admit(key.peer_id, encode(came_with(100 + n, key))) for n, key in enumerate((A, B, C))]
-    assert reasons[:2] == ["", ""] and "no room" in reasons[2]
+    assert reasons == ["", "", ""] and list(members.memory.met) == [B.peer_id, C.peer_id]
+    assert "was for 1" in members.admit(OTHER.peer_id, encode(came_with(102, OTHER)))
+
+
+def test_a_crowd_comes_with_one_invitation_and_stays_when_one_of_it_is_removed():
+    members, saves = member_of(), 0
+    for number in range(2100):
+        members._remember(Keypair(number.to_bytes(32, "big")).peer_id, [Keypair(bytes([100]) * 32).peer_id])
+        saves, members.has_news = saves + members.has_news, False
+    assert saves < 400
+    assert members.admit(A.peer_id, encode(came_with(100, A, uses=40_000))) == ""
+    members = member_of(memory=AccessMemory.model_validate_json(members.memory.model_dump_json()))
+    members.remove(OWNER, A.peer_id)
+    assert REMOVED in members.admit(A.peer_id, encode(came_with(100, A, uses=40_000)))
+    assert members.admit(B.peer_id, encode(came_with(100, B, uses=40_000))) == "", "the owner had not met it"
+    with pytest.raises(ConfigError, match="room for 2,000"):
+        members.remove(OWNER, members.open_invitation_of(A.peer_id))
 
 
 @pytest.mark.parametrize("run", [INVITED_RUN, OPEN_RUN])
