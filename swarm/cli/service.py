@@ -21,6 +21,7 @@ from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.host.saved_run import saved_run
 from swarm.session.peer_options import parse_peer_config, peer_command
+from swarm.session.rendezvous_session import is_rendezvous_without_run
 from swarm.session.restart import resume_config
 from swarm.session.service_files import service_of
 from swarm.ui.log_file import LOG_FILE
@@ -43,7 +44,8 @@ def run(options: argparse.Namespace) -> int:
             "a service resumes a run, and does not start or join one", why="a mistake would go unseen",
             do="give these options to swarm peer once, end it with Ctrl+C, then install the service without them",
         )
-    saved_run(Home.open(folder, exclusive=False), config.run_id)
+    if not is_rendezvous_without_run(config):
+        saved_run(Home.open(folder, exclusive=False), config.run_id)
     if not service.file.exists():
         Home.open(folder).close()  # says so if a peer runs there, beside which the service could not start
     service.install(peer_command(dataclasses.replace(resume_config(config), home=str(folder))), Path.cwd())

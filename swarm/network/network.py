@@ -12,9 +12,10 @@ import contextlib
 import logging
 import math
 import random
+import statistics
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,14 +27,18 @@ from swarm.network.discovery.dht import Dht
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.discovery.removal_notices import RemovalNotices
 from swarm.network.nat import reachability
+from swarm.network.nat.forwarded_links import ForwardedLinks
+from swarm.network.nat.forwarder import RENDEZVOUS_CAPACITY, RUN_PEER_CAPACITY, Forwarder
 from swarm.network.nat.hole_punching import HolePuncher
 from swarm.network.nat.port_mapping import PortMapping
+from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL, RendezvousLinks, serve_pings
 from swarm.network.transport.body_budget import MAX_BYTES, BodyBudget
 from swarm.network.transport.daemon import Daemon
-from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.endpoint import PROTOCOL, Endpoint
+from swarm.network.transport.tls import TlsIdentity
 from swarm.network.wire.interfaces import with_usable_addresses
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.maddr import host_and_port
+from swarm.network.wire.maddr import forwarders_in, host_and_port, is_forwarded, located_forwarders
 from swarm.network.wire.records import Status
 
 T = TypeVar("T")
@@ -43,6 +48,11 @@ REQUESTS_SHARE = 1 / 8
 """of the memory, for the bodies of other peers' requests"""
 STEP_S = 5.0
 """how long each part may take to stop"""
+_PARTS = (
+    "directory", "notices", "forwarded_links", "forwarder", "hole_puncher", "rendezvous_puncher", "endpoint",
+    "rendezvous", "dht",
+)
+"""in the order in which they stop"""
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +73,11 @@ class Network:
         self.dht: Dht
         self.directory: PeerDirectory
         self.hole_puncher: HolePuncher
+        self.rendezvous: RendezvousLinks
+        self.rendezvous_puncher: HolePuncher
+        """for introductions by rendezvous peers outside the run"""
+        self.forwarder: Forwarder
+        self.forwarded_links: ForwardedLinks
         self.notices: RemovalNotices
         self.maddrs: list[str] = []
         self._listen: list[str] = []
@@ -93,31 +108,30 @@ class Network:
     async def start(
         self, *, folder: Path, listen: list[str], announce: list[str], initial_peers: list[str],
         observe: bool = False, join_timeout_s: float = 4.0, ask_initial_peers: bool = True, introduce: bool = True,
+        rendezvous: Sequence[str] = (),
     ) -> list[str]:
         """Start the daemon and join the DHT; returns the peer ids that answered.
 
         Raises NetworkError (cannot listen) or JoinError (nobody answers, clock off, identity in use).
         `ask_initial_peers` False: try them once, and start without them where none answers, as after a restart of the
-        whole swarm from its checkpoints. `introduce`: help peers behind routers to connect with each other.
+        whole swarm from its checkpoints. `introduce`: help peers behind routers to connect with each other, and forward
+        their links. `rendezvous`: addresses of rendezvous peers, besides those that `initial_peers` lead through.
         """
-        self._daemon = await Daemon.start(
-            self.keypair, folder=folder, listen=listen, announce=announce, accept_incoming=not observe
+        daemon = await self._start_daemon(folder, listen, announce, accept_incoming=not observe)
+        self.endpoint = self._make_endpoint(daemon, PROTOCOL, self.membership, self._find_maddrs)
+        outside = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
+        self.rendezvous = RendezvousLinks(outside, [*rendezvous, *located_forwarders(initial_peers)])
+        self.forwarded_links = ForwardedLinks(
+            self.endpoint, self.rendezvous, TlsIdentity(self.keypair, daemon.folder),
+            find_forwarders=self._find_forwarders,
         )
-        self._watcher = asyncio.create_task(self._watch(self._daemon))
-        self.endpoint = Endpoint(
-            self._daemon, self.peer_id, clock=self.clock, budget=self._budget, is_known=self._takes_part,
-            max_upload=self._max_upload, find_maddrs=self._find_maddrs, membership=self.membership,
-        )
-        reachability.serve(self.endpoint)
-        try:
-            await asyncio.wait_for(self.endpoint.start(), STEP_S)
-            visible = [] if observe else await asyncio.wait_for(self._daemon.addresses(), STEP_S)
-        except Exception as error:  # it answered a moment ago, so it must have died since
-            why = str(error) or type(error).__name__
-            raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
+        visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
         listening = [address for address in map(host_and_port, visible) if address is not None]
-        listening.sort(key=lambda address: ":" in address[0])  # IPv6 addresses change every day
-        self.hole_puncher = HolePuncher(self.endpoint, inside=listening[0] if listening else None, willing=introduce)
+        inside = min(listening, key=lambda address: ":" in address[0], default=None)  # IPv6 addresses change every day
+        self.hole_puncher = HolePuncher(self.endpoint, inside=inside, willing=introduce)
+        self.rendezvous_puncher = HolePuncher(outside, inside=inside, willing=False)
+        if not observe:
+            self.rendezvous.stay_linked()
         answered: list[str] = []
         if initial_peers:
             try:
@@ -130,14 +144,50 @@ class Network:
             except NotAdmitted:  # by peers that are in another run by now, unless it was removed from this one
                 if ask_initial_peers or self.membership.removed_by:
                     raise
-        known = [maddr for maddr in initial_peers if maddr.rsplit("/", 1)[-1] in answered]
+        direct = [peer_id for peer_id in answered if self.endpoint.direct_link(peer_id)]
+        known = [maddr for maddr in initial_peers if maddr.rsplit("/", 1)[-1] in direct and not is_forwarded(maddr)]
         self.dht = await Dht.start(
-            self._daemon, self.keypair, initial_peers=known, observe=observe, clock=self.clock,
-            membership=self.membership,
+            daemon, self.keypair, initial_peers=known, observe=observe, clock=self.clock, membership=self.membership
         )
-        self._listen = [] if announce else listen
+        self.dht.depth_hint = lambda: statistics.median_high(self.endpoint.hints_heard("depth") or [0])
         self.maddrs = with_usable_addresses(visible, self._listen)
         return answered
+
+    async def start_as_rendezvous(self, *, folder: Path, listen: list[str], announce: list[str]) -> None:
+        """In place of `start`: connect the peers of any run, and join none (nat/rendezvous.py). Raises NetworkError."""
+        daemon = await self._start_daemon(folder, listen, announce, share_contacts=False)
+        self.endpoint = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
+        serve_pings(self.endpoint)
+        self.hole_puncher = HolePuncher(self.endpoint, inside=None, willing=True)
+        self.maddrs = with_usable_addresses(await self._serve(daemon, capacity=RENDEZVOUS_CAPACITY), self._listen)
+
+    async def _start_daemon(self, folder: Path, listen: list[str], announce: list[str], **options: bool) -> Daemon:
+        self._daemon = await Daemon.start(self.keypair, folder=folder, listen=listen, announce=announce, **options)
+        self._watcher = asyncio.create_task(self._watch(self._daemon))
+        self._listen = [] if announce else listen
+        return self._daemon
+
+    def _make_endpoint(
+        self, daemon: Daemon, protocol: str, membership: Membership,
+        find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]],
+    ) -> Endpoint:
+        return Endpoint(
+            daemon, self.peer_id, clock=self.clock, budget=self._budget, is_known=self._takes_part,
+            max_upload=self._max_upload, find_maddrs=find_maddrs, membership=membership, protocol=protocol,
+        )
+
+    async def _serve(self, daemon: Daemon, *, capacity: int, observe: bool = False) -> list[str]:
+        """Begin to accept links, and to forward up to `capacity` of them. Returns the addresses that libp2p names."""
+        reachability.serve(self.endpoint)
+        self.forwarder = Forwarder(self.endpoint, capacity=capacity)
+        try:
+            if capacity and not observe:
+                await asyncio.wait_for(self.forwarder.start(), STEP_S)
+            await asyncio.wait_for(self.endpoint.start(), STEP_S)
+            return [] if observe else await asyncio.wait_for(daemon.addresses(), STEP_S)
+        except Exception as error:  # it answered a moment ago, so it must have died since
+            why = str(error) or type(error).__name__
+            raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
 
     async def _watch(self, daemon: Daemon) -> None:
         while daemon.is_alive():
@@ -172,8 +222,10 @@ class Network:
         """Where to dial a peer now, with the address that an introduction opens where it is behind a router."""
         if not hasattr(self, "directory"):
             return maddrs
-        is_punched = self.directory.reach_of(peer_id) == reachability.PUNCHED
-        punched = await self.hole_puncher.request_introduction(peer_id) if is_punched else None
+        theirs, punched = self.directory.reach_of(peer_id), None
+        if theirs == reachability.PUNCHED and reachability.can_dial(self.directory.reach, theirs):
+            punched = await self.hole_puncher.request_introduction(peer_id)
+            punched = punched or await self.rendezvous_puncher.request_introduction(peer_id)
         try:
             maddrs = await self.directory.addresses_to_dial(peer_id, maddrs)
         except PeerGone:
@@ -181,6 +233,14 @@ class Network:
                 raise
             return [punched]
         return maddrs if punched is None else [punched, *maddrs]
+
+    def _find_forwarders(self, peer_id: str, maddrs: list[str]) -> list[str] | None:
+        """See `ForwardedLinks`."""
+        if peer_id == self.peer_id or self.membership.is_removed(peer_id):
+            return None
+        if hasattr(self, "directory") and peer_id in self.directory.known():
+            return self.directory.forwarders_of(peer_id, rendezvous=self.rendezvous)
+        return [forwarder for forwarder, _ in forwarders_in(maddrs) if forwarder in self.rendezvous]
 
     async def look_at_addresses(self) -> None:
         """Update `maddrs`, because a laptop moves from one network to another."""
@@ -225,7 +285,7 @@ class Network:
         if self._watcher is not None:
             self._watcher.cancel()
         await self._cancel_all()  # a start() that is under way ends its daemon itself
-        for name in ("directory", "notices", "hole_puncher", "endpoint", "dht"):
+        for name in _PARTS:
             if hasattr(self, name):
                 await _bounded(getattr(self, name).stop())
         if self._daemon is not None:
@@ -239,6 +299,10 @@ class Network:
             task.cancel()
         if rest:
             await asyncio.wait(rest, timeout=STEP_S)
+
+
+async def _as_given(peer_id: str, maddrs: list[str]) -> list[str]:
+    return maddrs
 
 
 async def _bounded(step: Coroutine[Any, Any, None], limit_s: float = STEP_S) -> None:

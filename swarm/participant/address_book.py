@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from swarm.errors import ConfigError, HomeError
 from swarm.host.home import Home
-from swarm.network.wire.maddr import peer_id_of, ranked
+from swarm.network.wire.maddr import is_forwarded, located_forwarders, peer_id_of, ranked
 
 ADDRESSES_PER_PEER = 3
 """of the addresses of one peer, those that reach farthest are kept, so that it cannot fill the address book"""
@@ -25,13 +25,16 @@ class AddressBook:
         others: dict[str, list[str]] = {}
         for maddr in self._home.address_book:
             with contextlib.suppress(ConfigError):
-                if peer_id_of(maddr) != self._me:
+                if peer_id_of(maddr) != self._me and not located_forwarders([maddr]):
                     others.setdefault(peer_id_of(maddr), []).append(maddr)
         return others
 
     def remember(self, peers: Iterable[list[str]]) -> None:
         """Write down the addresses of each of these peers. From the event loop, which does not wait for the disk."""
-        self._new += [maddr for maddrs in peers for maddr in ranked(maddrs)[:ADDRESSES_PER_PEER]]
+        for maddrs in peers:
+            self._new += [maddr for maddr in ranked(maddrs) if not is_forwarded(maddr)][:ADDRESSES_PER_PEER]
+            # a forwarder with a location would count as a rendezvous peer that the user has named
+            self._new += [maddr for maddr in maddrs if is_forwarded(maddr) and not located_forwarders([maddr])][:1]
         if self._new and (self._writing is None or self._writing.done()):
             self._writing = asyncio.create_task(self._write())
 

@@ -17,18 +17,20 @@ from typing import Any
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
-from swarm.errors import JoinError, NetworkError
+from swarm.errors import JoinError, NetworkError, NobodyAnswers
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.discovery import join
 from swarm.network.nat import reachability
 from swarm.network.nat.reachability import Reachability
 from swarm.network.network import Network
+from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.interfaces import listen_choices
 from swarm.network.wire.maddr import host_and_port, peer_id_of, ranked
 from swarm.network.wire.records import Status
 from swarm.participant.access_file import load_access, prepare_membership, save_news
 from swarm.participant.address_book import AddressBook
+from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
 from swarm.participant.run_choice import RunChoice, choose_files, resolve_base_folder, trusted_peers
 
 MEET_S = 5.0
@@ -36,6 +38,8 @@ MEET_S = 5.0
 LATE_S = 1.0
 """how long it waits for the status of every peer, once it knows enough, and for a link. A machine that has lost its
 power is in the DHT for another minute, and dialling it takes ten seconds"""
+RENDEZVOUS_S = 3.0
+"""how long a peer that joins or resumes waits for its rendezvous peer"""
 REMEMBER_S = 600.0
 """how often the peers that are alive are put in front of the address book: otherwise newcomers would push out the peers
 that stay"""
@@ -72,9 +76,10 @@ def enter_swarm(config: PeerConfig, home: Home, network: Network, choice: RunCho
         network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
     )
     connection = SwarmConnection(config, home, network)
-    connection.connect()
+    connection.connect(named_rendezvous(config, home, choice.run))
     run = choice.run or network.run(connection.find_run(run_id))
     folder = save_run(run, home)
+    save_rendezvous(folder, network.rendezvous.maddrs)
     network.run(network.enter(run, load_access(folder)))
     save_news(folder, network.membership)
     base_folder = resolve_base_folder(run, folder, choice.base_folder)
@@ -97,13 +102,18 @@ class SwarmConnection:
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._linking: list[asyncio.Task[None]] = []
         """tasks are kept here, because an event loop does not keep them alive"""
-        self.reachability = reachability.judge([], port=0)
-        """whether other peers can dial this one, as far as is known"""
+        self._forwarders = OwnForwarders(network)
+        self._found = reachability.judge([], port=0)
         self._judged = frozenset[str](), 0
         """this peer's addresses when that was found out, and how far away the farthest peer was that was asked"""
         self._remembered_at = time.monotonic()
 
-    def connect(self) -> None:
+    @property
+    def reachability(self) -> Reachability:
+        """Whether and how other peers can reach this one, as far as is known."""
+        return Reachability(self._found.reach, self._found.text + self._forwarders.describe(self._found.reach))
+
+    def connect(self, rendezvous: Sequence[str] = ()) -> None:
         """Start networking. Raises JoinError (no peer answers, clock off, identity in use) or NetworkError (port)."""
         config, home = self._config, self._home
         for leftover in home.path.glob("p2p-*"):  # left by a peer whose watchdog was killed, too
@@ -123,7 +133,7 @@ class SwarmConnection:
                 self._answered = self._network.run(self._network.start(
                     folder=home.path, listen=listen, announce=config.announce, initial_peers=self._initial_maddrs,
                     ask_initial_peers=bool(wanted), join_timeout_s=config.join_timeout_s,
-                    introduce=not config.no_introductions,
+                    introduce=not config.no_introductions, rendezvous=rendezvous,
                 ))
                 break
             except NetworkError:
@@ -133,6 +143,12 @@ class SwarmConnection:
         port_now = self._port()
         if port_now is not None and not config.listen:
             home.remember_listen_port(port_now)
+        try:
+            timeout_s = config.join_timeout_s if config.new_swarm else RENDEZVOUS_S
+            self._network.run(self._network.rendezvous.wait_until_linked(timeout_s))
+        except NobodyAnswers:
+            if config.new_swarm:  # its line for friends would not work; other peers keep trying
+                raise
 
     def open_port(self, say: Callable[[str], None]) -> None:
         """Ask the router to forward the port, if the user wants that. Not on the event loop."""
@@ -163,6 +179,7 @@ class SwarmConnection:
             network.directory.add_contact(peer_id, self._maddrs_of(peer_id))
         others, reachability_s = await asyncio.gather(self._meet(run), self._find_reachability(run))
         join.check_clock(network.endpoint.skews_s.values(), is_last=True)
+        self._forwarders.update(self._found.reach)
         publishing = join.publish_run(network.dht, run, others, network.peer_id)
         if others:  # they have published the run already
             self._publishing = asyncio.create_task(_ignore_errors(publishing))
@@ -220,53 +237,65 @@ class SwarmConnection:
                 self._asking[peer_id] = asyncio.ensure_future(self._network.directory.exchange_status(peer_id))
 
     def dialable_maddrs(self) -> list[str]:
-        """The addresses at which other peers may dial this one; none where they cannot."""
-        return [] if self.reachability.reach == reachability.OUTBOUND else ranked(self._network.maddrs)
+        """The addresses at which other peers may reach this one. Messages with room for few keep the first ones."""
+        direct = [] if self._found.reach == reachability.OUTBOUND else ranked(self._network.maddrs)
+        return [*direct[:1], *self._forwarders.maddrs, *direct[1:]]
 
     def join_maddrs(self) -> list[str]:
-        """Addresses through which a newcomer can join: this peer's, or those of public peers where others cannot dial
-        this one."""
-        if self.reachability.reach in (reachability.PUBLIC, ""):
-            return self._network.maddrs
+        """Addresses through which a newcomer can join: this peer's, also through its rendezvous peers, or those of
+        public peers if others cannot reach this one."""
+        forwarded = self._network.rendezvous.own_maddrs(located=True)
+        if forwarded or self._found.reach in (reachability.PUBLIC, ""):
+            return [*self._network.maddrs, *forwarded]
         alive = self._network.directory.alive()
         public = [s.maddrs for s in alive.values() if s.reach == reachability.PUBLIC and s.maddrs]
         return [ranked(maddrs)[0] for maddrs in public] or self._network.maddrs
 
     async def refresh_reachability(self) -> bool:
         """Keep up with a network that changes; called every few seconds. Returns whether the answer to "can other peers
-        dial this one?" has changed.
+        reach this one?" has changed.
 
         A peer that is alone looks for all peers that it has ever met, since they may be back. Otherwise it asks the
         others again, where its own addresses have changed (a laptop moves) or a peer farther away can be asked."""
         network, alive = self._network, self._network.directory.alive()
+        before = self._found.reach, self._forwarders.has_rendezvous
         await network.look_at_addresses()
         if not alive:
             for peer_id, maddrs in self._book.known_peers().items():
                 network.directory.add_contact(peer_id, maddrs)
-            return False
-        if time.monotonic() - self._remembered_at > REMEMBER_S:
+        elif time.monotonic() - self._remembered_at > REMEMBER_S:
             self._remembered_at = time.monotonic()
             self._book.remember(status.maddrs for status in alive.values())
         witnesses = [p for p, s in alive.items() if s.reach in (reachability.PUBLIC, "")]
         addresses, farthest = self._judged
-        is_news = frozenset(network.maddrs) != addresses or self._farthest(witnesses) > farthest
-        if not witnesses or (self.reachability.reach and not is_news):
-            return False
-        before = self.reachability.reach
-        await self._judge(witnesses)
-        return self.reachability.reach != before
+        is_news = frozenset(network.maddrs) != addresses or any(
+            scope > farthest for scope, _, _ in self._groups(witnesses)
+        )
+        if is_news or not self._found.reach:
+            await self._judge(witnesses)
+        self._forwarders.update(self._found.reach)
+        return (self._found.reach, self._forwarders.has_rendezvous) != before
 
     async def _judge(self, witnesses: list[str]) -> None:
-        """Ask these peers whether they can dial this one. Where none answers, what was known stays."""
-        network = self._network
-        judged = frozenset(network.maddrs), self._farthest(witnesses)
-        found = await reachability.ask(network.endpoint, witnesses, port=self._port())
-        if found.reach or not self.reachability.reach:
-            self.reachability, self._judged = found, judged
-            network.directory.reach = found.reach
+        """Ask these peers or the rendezvous peers, whichever are farther away, whether they can dial this one. If none
+        answers, what was known stays."""
+        network, groups = self._network, self._groups(witnesses)
+        judged = frozenset(network.maddrs), max((scope for scope, _, _ in groups), default=0)
+        for _, endpoint, peers in groups or [(0, network.endpoint, [])]:  # a peer without a port needs no witness
+            found = await reachability.ask(endpoint, peers, port=self._port())
+            if found.reach:
+                self._found, self._judged, network.directory.reach = found, judged, found.reach
+                return
 
-    def _farthest(self, peers: Iterable[str]) -> int:
-        return max((reachability.peer_scope(self._network.endpoint, peer_id) for peer_id in peers), default=0)
+    def _groups(self, witnesses: list[str]) -> list[tuple[int, Endpoint, list[str]]]:
+        """The peers that can be asked, by endpoint, with the distance of the farthest one; the farthest group first."""
+        rendezvous = self._network.rendezvous
+        groups = [
+            (max(reachability.peer_scope(endpoint, peer_id) for peer_id in peers), endpoint, peers)
+            for endpoint, peers in ((self._network.endpoint, witnesses), (rendezvous.endpoint, rendezvous.linked()))
+            if peers
+        ]
+        return sorted(groups, key=lambda group: -group[0])
 
     def _maddrs_of(self, peer_id: str) -> list[str]:
         return [maddr for maddr in self._initial_maddrs if peer_id_of(maddr) == peer_id]

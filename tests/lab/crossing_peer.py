@@ -8,9 +8,11 @@ import sys
 import time
 from pathlib import Path
 
+from hivemind.p2p import PeerID
+
 from swarm.network.discovery.peer_table import HEARSAY_S
 from swarm.network.network import Network
-from swarm.network.transport.endpoint import DIAL_AGAIN_S, PeerID
+from swarm.network.transport.endpoint import DIAL_AGAIN_S
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import without_peer_id
 from swarm.network.wire.records import Status
@@ -23,7 +25,7 @@ async def meet(network, maddr):
     network.start_directory(run_id=STATUS.run_id, my_status=lambda: STATUS)
     if sys.argv[3] == "2":  # as after their DHTs' dials, when one hears of the other a second later
         with contextlib.suppress(Exception):
-            await network.endpoint._p2p._client.connect(PeerID.from_base58(other), [without_peer_id(maddr, other)])
+            await network.endpoint.p2p._client.connect(PeerID.from_base58(other), [without_peer_id(maddr, other)])
         await asyncio.sleep(max(DIAL_AGAIN_S) - DIAL_AGAIN_S[network.peer_id > other])
     network.directory.add_hearsay(other, [maddr], "public", source="friend", seen=sys.argv[2])
     began = time.monotonic()

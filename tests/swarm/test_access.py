@@ -4,13 +4,14 @@ import dataclasses
 import time
 
 import pytest
+from hivemind.p2p import PeerID
 
 from swarm.config import AccessConfig
 from swarm.errors import NotAdmitted, PeerGone, PeerRefused
 from swarm.network.access.membership import REMOVED
 from swarm.network.access.tickets import Ticket, encode
 from swarm.network.discovery import join
-from swarm.network.transport import endpoint as endpoints
+from swarm.network.wire.maddr import without_peer_id
 from tests.swarm.network_support import (
     KEY,
     LOOPBACK,
@@ -88,12 +89,12 @@ def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
     assert store(owner, value=sealed(expires=soon), expires=soon) == [False]
     stranger = nets.start("stranger")
     stranger.run(stranger._daemon.p2p._client.connect(
-        endpoints.PeerID.from_base58(owner.peer_id), [endpoints.without_peer_id(owner.maddrs[0], owner.peer_id)]
+        PeerID.from_base58(owner.peer_id), [without_peer_id(owner.maddrs[0], owner.peer_id)]
     ))
     stranger.run(stranger.dht.add_to_routing_table(owner.peer_id))
     assert not stranger.dht.knows(owner.peer_id) and not owner.dht.knows(stranger.peer_id)
     assert stranger.run(stranger.dht._node.protocol.call_find(
-        endpoints.PeerID.from_base58(owner.peer_id), [stranger.dht._node.node_id]
+        PeerID.from_base58(owner.peer_id), [stranger.dht._node.node_id]
     )) is None
 
 

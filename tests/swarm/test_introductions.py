@@ -47,8 +47,8 @@ def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduce
     async def introduce(peer_id):
         return place if introduced else None
 
-    one.directory = SimpleNamespace(reach_of=lambda peer_id: "punched", addresses_to_dial=dialled)
-    one.hole_puncher = SimpleNamespace(request_introduction=introduce)
+    one.directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialled)
+    one.hole_puncher = one.rendezvous_puncher = SimpleNamespace(request_introduction=introduce)
     try:
         if introduced:
             assert one.run(one._find_maddrs("x", [])) == [place]
@@ -56,7 +56,7 @@ def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduce
             with pytest.raises(PeerGone):
                 one.run(one._find_maddrs("x", []))
     finally:
-        del one.directory, one.hole_puncher
+        del one.directory, one.hole_puncher, one.rendezvous_puncher
 
 
 def test_who_knocks_hands_its_connection_on_to_its_own_daemon(nets):

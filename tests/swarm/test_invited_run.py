@@ -6,12 +6,14 @@ import shlex
 import time
 
 import pytest
+from hivemind.p2p import PeerID
 
 from swarm.cli import invite, monitor, remove
 from swarm.errors import NetworkError, NotAdmitted
 from swarm.network.transport import endpoint as endpoints
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRates
+from swarm.network.wire.maddr import without_peer_id
 from swarm.session.peer_options import parse_peer_config
 from tests.swarm.network_support import Nets, key, until
 from tests.swarm.support import peers_in_process, wait_until, write_run
@@ -104,8 +106,8 @@ def test_no_handler_runs_for_a_stranger(owner, folder, calls, monkeypatch):
 async def ask_everything(stranger, peer, methods, rounds):
     """Call all methods, again and again; in every other round after a hello that is refused. Returns how many calls
     have failed."""
-    target, failed, link = endpoints.PeerID.from_base58(peer.participant.network.peer_id), 0, None
-    places = [endpoints.without_peer_id(peer.maddrs[0], target.to_base58())]
+    target, failed, link = PeerID.from_base58(peer.participant.network.peer_id), 0, None
+    places = [without_peer_id(peer.maddrs[0], target.to_base58())]
     await stranger._daemon.p2p._client.connect(target, places)
     for number in range(rounds):
         if link is None or link.closed.is_set():  # without a ticket it is closed after some seconds

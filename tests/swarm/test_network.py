@@ -18,6 +18,7 @@ from hivemind.p2p import PeerID
 from swarm.errors import JoinError, NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import Membership
 from swarm.network.transport import connection_limits as places
+from swarm.network.transport import direct_streams
 from swarm.network.transport import endpoint as endpoints
 from swarm.network.transport.link import Link
 from swarm.network.wire.maddr import host_and_port, peer_id_of
@@ -223,7 +224,7 @@ def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, know
     """Real dials cross only by chance here; tests/lab/test_crossed_dials.py has lines on which they always do."""
     monkeypatch.setattr(endpoints, "DIAL_AGAIN_S", (0.01, 0.02))
     one, two = nets.start("one"), nets.start("two")
-    client, connect = one.endpoint._p2p._client, one.endpoint._p2p._client.connect
+    client, connect = one.endpoint.p2p._client, one.endpoint.p2p._client.connect
     crossings = 1 + endpoints.MAX_DIALS_AGAIN + 2
 
     async def crossing(*arguments):
@@ -243,13 +244,13 @@ def test_callers_wait_while_dials_cross_but_not_for_ever(nets, monkeypatch, know
 @pytest.mark.slow
 def test_who_is_dialled_in_vain_may_be_quicker_itself(nets, monkeypatch):
     """A push to a member that the sender has no address of goes out as soon as that member dials."""
-    monkeypatch.setattr(endpoints, "BLIND_S", 600.0)
+    monkeypatch.setattr(direct_streams, "BLIND_S", 600.0)
     one, two = nets.start("one"), nets.start("two")
 
     async def never(*_):
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(one.endpoint._p2p, "call_binary_stream_handler", never)
+    monkeypatch.setattr(one.endpoint.p2p, "call_binary_stream_handler", never)
     waiting = one.submit(one.endpoint.link_to(two.peer_id))
     until(lambda: two.peer_id in one.endpoint._dialling, "the dial")
     link = two.run(two.endpoint.link_to(one.peer_id, maddrs=one.maddrs))
@@ -260,14 +261,14 @@ def test_who_is_dialled_in_vain_may_be_quicker_itself(nets, monkeypatch):
 
 @pytest.mark.slow
 def test_without_an_address_a_dial_ends_soon(nets, monkeypatch):
-    monkeypatch.setattr(endpoints, "BLIND_S", 0.05)
-    monkeypatch.setattr(endpoints, "DIAL_S", 600.0)
+    monkeypatch.setattr(direct_streams, "BLIND_S", 0.05)
+    monkeypatch.setattr(direct_streams, "DIAL_S", 600.0)
     one, two = nets.start("one"), nets.start("two")
 
     async def never(*_):
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(one.endpoint._p2p, "call_binary_stream_handler", never)
+    monkeypatch.setattr(one.endpoint.p2p, "call_binary_stream_handler", never)
     with pytest.raises(PeerGone, match="no answer in time"):
         one.run(one.endpoint.link_to(two.peer_id))
     monkeypatch.undo()

@@ -13,8 +13,9 @@ from swarm.config import AccessConfig, DataConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
-from swarm.network.access.tickets import decode, encode
+from swarm.network.access.tickets import MAX_USES, decode, encode
 from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import through, who_can_join
 from swarm.participant.access_file import accept_ticket, own_ticket, save_ticket
 from swarm.participant.run_choice import with_owner
 from swarm.session.peer_options import parse_peer_config
@@ -56,6 +57,25 @@ def test_an_invitation_is_a_whole_command(tmp_path, capsys):
     assert ticket.run_id == run.run_id and Keypair(secret).peer_id == grant.key
     assert (grant.kind, grant.uses) == ("member", 3) and abs(grant.date - time.time() - 12 * 3600) < 60
     assert invited(capsys, folder)[2] != secret
+
+
+def test_an_invitation_for_a_crowd_needs_a_run_without_released_peers(tmp_path, capsys):
+    folder, run = make_home(tmp_path)
+    assert "at most 1000 people" in refused(capsys, invite, "--home", folder, "--uses", 1001)
+    with Home.open(folder) as home:
+        save_run(dataclasses.replace(run, format=3), home)
+    assert invited(capsys, folder, "--uses", str(MAX_USES))[1].grants[0].uses == MAX_USES == invite.MAX_INVITED
+
+
+def test_an_invitation_leads_through_the_rendezvous_peer_to_this_peer_and_one_more(tmp_path, capsys):
+    folder, _ = make_home(tmp_path)
+    public = f"/ip4/8.8.8.8/tcp/31337/p2p/{key('public').peer_id}"
+    mine, friends = through(public, key("owner").peer_id), through(public, key("friend").peer_id)
+    with Home.open(folder) as home:
+        home.remember_join_maddrs([ADDRESS, mine])
+        home.remember([through(key(name).peer_id, key("friend").peer_id) for name in ("unknown", "public")])
+    assert invited(capsys, folder)[0][4:-2] == [ADDRESS, mine, friends]
+    assert who_can_join([ADDRESS, mine]) == "" and "--rendezvous" in who_can_join([ADDRESS])
 
 
 def test_a_delegate_invites_members_and_a_member_nobody(tmp_path, capsys):
@@ -108,7 +128,7 @@ def test_the_line_for_an_open_run_has_no_ticket(tmp_path, capsys):
 
 
 @pytest.mark.parametrize("wrong", [
-    ["--uses", "0"], ["--uses", "1001"], ["--uses", "x"], ["--expires", "7"], ["--expires", "0d"], ["--role", "owner"],
+    ["--uses", "0"], ["--uses", "50001"], ["--uses", "x"], ["--expires", "7"], ["--expires", "0d"], ["--role", "owner"],
     ["--expires", "9999d"],
 ])  # fmt: skip
 def test_mistakes_on_the_command_line(wrong):

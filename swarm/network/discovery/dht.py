@@ -7,13 +7,17 @@ This is hivemind's Kademlia node, in this process and on its event loop, with si
     RUN_ID/peers        subkey = peer id -> Status            peers of the run; with more than 64: record_tree.py
     RUN_ID/holders/F    subkey = peer id -> Contact           holders of fragment F in large swarms: fragment_holders.py
 
+In a large swarm only one neighbourhood reads and writes the first two keys (join.py).
+
 Only dictionary entries under the writer's own peer id are valid, so nobody can replace another peer's record.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import random
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -31,6 +35,7 @@ from hivemind.utils.serializer import MSGPackSerializer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.access.membership import Membership
 from swarm.network.discovery.dht_access import CallTickets, leave_out_strangers
+from swarm.network.discovery.peer_count import PeerCount, count_records
 from swarm.network.discovery.record_tree import RecordTree
 from swarm.network.transport.daemon import Daemon
 from swarm.network.wire import frames, records
@@ -115,6 +120,8 @@ class Dht:
         """`initial_peers`: ids of the peers through which this one has joined."""
         self._node, self._keypair, self._clock, self.initial_peers = node, keypair, clock, initial_peers
         self._membership = membership
+        self.depth_hint: Callable[[], int] = lambda: 0
+        """the depth at which other peers say that the records of the run's peers are"""
         self._record_trees: dict[str, RecordTree] = {}
 
     @classmethod
@@ -176,11 +183,14 @@ class Dht:
 
     async def entries(self, key: str) -> dict[str, str]:
         """All valid entries under `key`: peer id -> payload. Empty where nothing is found, or after a failure."""
+        return await self._entries_or_none(key) or {}
+
+    async def _entries_or_none(self, key: str) -> dict[str, str] | None:
         try:
             found = await asyncio.wait_for(self._node.get(key, latest=True), CALL_S)
         except Exception as error:
             log.debug("the DHT did not find %s: %s", key, error)
-            return {}
+            return None
         if found is None or not isinstance(found.value, dict):
             return {}
         key_bytes = DHTID.generate(source=key).to_bytes()
@@ -195,30 +205,46 @@ class Dht:
                     entries[peer_id] = payload
         return entries
 
-    def record_tree(self, key: str) -> RecordTree:
+    def record_tree(self, key: str, *, depth_hint: Callable[[], int]) -> RecordTree:
         """This peer's view of the tree of records under `key`; the same object each time."""
         if key not in self._record_trees:
             self._record_trees[key] = RecordTree(
-                key, me=self._keypair.peer_id, entries=self.entries, publish=self.publish
+                key, me=self._keypair.peer_id, entries=self.entries, publish=self.publish, depth_hint=depth_hint
             )
         return self._record_trees[key]
 
     def peer_records(self, run_id: str) -> RecordTree:
-        return self.record_tree(f"{run_id}/peers")
+        return self.record_tree(_peers_key(run_id), depth_hint=self.depth_hint)
 
     async def statuses(self, run_id: str) -> dict[str, records.Status]:
         """The statuses of a run's peers: of all in a small swarm, of this peer's neighbours in a large one."""
-        statuses = {}
-        for peer_id, payload in (await self.peer_records(run_id).read_neighbours()).items():
-            try:
-                statuses[peer_id] = records.parse(records.Status, frames.parse_json(payload.encode()))
-            except BadMessage:
-                continue
-        return {peer_id: status for peer_id, status in statuses.items() if status.run_id == run_id}
+        return _statuses_in(await self.peer_records(run_id).read_neighbours(), run_id)
+
+    async def count_peers(self, run_id: str) -> PeerCount | None:
+        """The number of a run's peers that have a record and are not leaving. None if the DHT does not answer."""
+        async def read(key: str) -> list[str] | None:
+            entries = await self._entries_or_none(key)
+            statuses = _statuses_in(entries or {}, run_id)
+            present = [one for one, status in statuses.items() if status.role != "observer" and not status.leaving]
+            return None if entries is None else present
+
+        return await count_records(_peers_key(run_id), read, rng=random.Random())
 
     async def stop(self) -> None:
         """The handlers end with the daemon. hivemind's own shutdown would wait forever for a daemon that is dead."""
         self._node.is_alive = False
+
+
+def _peers_key(run_id: str) -> str:
+    return f"{run_id}/peers"
+
+
+def _statuses_in(entries: dict[str, str], run_id: str) -> dict[str, records.Status]:
+    statuses = {}
+    for peer_id, payload in entries.items():
+        with contextlib.suppress(BadMessage):
+            statuses[peer_id] = records.parse(records.Status, frames.parse_json(payload.encode()))
+    return {peer_id: status for peer_id, status in statuses.items() if status.run_id == run_id}
 
 
 _depth = threading.local()

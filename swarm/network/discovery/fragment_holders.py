@@ -59,7 +59,9 @@ class FragmentHolders:
 
     def _tree(self, fragment: int) -> RecordTree:
         if fragment not in self._trees:
-            self._trees[fragment] = self._dht.record_tree(f"{self._run_id}/holders/{fragment}")
+            self._trees[fragment] = self._dht.record_tree(  # holders are a subset of the peers, so no deeper than they
+                f"{self._run_id}/holders/{fragment}", depth_hint=lambda: self._dht.peer_records(self._run_id).depth
+            )
         return self._trees[fragment]
 
 

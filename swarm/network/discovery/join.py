@@ -20,11 +20,13 @@ from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
 from swarm.network.access.membership import NOT_ADMITTED, REMOVED
 from swarm.network.discovery.dht import Dht
-from swarm.network.transport.endpoint import SAME_IDENTITY, Endpoint
+from swarm.network.nat.forwarded_links import FORWARDING_FAILED
+from swarm.network.transport.direct_streams import WRONG_PROTOCOL
+from swarm.network.transport.endpoint import BACKOFF, SAME_IDENTITY, Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.maddr import peer_id_of
+from swarm.network.wire.maddr import is_forwarded, peer_id_of
 from swarm.network.wire.records import PeerIdText, Strict, parse
 
 MAX_SKEW_S = 3.0
@@ -46,6 +48,7 @@ RUNS_KEY = "swarm/runs"
 CONFIG_TTL_S = 360.0
 CONFIG_COPIES = 5
 """The peers with the lowest ids, this many, keep a run's config in the DHT; the others only check that it is there"""
+_HAS_NO_RUN = "it answers, but not as a peer of a run; it is probably a rendezvous peer"
 
 log = logging.getLogger(__name__)
 
@@ -60,15 +63,16 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
     for maddr in maddrs:
         targets[peer_id_of(maddr)].append(maddr)
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + deadline_s
+    began, deadline = loop.time(), loop.time() + deadline_s
     reasons: dict[str, str] = {}
     while True:
         results = await _try_each(endpoint, targets, limit_s=max(deadline - loop.time(), FIRST_TRY_S))
         answered = [peer_id for peer_id, result in results.items() if isinstance(result, Link)]
         for peer_id, result in results.items():
             # after a failure libp2p waits before it dials again, and "dial backoff" would hide the reason of that
-            if not isinstance(result, Link) and "dial backoff" not in result:
-                reasons |= {maddr: _reason_for(maddr, result) for maddr in targets[peer_id]}
+            for maddr in targets[peer_id]:
+                if not isinstance(result, Link) and BACKOFF not in (reason := _reason_for(maddr, result)):
+                    reasons[maddr] = reason
         if any(SAME_IDENTITY in reason for reason in reasons.values()):
             raise JoinError(
                 "another peer with this identity is in the swarm",
@@ -81,6 +85,13 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
         if answered:
             check_clock([endpoint.skews_s[peer_id] for peer_id in answered if peer_id in endpoint.skews_s])
             return answered
+        has_no_run = len(reasons) == len(set(maddrs)) and set(reasons.values()) == {_HAS_NO_RUN}
+        if has_no_run and loop.time() > began + FIRST_TRY_S:  # a peer that is just starting answers the same
+            raise NobodyAnswers(
+                "the peer at this address is in no run", why=_HAS_NO_RUN,
+                do="join with the whole line that a peer of the run prints, or start a run through it: "
+                "--new-swarm --rendezvous ADDRESS",
+            )
         if loop.time() + RETRY_S > deadline:
             lines = [f"{maddr}: {reasons.get(maddr, 'no answer')}" for maddr in dict.fromkeys(maddrs)]
             raise NobodyAnswers(
@@ -127,9 +138,10 @@ async def _try_each(
 def _reason_for(maddr: str, text: str) -> str:
     """The line of an error that is about this address, else its last line."""
     lines = [line.strip().removeprefix("why:").strip() for line in text.splitlines() if line.strip()] or ["no answer"]
+    lines = [line for line in lines if line.startswith(FORWARDING_FAILED) == is_forwarded(maddr)] or lines
     address = maddr.partition("/p2p/")[0]
-    about = [line for line in lines if f"[{address}]" in line]
-    return (about or lines)[-1][:300]
+    reason = ([line for line in lines if f"[{address}]" in line] or lines)[-1]
+    return _HAS_NO_RUN if WRONG_PROTOCOL in reason and not is_forwarded(maddr) else reason[:300]
 
 
 def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
@@ -164,13 +176,16 @@ def serve_run(endpoint: Endpoint, run: RunConfig, trusted: Sequence[str] = ()) -
 async def publish_run(dht: Dht, run: RunConfig, peers: list[str], my_peer_id: str) -> None:
     """Store the run's config in the DHT, so that newcomers find it. `peers`: those that this one knows.
 
-    Only a few peers store copies, or the record would grow with the swarm. Where there is no copy, every peer stores
-    one, because strangers with low peer ids could store none. In a large swarm each peer knows other peers, so many
-    have the lowest ids that they know; they store nothing where there are enough copies."""
+    Only the first neighbourhood of the record tree does this, which in a small swarm is everybody. All its peers check
+    the copies, and a few store one. If there is none, all store one, because strangers with low ids could store none.
+    """
+    tree = dht.peer_records(run.run_id)
+    if not tree.is_first_below(0):
+        return
     key, text = f"{run.run_id}/config", canonical_json(run).decode()
     copies = [(key, text, await dht.entries(key)), (RUNS_KEY, run.run_id, await dht.entries(RUNS_KEY))]
     keepers = [{peer_id for peer_id, kept in stored.items() if kept == payload} for _, payload, stored in copies]
-    chosen = my_peer_id in sorted([my_peer_id, *peers])[:CONFIG_COPIES]
+    chosen = tree.depth > 0 or my_peer_id in sorted([my_peer_id, *peers])[:CONFIG_COPIES]
     enough = all(sum(peer_id < my_peer_id for peer_id in kept) >= 2 * CONFIG_COPIES for kept in keepers)
     if (chosen and not enough) or not all(keepers):
         for name, payload, _ in copies:

@@ -3,16 +3,20 @@
 Peers send each other their status directly every 1.5 s, or less often where there are many. The DHT only says whom to
 ask, at the start and every minute. With its heartbeats each peer passes on the addresses of a few others, so the swarm
 holds together when the DHT or its first peer is gone.
+
+By default a peer exchanges heartbeats with every peer that it hears of. After `keep_linked` it does so only with the
+peers named there and a few others, so that its links do not grow with the swarm.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import json
 import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from itertools import count
 from typing import Any
 
@@ -22,14 +26,14 @@ from swarm.network.discovery.fragment_holders import FragmentHolders, fragments_
 from swarm.network.discovery.heartbeats import MAX_GOSSIP, Heartbeat, Heartbeats
 from swarm.network.discovery.peer_table import ALIVE_S, THIS_MACHINE, KnownPeer, PeerTable
 from swarm.network.nat.dial_guard import allowed_maddrs, choose_maddrs, look_up, own_addresses
-from swarm.network.nat.reachability import OUTBOUND, can_dial
+from swarm.network.nat.reachability import OUTBOUND, PUBLIC, can_dial
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate
-from swarm.network.wire.maddr import host_of
+from swarm.network.wire.maddr import forwarders_in, host_of
 from swarm.network.wire.records import Contact, Status
 
 HEARTBEAT_S = 1.5
@@ -47,6 +51,9 @@ READ_EVERY = 2
 peer hears from none directly, or in a large swarm"""
 MAX_HEARTBEATS = 32
 """peers that are sent a heartbeat at once, drawn at random each time"""
+MAX_CHOSEN, MAX_CHOSEN_HOLDERS = 16, 12
+"""Peers that get heartbeats besides those of `keep_linked`, and how many of them are preferred for their fragments"""
+UNUSED_LINK_S = 60.0
 
 log = logging.getLogger(__name__)
 
@@ -67,6 +74,9 @@ class PeerDirectory(PeerTable):
         """whether others can dial this peer; see reachability.py"""
         self._holders = FragmentHolders(dht, run_id, me=endpoint.peer_id)
         self._beats = Heartbeats(self._loop.time)
+        self._chosen = frozenset[str]()
+        self._listed_holders: set[str] = set()
+        """found in the DHT at the last refresh"""
         self._tasks: list[asyncio.Task[None]] = []
         self._background = BackgroundTasks()
         self._on_new_status: list[Callable[[str, Status], None]] = []
@@ -86,6 +96,16 @@ class PeerDirectory(PeerTable):
     def start(self) -> None:
         self._tasks = [asyncio.create_task(self._send_heartbeats()), asyncio.create_task(self._refresh_forever())]
 
+    def keep_linked(self, peer_ids: Collection[str] | None) -> None:
+        """Exchange heartbeats with these peers and `MAX_CHOSEN` others, and close unused links to the rest. Peers that
+        send heartbeats by themselves are still answered. None: with all known peers."""
+        self._kept = None if peer_ids is None else frozenset(peer_ids)
+
+    def estimated_peers(self) -> int:
+        """Peers of the run including this one, without a network call. In a large swarm it is extrapolated from one
+        neighbourhood, and may be off by a third."""
+        return max(len(self.alive()) + 1, self._dht.peer_records(self._run_id).estimated_peers)
+
     async def exchange_status(self, peer_id: str) -> None:
         """Exchange statuses with one peer now. After a failure the next heartbeat tries again."""
         known = self._known.get(peer_id)
@@ -98,7 +118,7 @@ class PeerDirectory(PeerTable):
             )
             self._hear(peer_id, records.parse(Heartbeat, answer))
         except NetworkError as error:
-            known.lost_at = float("-inf")  # it was asked, so it is certain now that it is gone
+            known.has_failed, known.lost_at = True, float("-inf")  # it was asked, so the loss is certain
             log.debug("no status from %s: %s", peer_id, error)
 
     async def exchange_all_statuses(self) -> None:
@@ -119,6 +139,17 @@ class PeerDirectory(PeerTable):
         if known.seen == THIS_MACHINE:
             return chosen + known.maddrs
         return chosen + allowed_maddrs(await look_up(known.maddrs), seen=known.seen, own=own)
+
+    def forwarders_of(self, peer_id: str, *, rendezvous: Container[str]) -> list[str] | None:
+        """The forwarders that a known peer names and that this one may contact: its own rendezvous peers, and peers of
+        the run. None if that peer is not to be dialled now."""
+        if not self.may_be_dialled(peer_id):
+            return None
+        forwarders = forwarders_in(self.forwarded_maddrs(peer_id))
+        for forwarder, maddr in forwarders:
+            if maddr is not None and forwarder not in rendezvous and forwarder not in self._known:
+                self.add_hearsay(forwarder, [maddr], PUBLIC, source=peer_id, seen=None)
+        return [forwarder for forwarder, _ in forwarders if forwarder in rendezvous or forwarder in self._known]
 
     def hear_of(self, contacts: Iterable[Contact], *, source: str) -> None:
         """A linked peer has named others."""
@@ -142,7 +173,7 @@ class PeerDirectory(PeerTable):
             await self.refresh()  # their addresses
             await asyncio.gather(*(
                 self.exchange_status(peer_id) for peer_id in strangers
-                if peer_id in self._known and can_dial(self.reach, self._known[peer_id].reach)
+                if peer_id in self._known and self._should_dial(self._known[peer_id])
             ))
 
     async def refresh(self) -> None:
@@ -151,9 +182,11 @@ class PeerDirectory(PeerTable):
         for peer_id, status in (await self._dht.statuses(self._run_id)).items():
             if status.role != "observer":
                 self.add_record(peer_id, status.maddrs, status.reach)
-        if self.is_crowded():
-            mine = self._my_status()
-            for contact in await self._holders.find(fragments_to_look_up(mine.held(), len(mine.heads))):
+        self._endpoint.hints["depth"] = self._dht.peer_records(self._run_id).depth
+        if self.is_crowded() and not (mine := self._my_status()).stands_by:
+            holders = await self._holders.find(fragments_to_look_up(mine.held(), len(mine.heads)))
+            self._listed_holders = {contact.peer_id for contact in holders}
+            for contact in holders:
                 self.add_record(contact.peer_id, contact.maddrs, contact.reach)
 
     def is_crowded(self) -> bool:
@@ -161,7 +194,7 @@ class PeerDirectory(PeerTable):
         return self._dht.peer_records(self._run_id).depth > 0
 
     def is_out_of_reach(self, peer_id: str) -> bool:
-        """Do others name this peer, while neither it nor this one can dial the other?"""
+        """Do others name this peer, while neither it nor this one can dial the other directly?"""
         known = self._known.get(peer_id)
         if known is None or known.status is not None:
             return False
@@ -194,30 +227,70 @@ class PeerDirectory(PeerTable):
         if status is None or status.run_id != self._run_id:
             return
         is_new = peer_id not in self._spoken
-        address = [] if is_new else self.maddrs(peer_id)
+        address, was_direct = ([], False) if is_new else (self.maddrs(peer_id), self._known[peer_id].is_direct)
+        seen = host_of(self._endpoint.observed_maddr(peer_id))
         if status.role == "observer" or self._is_guest(peer_id):
             self._drop(peer_id)
             return
-        if self._note(peer_id, status, seen=host_of(self._endpoint.observed_maddr(peer_id))):
+        if self._note(peer_id, status, seen=seen):
             if status.maddrs and status.maddrs != address:
                 for on_new_address in self._on_new_address:
                     on_new_address(status.maddrs)
             for on_status in self._on_new_status:
                 on_status(peer_id, status)
-            if is_new and not self._dht.knows(peer_id):  # peers that began alone have a DHT of their own: join the two
+            # peers that began alone have separate DHTs, which need a direct connection to merge
+            if seen is not None and not was_direct and not self._dht.knows(peer_id):
                 self._background.spawn(self._dht.add_to_routing_table(peer_id))
         self.hear_of(beat.contacts, source=peer_id)
 
     def _on_link_closed(self, peer_id: str) -> None:
         """Most likely the process has ended as well. Ask the peer."""
-        if peer_id in self._known:
-            self._lost(peer_id)
+        if peer_id not in self._known:
+            return
+        self._lost(peer_id)
+        if self._is_watched(peer_id):
             self._background.spawn(self.exchange_status(peer_id))
+        else:
+            self._known[peer_id].lost_at = float("-inf")  # nothing waits for the answer
+
+    def _is_watched(self, peer_id: str) -> bool:
+        """Whether this peer sends heartbeats to that one."""
+        return self._kept is None or peer_id in self._kept or peer_id in self._chosen
+
+    def _choose_peers(self) -> None:
+        """Choose the peers that get heartbeats besides the kept ones. Each peer has its own stable random order, so
+        that none is chosen by many, not even the one through which all have joined. Forwarders in use are added,
+        because their links end with the link to them."""
+        if self._kept is None:
+            return
+        mine, me = self._my_status(), self._endpoint.peer_id
+        wanted = set(fragments_to_look_up(mine.held(), len(mine.heads)))
+        alive, candidates = self.alive(), self._known.keys() - self._kept
+
+        def rank(peer_id: str) -> tuple[bool, bytes]:
+            known = self._known[peer_id]
+            is_usable = peer_id in alive or (not known.has_failed and self._is_reachable(peer_id, known))
+            return not is_usable, hashlib.sha256(f"{me}/{peer_id}".encode()).digest()
+
+        def is_holder(peer_id: str) -> bool:
+            known = self._known[peer_id]
+            if known.status is None:
+                return peer_id in self._listed_holders and not known.has_failed
+            return not (known.has_failed or known.status.stands_by or wanted.isdisjoint(known.status.held()))
+
+        order = sorted(candidates, key=rank)
+        holders = list(filter(is_holder, order))[:MAX_CHOSEN_HOLDERS]
+        in_use = {forwarder for forwarder, _ in forwarders_in([*mine.maddrs, *self._endpoint.link_maddrs()])}
+        self._chosen = frozenset(list(dict.fromkeys([*holders, *order]))[:MAX_CHOSEN]) | in_use
+        for peer_id in self._endpoint.linked_peers():
+            if not self._is_watched(peer_id):
+                self._endpoint.close_unused(peer_id, since=self._loop.time() - UNUSED_LINK_S)
 
     async def _send_heartbeats(self) -> None:
         while True:
             self._forget()
             self._beats.keep_only(self._known)
+            self._choose_peers()
             self._notice_silence()
             due = self._due()
             for peer_id in self._rng.sample(due, min(len(due), MAX_HEARTBEATS)):
@@ -228,7 +301,7 @@ class PeerDirectory(PeerTable):
     def _notice_silence(self) -> None:
         since = self._alive_since()
         for peer_id in self._endpoint.linked_peers():
-            if peer_id in self._spoken and self._endpoint.last_heard(peer_id) < since:
+            if peer_id in self._spoken and self._is_watched(peer_id) and self._endpoint.last_heard(peer_id) < since:
                 self._endpoint.mark_silent(peer_id)
 
     def _due(self) -> list[str]:
@@ -241,14 +314,19 @@ class PeerDirectory(PeerTable):
                 max(3 * HEARTBEAT_S, (now - known.last_news_at) / 4), SILENT_RETRY_S
             )
 
-        def is_reachable(peer_id: str, known: KnownPeer) -> bool:
-            can_be_dialled = self.may_be_dialled(peer_id) and can_dial(self.reach, known.reach)
-            return can_be_dialled or self._endpoint.is_linked(peer_id)
-
         return [
             peer_id for peer_id, known in self._known.items()
-            if is_reachable(peer_id, known) and now - max(known.tried_at, known.heard_at) >= pause_s(peer_id, known)
+            if self._is_watched(peer_id) and self._is_reachable(peer_id, known)
+            and now - max(known.tried_at, known.heard_at) >= pause_s(peer_id, known)
         ]
+
+    def _is_reachable(self, peer_id: str, known: KnownPeer) -> bool:
+        return (self.may_be_dialled(peer_id) and self._should_dial(known)) or self._endpoint.is_linked(peer_id)
+
+    def _should_dial(self, known: KnownPeer) -> bool:
+        """A public peer needs no forwarder as long as every peer dials all that it hears of: it will be dialled."""
+        will_be_dialled = self.reach == PUBLIC and self._kept is None
+        return can_dial(self.reach, known.reach) or (bool(known.forwarded) and not will_be_dialled)
 
     async def _refresh_forever(self) -> None:
         for number in count():
@@ -260,7 +338,8 @@ class PeerDirectory(PeerTable):
             await asyncio.sleep(pause_s * self._rng.uniform(0.85, 1.05))
 
     async def _publish(self) -> None:
-        status = self._my_status().as_format_1()  # all peers read the DHT
+        mine = self._my_status()
+        status = mine.as_format_1()  # peers of all formats read the DHT
         if status.role == "observer":
             return
         text = json.dumps(status.model_dump(exclude_defaults=True), separators=(",", ":"))
@@ -268,7 +347,7 @@ class PeerDirectory(PeerTable):
             text = json.dumps(status.model_copy(update={"heads": [], "pending": [], "spares": []}).model_dump())
         ttl_s = DHT_TTL_S * self._slowness()
         await self._dht.peer_records(self._run_id).publish(text, ttl_s=ttl_s)
-        if self.is_crowded():
+        if self.is_crowded() and not mine.stands_by:
             await self._holders.publish(list(status.held()), maddrs=status.maddrs, reach=status.reach)
 
     async def stop(self) -> None:

@@ -10,10 +10,11 @@ The table sends nothing and reads no clock of its own; peer_directory.py fills i
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from swarm.network.nat.reachability import OUTBOUND, PUNCHED
 from swarm.network.wire.call_rates import CallRate, TokenBuckets
+from swarm.network.wire.maddr import is_forwarded
 from swarm.network.wire.records import Contact, Status
 
 FEW = 16
@@ -73,6 +74,12 @@ class KnownPeer:
     """when it was last sent a heartbeat"""
     lost_at: float = float("-inf")
     """when its link closed; -inf once that is cleared up"""
+    forwarded: list[str] = field(default_factory=list)
+    """its addresses through forwarders, as it says itself or, while it is not alive, as others say"""
+    has_failed: bool = False
+    """the last request for its status has failed"""
+    is_direct: bool = False
+    """its last status came over a direct link"""
 
 
 class PeerTable:
@@ -83,6 +90,8 @@ class PeerTable:
         self._spoken: set[str] = set()
         """peers that have sent a status"""
         self._naming = TokenBuckets()
+        self._kept: frozenset[str] | None = None
+        """see `PeerDirectory.keep_linked`"""
 
     def alive(self) -> dict[str, Status]:
         """The other peers of this run that were heard in the last `ALIVE_S` (longer in a large swarm), without
@@ -126,6 +135,17 @@ class PeerTable:
     def reach_of(self, peer_id: str) -> str:
         return self._known[peer_id].reach if peer_id in self._known else ""
 
+    def forwarded_maddrs(self, peer_id: str) -> list[str]:
+        return self._known[peer_id].forwarded if peer_id in self._known else []
+
+    def gone(self) -> set[str]:
+        """Peers that are not alive although they could be heard: they have fallen silent, or do not answer at a public
+        address. Any thread."""
+        return set(self.silent()) | {
+            peer_id for peer_id, known in list(self._known.items())
+            if known.status is None and known.has_failed and known.reach not in (OUTBOUND, PUNCHED)
+        }
+
     def heard_of_outbound(self) -> bool:
         """Has this peer heard in the last `HEARSAY_S` of one that nobody can dial, and that it perhaps cannot talk
         to?"""
@@ -145,6 +165,7 @@ class PeerTable:
             known.reach = reach
         if maddrs and not self._is_alive(peer_id):  # what it says of itself is more reliable
             known.maddrs, known.seen = maddrs, THIS_MACHINE
+            known.forwarded = list(filter(is_forwarded, maddrs)) or known.forwarded
 
     def add_hearsay(self, peer_id: str, maddrs: list[str], reach: str, *, source: str, seen: str | None) -> None:
         """Add a peer that `source` has named, whose own connection comes from the host `seen`. It is asked for its
@@ -155,11 +176,16 @@ class PeerTable:
             known.reach, known.hearsay_at = reach, now
         is_new = peer_id not in self._known
         is_full = len(self._known) >= MAX_PEERS or sum(k.status is None for k in self._known.values()) >= MAX_HEARSAY
-        if peer_id == self._me or (is_new and is_full) or self._is_alive(peer_id):
+        is_kept = self._is_kept(peer_id)
+        if peer_id == self._me or (is_new and is_full and not is_kept) or self._is_alive(peer_id):
             return
-        if self._is_worth_a_dial(known, maddrs, source) and self._naming.take(source, NAMES, now=now):
+        known.forwarded = list(filter(is_forwarded, maddrs)) or known.forwarded
+        if self._is_worth_a_dial(known, maddrs, source) and (is_kept or self._naming.take(source, NAMES, now=now)):
             known.hearsay = Hearsay(maddrs, seen)
             self._known[peer_id] = known
+
+    def _is_kept(self, peer_id: str) -> bool:
+        return self._kept is not None and peer_id in self._kept
 
     def _is_worth_a_dial(self, known: KnownPeer, maddrs: list[str], source: str) -> bool:
         if known.hearsay is not None:
@@ -170,10 +196,10 @@ class PeerTable:
 
     def may_be_dialled(self, peer_id: str) -> bool:
         """False: others have only named that peer, and it was dialled since. One behind a router may always be asked
-        for: a third peer that is linked to it says where it is."""
+        for: a third peer that is linked to it says where it is, or forwards the link."""
         known = self._known[peer_id]
         vouched_for = known.status is not None or bool(known.maddrs) or known.reach == PUNCHED
-        return vouched_for or known.hearsay is not None
+        return vouched_for or bool(known.forwarded) or known.hearsay is not None
 
     def _take_hearsay(self, peer_id: str) -> Hearsay | None:
         """Where others say that this peer is, for one dial."""
@@ -210,7 +236,8 @@ class PeerTable:
         now = self._clock()
         known = self._known.setdefault(peer_id, KnownPeer([], last_news_at=now))
         known.status, known.last_news_at, known.heard_at, known.lost_at = status, now, now, float("-inf")
-        known.reach, known.hearsay = status.reach, None
+        known.reach, known.hearsay, known.has_failed, known.is_direct = status.reach, None, False, seen is not None
+        known.forwarded = list(filter(is_forwarded, status.maddrs))
         if status.maddrs:
             known.maddrs, known.seen = status.maddrs, seen
         self._spoken.add(peer_id)
@@ -246,6 +273,7 @@ class PeerTable:
         now = self._clock()
         spoken = [peer_id for peer_id, known in self._known.items() if known.status is not None]
         kept = set(sorted(spoken, key=lambda peer_id: -self._known[peer_id].last_news_at)[:REMEMBERED])
+        kept |= self._kept or set()
         for peer_id, known in list(self._known.items()):
             if now - max(known.last_news_at, known.hearsay_at) > FORGET_PEER_S and peer_id not in kept:
                 self._drop(peer_id)

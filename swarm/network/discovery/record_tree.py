@@ -11,11 +11,10 @@ of them.
 
 A peer writes its entry under the prefix of its neighbourhood. It reads there, and one bit above and below, so it finds
 its neighbours even while only some of them have moved to another depth. Now and then it reads at one more depth, in
-case groups have lost sight of each other. A newcomer reads the root, which is everything in a small swarm; where the
-root is empty, it reads every prefix of its own hash. So no peer reads everything, no key is read by all, and no record
-says how large the swarm is. Peers learn of other neighbourhoods by gossip (peer_directory.py).
-
-Peers that arrive at the same moment all find nobody, and leave their entries at the root until their next look.
+case groups have lost sight of each other; each key far above the leaves is read by one neighbourhood only. A newcomer
+starts at the depth that its linked peers report, and searches the other prefixes of its hash if it finds nobody there.
+So the readers and writers of a key do not grow with the swarm, and no record says how large it is (peer_count.py
+estimates that). Peers learn of other neighbourhoods by gossip (peer_directory.py).
 
 Anybody can generate keys until one falls into a chosen neighbourhood. What a neighbourhood decides must tolerate that
 its peers chose it.
@@ -45,6 +44,10 @@ def hash_bits(peer_id: str) -> str:
     """`MAX_DEPTH` characters '0' and '1': the same at every peer."""
     head = int.from_bytes(hashlib.sha256(f"swarm place/{peer_id}".encode()).digest()[:4], "big")
     return f"{head:032b}"[:MAX_DEPTH]
+
+
+def key_of_prefix(key: str, prefix: str) -> str:
+    return f"{key}/{prefix}" if prefix else key
 
 
 def settled_depth(my_bits: str, found: Mapping[int, Iterable[str]], *, depth: int) -> int:
@@ -79,37 +82,69 @@ class RecordTree:
     """One peer's view of the tree below one key."""
 
     def __init__(
-        self, key: str, *, me: str, entries: Callable[[str], Awaitable[dict[str, str]]], publish: Publish
+        self, key: str, *, me: str, entries: Callable[[str], Awaitable[dict[str, str]]], publish: Publish,
+        depth_hint: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`entries(key)`: peer id -> payload, signed by that peer; see `Dht`."""
-        self._key, self._me, self._entries, self._publish = key, me, entries, publish
-        self.depth = 0
-        """bits in this peer's key; 0: the swarm is small, as far as it knows"""
+        """`entries(key)`: peer id -> payload, signed by that peer; see `Dht`. `depth_hint()`: where other peers say
+        that the records are."""
+        self._key, self._me, self._entries, self._publish, self._depth_hint = key, me, entries, publish, depth_hint
+        self.depth = depth_hint()
+        """bits in this peer's key; 0 if the swarm is small, as far as it knows"""
+        self.estimated_peers = 1
+        """on the whole tree, extrapolated from the neighbours at the last look"""
         self._num_looks = self._num_other_depths = 0
-        self._is_small = True
+        self._is_small, self._has_published = True, False
 
     def key_at(self, depth: int) -> str:
-        return f"{self._key}/{hash_bits(self._me)[:depth]}" if depth else self._key
+        return key_of_prefix(self._key, hash_bits(self._me)[:depth])
+
+    def is_first_below(self, depth: int) -> bool:
+        """Whether this peer's neighbourhood is the first of those under its key at `depth`. That neighbourhood does
+        the jobs that would overload one key if all peers did them."""
+        return "1" not in hash_bits(self._me)[depth:self.depth]
 
     async def read_neighbours(self) -> dict[str, str]:
         """The entries of this peer and its neighbours: peer id -> payload. Also moves this peer to the right depth for
         its next `publish`."""
-        depths = {max(0, self.depth - 1), self.depth, self.depth + 1} if self.depth else {0}
-        if self._num_looks and (not self._is_small or self._num_looks % OTHER_DEPTH_EVERY == 0):
-            depths.add(1 + self._num_other_depths % MAX_DEPTH)
-            self._num_other_depths += 1
-        found = await self._read(depths)
-        if not self._num_looks and not set(found[0]) - {self._me}:
-            found |= await self._read(range(1, MAX_DEPTH + 1))
+        found = await self._read(self._depths_to_read())
+        if (self.depth or not self._num_looks) and not self._has_others(found):
+            found |= await self._search()
         self._num_looks += 1
         others = {depth: set(peers) - {self._me} for depth, peers in found.items()}
-        self.depth = settled_depth(hash_bits(self._me), others, depth=self.depth)
-        self._is_small = self.depth == 0 and len(set().union(*others.values())) < MAX_NEIGHBOURS // 2
+        if not self._has_published:  # so far its depth was only a hint
+            self.depth = min(self.depth, max((depth for depth in others if others[depth]), default=0))
+        if any(found.values()):  # otherwise even its own entry is missing: the DHT has failed, and says nothing
+            self.depth = settled_depth(hash_bits(self._me), others, depth=self.depth)
+        depth_of = {peer_id: depth for depth in sorted(others, reverse=True) for peer_id in others[depth]}
+        self.estimated_peers = 1 + sum(1 << depth for depth in depth_of.values())
+        self._is_small = self.depth == 0 and len(depth_of) < MAX_NEIGHBOURS // 2
         return {peer_id: payload for depth in sorted(found) for peer_id, payload in found[depth].items()}
+
+    def _depths_to_read(self) -> set[int]:
+        depths = {self.depth - 1, self.depth, self.depth + 1} if self.depth else {0, self._depth_hint()}
+        if self._num_looks and (not self._is_small or self._num_looks % OTHER_DEPTH_EVERY == 0):
+            other = 1 + self._num_other_depths % MAX_DEPTH
+            self._num_other_depths += 1
+            if self.is_first_below(other):
+                depths.add(other)
+        return depths
+
+    async def _search(self) -> dict[int, dict[str, str]]:
+        """Look for neighbours at all greater depths, then upwards one key at a time: upper keys are shared by more
+        peers."""
+        found = await self._read(range(self.depth + 2 if self.depth else 1, MAX_DEPTH + 1))
+        for depth in reversed(range(self.depth - 1)):
+            if not self._has_others(found):
+                found |= await self._read([depth])
+        return found
+
+    def _has_others(self, found: Mapping[int, Iterable[str]]) -> bool:
+        return any(peer_id != self._me for peers in found.values() for peer_id in peers)
 
     async def publish(self, payload: str, *, ttl_s: float) -> bool:
         """Leave this peer's entry with those of its neighbours. False where no peer stored it. Raises ValueError where
         it is too long."""
+        self._has_published = True
         return await self._publish(self.key_at(self.depth), payload, ttl_s=ttl_s)
 
     async def _read(self, depths: Iterable[int]) -> dict[int, dict[str, str]]:

@@ -10,9 +10,9 @@ whatever its destination ("cone"). Both ends have dialled, but libp2p needs one 
 forwards its socket to the listening port of its own p2pd.
 
 libp2p's own way leads through relays (https://libp2p.io/docs/dcutr/), but p2pd reserves a relay only once it has four
-candidates or after three minutes, and a relay cuts streams after 128 KiB (both measured). Here nothing is relayed: the
-third peer only passes on two addresses. Sending a SYN from one socket and answering from another does not work, because
-Linux routers check sequence numbers (measured).
+candidates or after three minutes, and a relay cuts streams after 128 KiB (both measured). Here the third peer only
+passes on two addresses; where that is not enough, it forwards the link (forwarder.py). Sending a SYN from one socket
+and answering from another does not work, because Linux routers check sequence numbers (measured).
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ class HolePuncher:
 
     async def request_introduction(self, peer_id: str) -> str | None:
         """The address at which `peer_id` can be dialled from now on; None where no peer could introduce us."""
-        for third in [p for p in self._endpoint.linked_peers() if p != peer_id][:MAX_INTRODUCERS]:
+        thirds = [one for one in self._endpoint.linked_peers() if one != peer_id and self._endpoint.direct_link(one)]
+        for third in thirds[:MAX_INTRODUCERS]:
             with contextlib.suppress(NetworkError):
                 answer, _ = await self._endpoint.call(third, "introduce", {"to": peer_id}, deadline_s=INTRODUCE_S)
                 host, port = _place(answer)

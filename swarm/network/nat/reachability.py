@@ -8,8 +8,8 @@ other machines. From their answers follows one of three results:
     punched    behind a router that keeps a connection's port whatever its destination ("cone"): others can dial it
                after a third peer has introduced them (hole_punching.py)
     outbound   behind a router that picks a new port for each destination ("symmetric"), or without a listening port: it
-               dials others and cannot be dialled. It trains and contributes in full, but opens no rounds and reduces no
-               parts
+               dials others and cannot be dialled. Others reach it through a forwarder (forwarder.py). It trains and
+               contributes in full, and leaves opening rounds and reducing parts to public peers if there are any
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
         )
     return Reachability(
         OUTBOUND, f"nobody can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
-        "connections only. It trains and contributes in full, and others do the averaging",
+        "connections only. It trains and contributes in full",
     )
 
 

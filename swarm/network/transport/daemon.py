@@ -39,13 +39,17 @@ class Daemon:
     """One running p2pd and the hivemind `P2P` that talks to it."""
 
     def __init__(self, p2p: P2P, process: subprocess.Popen[bytes], folder: Path) -> None:
-        self.p2p, self._process, self._folder = p2p, process, folder
+        """`folder`: private, and removed when the daemon ends."""
+        self.p2p, self._process, self.folder = p2p, process, folder
 
     @classmethod
     async def start(
-        cls, keypair: Keypair, *, folder: Path, listen: list[str], announce: list[str], accept_incoming: bool = True
+        cls, keypair: Keypair, *, folder: Path, listen: list[str], announce: list[str], accept_incoming: bool = True,
+        share_contacts: bool = True,
     ) -> Daemon:
-        """Start p2pd with its sockets below `folder`. Raises NetworkError with p2pd's reason, such as a port in use."""
+        """Start p2pd with its sockets below `folder`. Raises NetworkError with p2pd's reason, such as a port in use.
+
+        `share_contacts`: answer in libp2p's own DHT, which tells every caller of the other connected peers."""
         for maddr in listen if accept_incoming else []:
             _check_port_is_free(maddr)
         try:
@@ -58,11 +62,11 @@ class Daemon:
         arguments = {
             "listen": f"/unix{runtime}/control",
             "id": str(key_file),
-            "dhtServer" if accept_incoming else "dhtClient": "1",
+            "dhtServer" if accept_incoming and share_contacts else "dhtClient": "1",
             "connManager": "1",
             "natPortMap": "0",  # never change a stranger's router
             "autonat": "1",
-            "relay": "0",  # links never ride on relays, which cut them after 128 KiB; see hole_punching.py
+            "relay": "0",  # libp2p's relays cut streams after 128 KiB; nat/forwarder.py does their job
             "relayService": "0",
             "idleTimeout": "0s",
             "tls": "1",
@@ -110,7 +114,7 @@ class Daemon:
 
     def end(self) -> None:
         """End p2pd without the event loop, for the case that the loop does not react."""
-        _end(self._process, self._folder)
+        _end(self._process, self.folder)
 
 
 async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str, listen: list[str]) -> P2P:

@@ -1,43 +1,36 @@
 """This peer's links to all others, dialled when they are needed, and the methods that others may call.
 
-Every link starts with `hello` in both directions: protocol version, session, clock, and a ticket where the run needs
-one (membership.py). Two processes with one identity would each get half of the streams, so the second one is refused
-here while the first is alive. Clocks are compared here because the DHT records of a peer whose clock is seconds off
-expire at the wrong time for all others.
+Every link starts with `hello` in both directions (greeting.py). Two processes with one identity would each get half of
+the streams, so the second one is refused here while the first is alive. Clocks are compared here because the DHT
+records of a peer whose clock is seconds off expire at the wrong time for all others.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import math
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
-from hivemind.p2p import PeerID
-
-from swarm.config import SPOKEN_FORMATS
 from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import NOT_ADMITTED, Membership
 from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.body_budget import BodyBudget
 from swarm.network.transport.connection_limits import has_place
 from swarm.network.transport.daemon import Daemon
-from swarm.network.transport.hivemind_patches import closed_on_failure
-from swarm.network.transport.incoming_requests import Answer, Handler, Method
-from swarm.network.transport.link import Link
+from swarm.network.transport.direct_streams import failure_reason, open_stream
+from swarm.network.transport.greeting import read_greeting, write_greeting
+from swarm.network.transport.incoming_requests import Answer, Method
+from swarm.network.transport.link import ByteWriter, Link
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.network.wire.call_rates import CallRate, CallRates
-from swarm.network.wire.maddr import without_peer_id
+from swarm.network.wire.frames import ByteReader
 
 PROTOCOL = "/swarm/1"
-DIAL_S = 10.0
-BLIND_S = 3.0
-"""Limit without an address. Only an open connection can carry the stream then, so it opens at once or never"""
 CROSSED = "handshake message"
 """Words in libp2p's error after two peers dialled each other at the same moment. Both dial from the port that they
 listen on, so they get one TCP connection, on which both begin the handshake"""
@@ -49,13 +42,9 @@ MAX_DIALS_AGAIN = 3
 """they can cross again, since the two need not have noticed it at the same time"""
 HELLO_S = 10.0
 HELLOS = CallRate(2.0, burst=50)
-MAX_ADDRESSES_DIALLED = 8
-MAX_CLOCK_S = 1e12
 SAME_IDENTITY = "this identity is in use"
 TWIN_ALIVE_S = 5.0
 """a peer heard from within this time is alive (heartbeats come every 1.5 s)"""
-
-log = logging.getLogger(__name__)
 
 
 class Endpoint:
@@ -63,6 +52,7 @@ class Endpoint:
         self, daemon: Daemon, peer_id: str, *, clock: Callable[[], float], budget: BodyBudget,
         is_known: Callable[[str], bool], max_upload: float = math.inf,
         find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]], membership: Membership,
+        protocol: str = PROTOCOL,
     ) -> None:
         """`is_known(peer_id)`: does that peer take part in the run? `max_upload`: bytes a second that all links
         together send. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these
@@ -75,7 +65,11 @@ class Endpoint:
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialled: list[Callable[[str], None]] = []
         self.membership = membership
-        self._p2p, self._clock = daemon.p2p, clock
+        self.p2p, self._clock, self._protocol = daemon.p2p, clock, protocol
+        self.hints: dict[str, int] = {}
+        """sent with each hello (greeting.py)"""
+        self.dial: Callable[[str, list[str]], Coroutine[Any, Any, Link]] = self.dial_directly
+        """how `link_to` gets a new link; nat/forwarded_links.py replaces it to add forwarders"""
         self._links: defaultdict[str, list[Link]] = defaultdict(list)
         self._dialling: dict[str, asyncio.Future[Link]] = {}
         self._backing_off: set[str] = set()
@@ -84,15 +78,18 @@ class Endpoint:
         self._budget, self._rates = budget, CallRates()
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
         self._closed_bytes = [0, 0]
+        self.forwarded_bytes = 0
+        """received from one peer and sent to another"""
         self.answered_bytes = Counter[str]()
         """bytes in the bodies of this peer's answers, by method"""
         self._background = BackgroundTasks()
 
     async def start(self) -> None:
-        await self._p2p.add_binary_stream_handler(PROTOCOL, self._on_stream)
+        await self.p2p.add_binary_stream_handler(self._protocol, self._on_stream)
 
     def register_handler(
-        self, method: str, handler: Handler, *, rate: CallRate, max_body: int = 0, steady: bool = False
+        self, method: str, handler: Callable[[Link, dict[str, Any], bytes], Awaitable[Answer]], *, rate: CallRate,
+        max_body: int = 0, steady: bool = False,
     ) -> None:
         """Let others call `method`, each at most at this rate. `handler(link, header, body)` returns the answer's
         header and body, or raises NetworkError."""
@@ -113,17 +110,47 @@ class Endpoint:
 
     @property
     def bytes_sent(self) -> int:
-        return self._closed_bytes[0] + sum(link.bytes_sent for link in self._all_links())
+        return self._closed_bytes[0] + self.forwarded_bytes + sum(link.bytes_sent for link in self._all_links())
 
     @property
     def bytes_received(self) -> int:
-        return self._closed_bytes[1] + sum(link.bytes_received for link in self._all_links())
+        return self._closed_bytes[1] + self.forwarded_bytes + sum(link.bytes_received for link in self._all_links())
 
     def limit_upload(self, bytes_per_s: float) -> None:
         self._throttle.set_rate(bytes_per_s)
 
+    async def wait_to_forward(self, size: int) -> None:
+        """Count bytes that are forwarded for other peers, and wait until the upload limit allows them."""
+        now = asyncio.get_running_loop().time()
+        await asyncio.sleep(self._throttle.turn(size, now) - now)
+        self.forwarded_bytes += size
+
+    def direct_link(self, peer_id: str) -> Link | None:
+        """The link that calls to this peer use, unless it is forwarded."""
+        link = self._best_link(peer_id)
+        return link if link is not None and not link.is_forwarded else None
+
+    def linked_forwarders(self) -> list[str]:
+        """Directly linked peers that forward links."""
+        links = map(self.direct_link, list(self._links))
+        return [link.peer_id for link in links if link and link.hints.get("forwards") and not link.is_silent]
+
+    def link_maddrs(self) -> list[str]:
+        """The address that each link comes from."""
+        return [link.observed_maddr for link in self._all_links()]
+
+    def hints_heard(self, key: str) -> list[int]:
+        """One hint of each open link."""
+        return [link.hints.get(key, 0) for link in self._all_links() if link.greeted]
+
+    def close_unused(self, peer_id: str, *, since: float) -> None:
+        """Close the links to a peer that have no calls, and on which nothing has arrived since this time."""
+        for link in self._links.get(peer_id, ()):
+            if link.last_heard < since and not link.has_calls:
+                link.close("unused")
+
     def is_linked(self, peer_id: str) -> bool:
-        return self._newest_link(peer_id) is not None
+        return self._best_link(peer_id) is not None
 
     def is_responsive(self, peer_id: str) -> bool:
         """Is there a link on which something has come recently?"""
@@ -139,7 +166,7 @@ class Endpoint:
 
     def observed_maddr(self, peer_id: str) -> str | None:
         """The address that a linked peer's connection comes from."""
-        link = self._newest_link(peer_id)
+        link = self._best_link(peer_id)
         return link.observed_maddr if link else None
 
     def waiting_bytes(self, peer_id: str) -> int:
@@ -192,7 +219,7 @@ class Endpoint:
     async def link_to(self, peer_id: str, *, maddrs: Iterable[str] = ()) -> Link:
         """The link to a peer, which is dialled once even when many callers want it at the same time. Raises PeerGone
         with the reason."""
-        if link := self._newest_link(peer_id):
+        if link := self._best_link(peer_id):
             return link
         if peer_id not in self._dialling:
             self._start_dialling(peer_id, list(maddrs))
@@ -202,7 +229,7 @@ class Endpoint:
         """`_dialling` gets the link that is ready first: this one, or one that the other side has dialled."""
         first: asyncio.Future[Link] = asyncio.get_running_loop().create_future()
         self._dialling[peer_id] = first
-        task = asyncio.create_task(self._dial(peer_id, maddrs))
+        task = asyncio.create_task(self.dial(peer_id, maddrs))
         self._background.spawn(task)
 
         def dialled(done: asyncio.Task[Link]) -> None:
@@ -220,7 +247,8 @@ class Endpoint:
 
         task.add_done_callback(dialled)
 
-    async def _dial(self, peer_id: str, maddrs: list[str]) -> Link:
+    async def dial_directly(self, peer_id: str, maddrs: list[str]) -> Link:
+        """Open a new link without a forwarder. Raises PeerGone or PeerRefused."""
         if peer_id == self.peer_id:
             raise PeerGone("that is this peer itself")
         if self.membership.is_removed(peer_id):
@@ -228,7 +256,7 @@ class Endpoint:
         try:
             maddrs = await self._find_maddrs(peer_id, maddrs)
         except Exception as error:
-            raise PeerGone(f"cannot reach {peer_id[:80]}", why=_reason(error)) from None
+            raise PeerGone(f"cannot reach {peer_id[:80]}", why=failure_reason(error)) from None
         try:
             return await self._open_link(peer_id, maddrs)
         except PeerGone as error:
@@ -240,23 +268,10 @@ class Endpoint:
             raise
 
     async def _open_link(self, peer_id: str, maddrs: list[str]) -> Link:
-        why = ""
-        try:
-            target = PeerID.from_base58(peer_id)
-            places = [place for maddr in maddrs if (place := without_peer_id(maddr, peer_id)) is not None]
-            if places:
-                try:
-                    with closed_on_failure():
-                        connecting = self._p2p._client.connect(target, places[:MAX_ADDRESSES_DIALLED])
-                        await asyncio.wait_for(connecting, DIAL_S)
-                except Exception as error:  # its routing table may still know a better address
-                    why = _reason(error)
-            with closed_on_failure():
-                opening = self._p2p.call_binary_stream_handler(target, PROTOCOL)
-                info, reader, writer = await asyncio.wait_for(opening, DIAL_S if places else BLIND_S)
-            observed_maddr = str(info.addr)
-        except Exception as error:  # hivemind and its libraries raise many kinds, also for a peer id that is none
-            raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or _reason(error)) from None
+        return await self.greet(peer_id, *await open_stream(self.p2p, peer_id, maddrs, self._protocol))
+
+    async def greet(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link:
+        """Make a link of an authenticated stream that this peer has opened. Raises PeerGone or PeerRefused."""
         link = self._add(peer_id, reader, writer, observed_maddr)
         asked = self._clock()
 
@@ -277,7 +292,7 @@ class Endpoint:
     async def _dial_again(self, peer_id: str, maddrs: list[str], tries: int = MAX_DIALS_AGAIN) -> Link:
         await asyncio.sleep(DIAL_AGAIN_S[self.peer_id > peer_id])
         try:
-            return self._newest_link(peer_id) or await self._open_link(peer_id, maddrs)
+            return self._best_link(peer_id) or await self._open_link(peer_id, maddrs)
         except PeerGone as error:
             if tries > 1 and (CROSSED in error.why or BACKOFF in error.why):
                 return await self._dial_again(peer_id, maddrs, tries - 1)
@@ -290,18 +305,16 @@ class Endpoint:
         self._backing_off.remove(peer_id)
 
     async def _on_stream(self, info: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer_id = info.peer_id.to_base58()
-        if not has_place(peer_id, str(info.addr), self._all_links(), is_known=self._is_known):
+        self.accept(info.peer_id.to_base58(), reader, writer, str(info.addr))
+
+    def accept(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link | None:
+        """Make a link of an authenticated stream that another peer has opened, or close it if there is no room."""
+        if not has_place(peer_id, observed_maddr, self._all_links(), is_known=self._is_known):
             writer.transport.abort()
-            return
-        link = self._add(peer_id, reader, writer, str(info.addr))
-        try:
-            await asyncio.wait_for(link.closed.wait(), HELLO_S)
-        except asyncio.TimeoutError:
-            if not link.greeted:
-                link.close("it did not say hello")
-        except asyncio.CancelledError:
-            link.close("leaving")
+            return None
+        link = self._add(peer_id, reader, writer, observed_maddr)
+        asyncio.get_running_loop().call_later(HELLO_S, _close_unless_greeted, link)
+        return link
 
     async def _on_hello(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         now = asyncio.get_running_loop().time()
@@ -313,35 +326,24 @@ class Endpoint:
         return self._hello(self._clock()), b""
 
     def _hello(self, now: float) -> dict[str, Any]:
-        """`v` is the version of the links' own protocol."""
-        ticket = {"ticket": self.membership.ticket} if self.membership.ticket else {}
-        return {"v": 1, "session": self.session, "time": now, "formats": list(SPOKEN_FORMATS), **ticket}
+        return write_greeting(session=self.session, now=now, ticket=self.membership.ticket, hints=self.hints)
 
     def _greeted(self, link: Link, header: dict[str, Any], now: float, *, unsure_s: float = 0.0) -> None:
         """`now`: the time of our clock, give or take `unsure_s`, at which the other side read its own. On a busy
         machine an answer takes seconds, and clocks cannot be compared more exactly than that."""
-        version, session, theirs = header.get("v"), header.get("session"), header.get("time")
-        understood = (
-            version == 1 and isinstance(session, str) and len(session) <= 64
-            and isinstance(theirs, (int, float)) and abs(theirs) < MAX_CLOCK_S
-        )
-        if not understood:  # the side that dialled closes the link; if that is not us, it closes after `HELLO_S`
-            raise PeerRefused("we speak version 1 of the protocol", do="use the same version of this program")
-        link.format = common_format(header.get("formats"))
-        link.ticket = header.get("ticket", "")
+        greeting = read_greeting(header)  # after a refusal the dialler closes the link, or this side after `HELLO_S`
+        link.format, link.ticket, link.hints = greeting.format, greeting.ticket, greeting.hints
         if reason := self.membership.admit(link.peer_id, link.ticket):
             raise PeerRefused(f"{NOT_ADMITTED}: {reason}")
-        link.session = str(session)
+        link.session = greeting.session
         link.greeted = True
         awaited = self._dialling.pop(link.peer_id, None)
         if awaited is not None and not awaited.done():
             awaited.set_result(link)
-        skew_s = float(theirs or 0) - now
+        skew_s = greeting.time - now
         self.skews_s[link.peer_id] = math.copysign(max(0.0, abs(skew_s) - unsure_s), skew_s)
 
-    def _add(
-        self, peer_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, observed_maddr: str
-    ) -> Link:
+    def _add(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link:
         link = Link(
             peer_id, reader, writer, self._methods, observed_maddr, membership=self.membership, budget=self._budget,
             rates=self._rates, lines=self._lines, throttle=self._throttle,
@@ -362,9 +364,10 @@ class Endpoint:
             for on_link_closed in self._on_link_closed:
                 on_link_closed(link.peer_id)
 
-    def _newest_link(self, peer_id: str) -> Link | None:
-        links = reversed(self._links.get(peer_id, ()))
-        return next((link for link in links if link.greeted and not link.closed.is_set()), None)
+    def _best_link(self, peer_id: str) -> Link | None:
+        """The newest open link; one that is not silent is preferred, and then a direct one."""
+        links = [link for link in reversed(self._links.get(peer_id, ())) if link.greeted and not link.closed.is_set()]
+        return min(links, key=lambda link: (link.is_silent, link.is_forwarded), default=None)
 
     def _all_links(self) -> list[Link]:
         return [link for links in self._links.values() for link in links]
@@ -375,21 +378,6 @@ class Endpoint:
         await self._background.stop()
 
 
-def common_format(theirs: object) -> int:
-    """The newest format that this version and another peer speak. `theirs`: [oldest, newest]; the first release says
-    nothing. Raises PeerRefused where there is none."""
-    if not (isinstance(theirs, list) and len(theirs) == 2 and all(type(number) is int for number in theirs)):
-        return 1
-    (oldest, newest), ours = theirs, SPOKEN_FORMATS
-    if oldest > ours[1] or newest < ours[0]:
-        raise PeerRefused(
-            f"that peer speaks formats {oldest} to {newest}, this one {ours[0]} to {ours[1]}",
-            do="update the older of the two",
-        )
-    return int(min(newest, ours[1]))
-
-
-def _reason(error: Exception) -> str:
-    if isinstance(error, asyncio.TimeoutError):
-        return "no answer in time"
-    return str(error)[:2000] or type(error).__name__
+def _close_unless_greeted(link: Link) -> None:
+    if not link.greeted:
+        link.close("it did not say hello")

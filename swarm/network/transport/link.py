@@ -14,7 +14,7 @@ import contextlib
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol
 
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import Membership
@@ -26,8 +26,16 @@ from swarm.network.transport.send_queue import STALL_S, SendQueue
 from swarm.network.transport.throttle import Throttle
 from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRates
+from swarm.network.wire.maddr import is_forwarded
 
 log = logging.getLogger(__name__)
+
+
+class ByteWriter(Protocol):
+    @property
+    def transport(self) -> asyncio.WriteTransport: ...
+    def write(self, data: bytes) -> None: ...
+    async def drain(self) -> None: ...
 
 
 @dataclass
@@ -45,7 +53,7 @@ class Link:
     """One stream to one peer, with the tasks that read and write it."""
 
     def __init__(
-        self, peer_id: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, methods: dict[str, Method],
+        self, peer_id: str, reader: frames.ByteReader, writer: ByteWriter, methods: dict[str, Method],
         observed_maddr: str = "", *, membership: Membership | None = None, budget: BodyBudget | None = None,
         rates: CallRates | None = None, lines: tuple[BandwidthEstimator, BandwidthEstimator] | None = None,
         throttle: Throttle | None = None,
@@ -54,6 +62,9 @@ class Link:
         `rates` and `throttle`."""
         self.peer_id = peer_id
         self.observed_maddr = observed_maddr
+        self.is_forwarded = is_forwarded(observed_maddr)
+        self.hints: dict[str, int] = {}
+        """what the other side has said of itself in its hello (greeting.py)"""
         self.bytes_sent = self.bytes_received = 0
         self.greeted = False
         """both sides have said hello; until then the other one may send no other request"""
@@ -141,6 +152,11 @@ class Link:
     def waiting_bytes(self) -> int:
         """Bytes of bodies that are not yet sent."""
         return self._outbox.waiting_bytes
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call in either direction is unfinished."""
+        return bool(self._calls or len(self._inbox) or self.waiting_bytes)
 
     def close(self, reason: str = "closed") -> None:
         if self.closed.is_set():

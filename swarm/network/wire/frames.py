@@ -16,12 +16,11 @@ takes five to ten times the CPU time. Bodies are sent in frames of 64 KiB, which
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 import re
 import struct
-from typing import Any
+from typing import Any, Protocol
 
 from swarm.errors import BadMessage
 
@@ -41,12 +40,16 @@ _HEADER = struct.Struct("!BII")
 HEADER_BYTES = _HEADER.size
 
 
+class ByteReader(Protocol):
+    async def readexactly(self, n: int) -> bytes: ...
+
+
 def pack(kind: int, call: int, payload: bytes | memoryview) -> bytes:
     assert len(payload) <= MAX_FRAME_BYTES, "split it first"
     return b"".join((_HEADER.pack(kind, call, len(payload)), payload))
 
 
-async def read(reader: asyncio.StreamReader) -> tuple[int, int, bytes]:
+async def read(reader: ByteReader) -> tuple[int, int, bytes]:
     """The next frame's (kind, call, payload). Raises BadMessage for an unknown kind or a length over the limit, before
     a byte of the payload is read or allocated; asyncio.IncompleteReadError at the end of the stream."""
     kind, call, length = _HEADER.unpack(await reader.readexactly(_HEADER.size))

@@ -27,6 +27,10 @@ class Keypair:
         self._public_bytes = self._private.public_key().public_bytes_raw()
         self.peer_id: str = peer_id_of_key(self._public_bytes)
 
+    @property
+    def private_key(self) -> Ed25519PrivateKey:
+        return self._private
+
     def sign(self, message: bytes) -> bytes:
         return self._private.sign(message)
 

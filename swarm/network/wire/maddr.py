@@ -1,6 +1,9 @@
 """libp2p multiaddresses: parse them, rank them by how far they reach, and make the command that joins a swarm.
 
 Format: https://multiformats.io/multiaddr/ - /ip4/203.0.113.7/tcp/31337/p2p/12D3KooW...
+
+A forwarded address names a forwarder and then the peer behind it: FORWARDER/p2p-circuit/p2p/PEER_ID. FORWARDER is a
+full address, or only /p2p/FORWARDER_ID. The notation is libp2p's; the forwarding is not (nat/forwarder.py).
 """
 
 from __future__ import annotations
@@ -8,7 +11,8 @@ from __future__ import annotations
 import ipaddress
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from hivemind.p2p import PeerID
 from hivemind.utils.multiaddr import Multiaddr
@@ -18,6 +22,33 @@ from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS
 
 EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW..."
 MAX_MADDR_CHARACTERS = 400
+_FORWARDED = re.compile(r"(?P<via>(?:(?:/[^/]+){4})?/p2p/(?P<id>[1-9A-HJ-NP-Za-km-z]{20,80}))/p2p-circuit/p2p/[^/]+")
+
+
+class ForwarderAddress(NamedTuple):
+    peer_id: str
+    maddr: str | None
+    """its own full address; None if only its id is given"""
+
+
+def through(forwarder: str, peer_id: str) -> str:
+    """The address of `peer_id` behind a forwarder, which is given by its full address or by its id."""
+    return f"{forwarder if forwarder.startswith('/') else f'/p2p/{forwarder}'}/p2p-circuit/p2p/{peer_id}"
+
+
+def is_forwarded(maddr: str) -> bool:
+    return "/p2p-circuit" in maddr
+
+
+def forwarders_in(maddrs: Iterable[str]) -> list[ForwarderAddress]:
+    """The forwarders that these addresses lead through."""
+    matches = filter(None, map(_FORWARDED.fullmatch, maddrs))
+    return [ForwarderAddress(one["id"], None if one["via"].startswith("/p2p/") else one["via"]) for one in matches]
+
+
+def located_forwarders(maddrs: Iterable[str]) -> list[str]:
+    """The full addresses of the forwarders that these addresses lead through, where they contain one."""
+    return [forwarder.maddr for forwarder in forwarders_in(maddrs) if forwarder.maddr is not None]
 
 
 def peer_id_of(maddr: str) -> str:
@@ -99,17 +130,31 @@ def ranked(maddrs: list[str]) -> list[str]:
     return sorted(maddrs, key=lambda maddr: -maddr_scope(maddr))
 
 
-def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str = "") -> str:
-    """The command with which another person joins. It has an address of each network that this peer is in, up to
-    four; one that reaches only this machine or its containers is in it where there is no other. `others`: addresses of
-    more peers, the best first. One that reaches as far is added, in case the first peer is away."""
-    farthest = max(map(maddr_scope, maddrs), default=0)
-    chosen: list[str] = []
+def best_maddrs(maddrs: list[str]) -> list[str]:
+    """One address of each network, up to four, the farthest-reaching first. An address that reaches only this machine
+    or its containers is used if there is no other."""
+    least_scope, chosen = min(2, max(map(maddr_scope, maddrs), default=0)), list[str]()
     for maddr in ranked(maddrs):
-        if _network_of(maddr) not in map(_network_of, chosen) and maddr_scope(maddr) >= min(2, farthest):
+        if _network_of(maddr) not in map(_network_of, chosen) and maddr_scope(maddr) >= least_scope:
             chosen.append(maddr)
-    more = [maddr for maddr in others if maddr_scope(maddr) >= farthest and maddr not in maddrs]
-    words = ["python", "-m", "swarm.peer", "--initial-peers", *chosen[:4], *more[:1]]
+    return chosen[:4]
+
+
+def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str = "") -> str:
+    """The command with which another person joins. It has this peer's best addresses, and those through its
+    rendezvous peers.
+
+    `others`: addresses of more peers, the best first. One that reaches as far is added, in case this peer is away."""
+    direct, forwarded = [one for one in maddrs if not is_forwarded(one)], [one for one in maddrs if is_forwarded(one)]
+    rendezvous = located_forwarders(forwarded)
+    farthest = max(map(maddr_scope, [*direct, *rendezvous]), default=0)
+    chosen = [maddr for maddr in best_maddrs(direct) if maddr_scope(maddr) >= min(2, farthest)]
+    more = [one for one in others if maddr_scope(one) >= farthest and not is_forwarded(one)] + [
+        through(via, one.rpartition("/")[2]) for one in others for forwarder in forwarders_in([one])
+        for via in rendezvous if via.endswith(f"/{forwarder.peer_id}")
+    ]
+    more = [one for one in more if one not in maddrs]
+    words = ["python", "-m", "swarm.peer", "--initial-peers", *chosen, *forwarded, *more[:1]]
     return shlex.join([*words, "--ticket", ticket] if ticket else words)
 
 
@@ -121,6 +166,7 @@ def _network_of(maddr: str) -> tuple[int, bool, str]:
 
 def who_can_join(maddrs: Sequence[str]) -> str:
     """Who cannot use these addresses, and what helps; empty where everybody can."""
+    maddrs = [*maddrs, *located_forwarders(maddrs)]
     public = [maddr for maddr in maddrs if maddr_scope(maddr) == 3]
     if any(not maddr.startswith("/ip6") for maddr in public):
         return ""
@@ -129,6 +175,6 @@ def who_can_join(maddrs: Sequence[str]) -> str:
     if any(maddr_scope(maddr) == 2 for maddr in maddrs):
         return (
             "This works only in your own network or VPN. For friends elsewhere: add --open-port, forward a port, turn "
-            "on IPv6, share a VPN such as Tailscale, or let a friend with a public address start the run."
+            "on IPv6, share a VPN such as Tailscale, or name a rendezvous peer on a public machine with --rendezvous."
         )
     return "This works only on this machine: it listens in no network."

@@ -36,7 +36,7 @@ class Kept:
             def __init__(self) -> None:
                 pass
 
-            def record_tree(self, name: str) -> RecordTree:
+            def record_tree(self, name: str, **_: Any) -> RecordTree:
                 return RecordTree(name, me=key.peer_id, entries=entries, publish=publish)
 
         return FragmentHolders(Here(), RUN_ID, me=key.peer_id)

@@ -6,12 +6,16 @@ import asyncio
 import random
 from typing import Any
 
+import pytest
+
 from swarm.errors import PeerGone
-from swarm.network.discovery import peer_table
+from swarm.network.discovery import peer_directory, peer_table
 from swarm.network.discovery.heartbeats import Heartbeat
-from swarm.network.discovery.peer_directory import PeerDirectory
+from swarm.network.discovery.peer_directory import MAX_CHOSEN, PeerDirectory
 from swarm.network.discovery.peer_table import FEW, MAX_SLOWNESS
-from swarm.network.wire.records import Status
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import through
+from swarm.network.wire.records import Head, Status
 
 RUN = "run-0123456789ab"
 
@@ -132,5 +136,55 @@ def test_a_peer_that_others_name_is_out_of_reach_where_neither_can_dial_the_othe
         assert directory.is_out_of_reach(one), "others go on naming it"
         directory._hear(one, Heartbeat(status=status().model_dump()))
         assert not directory.is_out_of_reach(one), "they have found a way"
+
+    asyncio.run(story())
+
+
+def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
+    async def story() -> None:
+        endpoint: Any = Endpoint()
+        heads, closed = [Head(version=1, digest="0" * 64, tokens=1)], list[str]()
+        endpoint.is_linked, endpoint.close_unused = lambda peer_id: False, lambda peer_id, since: closed.append(peer_id)
+        endpoint.link_maddrs = list
+        directory = PeerDirectory(
+            endpoint, endpoint, run_id=RUN, my_status=lambda: status(heads=heads), rng=random.Random(0)
+        )
+        crowd = [f"{number:040}" for number in range(100)]
+        holders, kept = crowd[:5], crowd[90:]
+        for peer_id in crowd:
+            beat = Heartbeat(status=status(heads=heads if peer_id in holders else []).model_dump())
+            directory._hear(peer_id, beat)
+            directory._known[peer_id].heard_at -= 1000
+        endpoint.heard = dict.fromkeys(crowd, float("-inf"))
+        assert len(directory._due()) == 100
+
+        def due() -> set[str]:
+            directory._choose_peers()
+            return set(directory._due())
+
+        directory.keep_linked(kept)
+        first = due()
+        assert len(first) == len(kept) + MAX_CHOSEN and first >= {*kept, *holders} and set(closed) == {*crowd} - first
+        directory._notice_silence()
+        assert set(endpoint.silent) == first == due()
+        dead = min(first - {*kept, *holders})
+        directory._known[dead].has_failed = True
+        assert first - due() == {dead} and len(due()) == len(first)
+        directory._on_link_closed(dead)
+        assert not directory.is_confirming_loss() and not len(directory._background), "it is not dialled again"
+        unused = min({*crowd} - due() - {dead})
+        forwarder = Keypair(bytes(32)).peer_id
+        directory._known[forwarder] = directory._known.pop(unused)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(peer_directory, "MAX_CHOSEN", 0)
+            assert due() == {*kept}
+            patch.setattr(endpoint, "link_maddrs", lambda: [through(forwarder, kept[0])])
+            assert due() == {*kept, forwarder}
+
+        for number in range(2 * peer_table.MAX_HEARSAY):
+            directory.add_hearsay(f"named {number}", ["/ip4/8.8.8.8/tcp/1"], "", source=str(number), seen=None)
+        directory.keep_linked(["seat"])
+        directory.add_hearsay("seat", ["/ip4/8.8.8.8/tcp/1"], "", source="0", seen=None)
+        assert "seat" in due() and len(due()) == 1 + MAX_CHOSEN
 
     asyncio.run(story())

@@ -11,6 +11,7 @@ import pytest
 
 from swarm.errors import PeerGone
 from swarm.network.nat import reachability
+from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Head, Status
 from swarm.participant import arrive
@@ -24,6 +25,7 @@ DIALLED_S = 10.0
 """until a machine that has lost its power is given up"""
 REACHED_S = 0.25
 """seconds in which a peer that was called has found out whether others can dial it"""
+NO_RENDEZVOUS = RendezvousLinks(None, [])  # type: ignore[arg-type]
 
 
 class Directory:
@@ -79,6 +81,9 @@ class Endpoint:
     def is_linked(self, peer_id: str) -> bool:
         return peer_id in self._linked
 
+    def linked_forwarders(self) -> list[str]:
+        return []
+
     def observed_maddr(self, peer_id: str) -> str | None:
         return self.seen.get(peer_id)
 
@@ -114,7 +119,7 @@ def arriving(
     directory = Directory(others, in_dht=in_dht, dead=dead)
     network = SimpleNamespace(
         peer_id="me", dht=Dht(others), directory=directory, start_directory=lambda **options: None, maddrs=[],
-        endpoint=Endpoint(dead),
+        endpoint=Endpoint(dead), rendezvous=NO_RENDEZVOUS,
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
     made._answered = list(answered)
@@ -239,7 +244,10 @@ def test_who_is_alone_looks_for_everybody_it_ever_met_again_and_again() -> None:
     book = [f"/ip4/{host}/tcp/1/p2p/{peer_id}" for peer_id in ids for host in ("8.8.8.8", "192.168.1.5")]
     met: list[tuple[str, list[str]]] = []
     directory = SimpleNamespace(alive=dict, add_contact=lambda peer_id, maddrs: met.append((peer_id, maddrs)))
-    network = SimpleNamespace(peer_id="me", directory=directory, look_at_addresses=lambda: asyncio.sleep(0))
+    network = SimpleNamespace(
+        peer_id="me", directory=directory, look_at_addresses=lambda: asyncio.sleep(0), rendezvous=NO_RENDEZVOUS,
+        maddrs=["/ip4/192.168.1.5/tcp/7"], endpoint=Endpoint(()),
+    )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(address_book=book), network)  # type: ignore[arg-type]
     for _ in range(2):
         assert not asyncio.run(made.refresh_reachability())
@@ -266,7 +274,7 @@ def test_it_is_asked_again_whether_others_get_in_when_there_is_news(monkeypatch:
 
     network = SimpleNamespace(
         peer_id="me", directory=SimpleNamespace(alive=lambda: others, reach=""), endpoint=endpoint, maddrs=addresses[0],
-        look_at_addresses=look_at_addresses,
+        look_at_addresses=look_at_addresses, rendezvous=NO_RENDEZVOUS,
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
 

@@ -1,0 +1,159 @@
+"""The process of a rendezvous peer without a run: `swarm peer --role rendezvous` in a home folder that has none."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError, HomeError, NetworkError
+from swarm.events import Activity, Bus, Check, Event, Left, NewAddress, Ready, Warning
+from swarm.host.home import Home
+from swarm.session.owner_socket import OwnerSocket
+from swarm.session.peer_signals import CalledOff, Stop
+from swarm.session.steering import Steering
+from swarm.ui.console import make_ui
+from swarm.ui.log_file import LogFile
+from swarm.ui.status import activity_line
+from swarm.units import format_bytes
+
+if TYPE_CHECKING:
+    from swarm.network.network import Network
+
+_POLL_S, _ADDRESSES_S, _ECHO_S = 0.25, 15.0, 1.0
+
+
+def is_rendezvous_without_run(config: PeerConfig) -> bool:
+    if config.role != "rendezvous" or config.new_swarm or config.initial_peers or config.run_id:
+        return False
+    return not Path(config.home).expanduser().is_dir() or Home.open(config.home, exclusive=False).last_run_id is None
+
+
+def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> int:
+    """Serve until told to stop; returns the exit code. Only on the main thread. Raises SwarmError."""
+    if config.no_introductions or config.rendezvous:
+        option = "--rendezvous" if config.rendezvous else "--no-introductions"
+        raise ConfigError(
+            f"{option} is not for a rendezvous peer without a run",
+            why="its job is to be reachable itself and to connect others", do="leave it out",
+        )
+    stop, bus = Stop(echo_s=_ECHO_S if config.restart else 0.0), Bus()
+    stop.install()
+    with Home.open(config.home) as home, contextlib.ExitStack() as stack:
+        steering = stack.enter_context(contextlib.closing(Steering(config, home.path)))
+        steering.start()
+        bus.listen(stack.enter_context(contextlib.closing(LogFile(home.path))).show)
+        screen = make_ui("json" if config.ui == "json" else "plain", sys.stdout, verbose=config.verbose)
+        bus.listen(stack.enter_context(contextlib.closing(screen)))
+        session = _RendezvousSession(home, steering, stop, bus.emit)
+        try:
+            stack.enter_context(contextlib.closing(OwnerSocket(home.path, session.handle_command)))
+        except HomeError as error:
+            home.notes.append(error.summary)
+        for note in home.notes:
+            bus.emit(Warning(note))
+        with contextlib.suppress(CalledOff):
+            session.run(on_ready)
+        bus.emit(Left("told to stop"))
+    return 0
+
+
+class _RendezvousSession:
+    def __init__(self, home: Home, steering: Steering, stop: Stop, emit: Callable[[Event], None]) -> None:
+        self._home, self._steering, self._stop, self._emit = home, steering, stop, emit
+        self._activity = Activity("starting")
+        self._maddrs: list[str] = []
+        self._forwarded_bytes = 0
+
+    def run(self, on_ready: Callable[[], object]) -> None:
+        with self._stop.at_once():
+            from swarm.network.network import Network  # hivemind takes seconds to import
+            from swarm.network.wire.keys import Keypair
+        while not self._stop.asked:
+            if reason := self._steering.pause_reason():
+                self._show(Activity("paused", reason))
+                time.sleep(_POLL_S)
+                continue
+            network = Network(Keypair(self._home.key_bytes()))
+            try:
+                self._start(network)
+                on_ready()
+                self._serve(network)
+            finally:
+                network.stop()
+
+    def _start(self, network: Network) -> None:
+        from swarm.network.wire.interfaces import listen_choices
+        from swarm.network.wire.maddr import host_and_port
+
+        config, home = self._steering.config, self._home
+        listen = config.listen or next(listen_choices(home.listen_port))
+        network.run(network.start_as_rendezvous(folder=home.path, listen=listen, announce=config.announce))
+        port = next((place[1] for place in map(host_and_port, network.maddrs) if place is not None), None)
+        if port is not None and not config.listen:
+            home.remember_listen_port(port)
+        if port is not None and config.open_port:
+            network.open_port(port, lambda text: self._emit(Check("router", text, 0.0)))
+        self._tell_address(network)
+
+    def _serve(self, network: Network) -> None:
+        looked_at = time.monotonic()
+        while not self._stop.asked and not self._steering.pause_reason():
+            if not network.daemon_alive():
+                raise NetworkError("libp2p's daemon has ended", why="something killed p2pd", do="start again")
+            network.endpoint.limit_upload(self._steering.config.max_upload or math.inf)
+            self._forwarded_bytes = network.endpoint.forwarded_bytes
+            peers, links = len(network.endpoint.linked_peers()), len(network.forwarder)
+            self._show(Activity("serving", f"{_counted(peers, 'peer')}, and forwarding {_counted(links, 'link')}"))
+            if time.monotonic() - looked_at > _ADDRESSES_S:
+                looked_at = time.monotonic()
+                network.run(network.look_at_addresses())
+                self._tell_address(network)
+            time.sleep(_POLL_S)
+
+    def _tell_address(self, network: Network) -> None:
+        from swarm.network.wire.maddr import best_maddrs, maddr_scope
+
+        maddrs = best_maddrs(network.maddrs)
+        is_public = any(maddr_scope(maddr) == 3 for maddr in maddrs)
+        maddrs = [maddr for maddr in maddrs if maddr_scope(maddr) == 3 or not is_public]
+        if maddrs == self._maddrs:
+            return
+        self._emit((NewAddress if self._maddrs else Ready)(
+            run_id="", peer_id=network.peer_id, maddrs=network.maddrs,
+            join=shlex.join(["python", "-m", "swarm.peer", "--new-swarm", "--rendezvous", *maddrs]),
+            to_add="It starts a run through this peer. They add --model MODEL --data FILE to train on their own text.",
+            note="" if is_public else "This machine has no public address. If it has one outside, as cloud machines "
+            "do, add --listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT.",
+        ))
+        self._maddrs = maddrs
+
+    def _show(self, activity: Activity) -> None:
+        if activity != self._activity:
+            self._activity = activity
+            self._emit(activity)
+
+    def handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Carry out a command of the owner, on any thread, and return the status. Raises SwarmError."""
+        steering, activity = self._steering, self._activity
+        commands: dict[str, Callable[[], None]] = {
+            "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,
+            "limits": lambda: steering.set_limits(dict(request["changes"])), "finish": self._stop.ask,
+        }
+        commands[request["command"]]()
+        return {
+            "activity": {"state": activity.state, "text": activity.text}, "maddrs": self._maddrs, "pid": os.getpid(),
+            "lines": [activity_line(activity), f"forwarded {format_bytes(self._forwarded_bytes)}", *self._maddrs],
+            "forwarded_bytes": self._forwarded_bytes, "pause": steering.pause_reason(), "limits": steering.limits(),
+        }
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'' if number == 1 else 's'}"
