@@ -22,6 +22,7 @@
     scripts/bench.py shared-text   seconds and memory that friends need for 1 GB of shared text (minutes)
     scripts/bench.py codec      GB a CPU-second, error and bytes of values by bits on the wire (a minute)
     scripts/bench.py crowd      one round of hundreds of holders of whom some die (simulated, minutes)
+    scripts/bench.py count      the monitor's count of 1,000 to 40,000 peers, and the DHT's busiest key (simulated)
     scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
     scripts/bench.py poison     loss with poisoners among the peers, with and without the defence (an hour)
     scripts/bench.py recipe     GPT-JT's recipe in small, in a swarm of four, against causal only (about 20 minutes)
@@ -44,6 +45,7 @@ from pathlib import Path
 from benches import (
     churn,
     codec,
+    count,
     crowd,
     finetune,
     first_minutes,
@@ -76,6 +78,7 @@ from swarm.host.program import guarded, start
 BENCHES = {
     bench.NAME: bench
     for bench in (
+        count,
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
         throughput,

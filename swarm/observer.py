@@ -8,6 +8,7 @@ it serves nothing.
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import secrets
 import tempfile
@@ -26,6 +27,8 @@ from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.host.program import default_home
 from swarm.network.discovery import join
+from swarm.network.discovery.peer_count import PeerCount
+from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
@@ -35,6 +38,8 @@ from swarm.participant.access_file import guest_ticket
 FORGET_S = 60.0
 """a peer that has been silent for longer is not shown"""
 TRIES = 8
+RECOUNT_S, RECOUNT_LARGE_S = 15.0, 60.0
+"""pauses between two counts of the DHT's records, in a swarm with one neighbourhood and in a larger one"""
 
 
 @dataclass(frozen=True)
@@ -46,6 +51,16 @@ class Seen:
     heard_s_ago: float
     alive: bool
     """False: it has been silent for some seconds, or its connection ended, so it does not count"""
+
+
+@dataclass(frozen=True)
+class SwarmSize:
+    """The number of a run's peers."""
+
+    peers: int
+    error: int | None = 0
+    """half the width of the 95 % confidence interval; 0 if exact; None if the DHT did not answer, so that only the
+    peers that answer are counted"""
 
 
 class Observer:
@@ -62,6 +77,9 @@ class Observer:
         for maddr in initial_peers:
             self._initial[peer_id_of(maddr)].append(maddr)
         self._heard: dict[str, tuple[Status, float]] = {}
+        self._count: PeerCount | None = None
+        self._counting: concurrent.futures.Future[None] | None = None
+        self._recount_at = 0.0
         self.notes: list[str] = []
         """what the user should know about the states that were fetched"""
         self._network = Network(Keypair(secrets.token_bytes(32)))
@@ -115,6 +133,30 @@ class Observer:
             for peer_id, (status, heard_at) in list(self._heard.items())
         ]
         return sorted(seen, key=lambda peer: (peer.status.role != "trainer", peer.status.name, peer.peer_id))
+
+    def size(self) -> SwarmSize:
+        """Count the run's peers from the DHT's records. The first call waits for that, at most 30 s; later ones return
+        the newest count and renew it in the background.
+
+        Records outlive their peers by a minute or more, and peers that reach nobody directly have none. So an exact
+        count is corrected by what this observer hears itself."""
+        if self._counting is None:
+            self._counting = self._network.submit(self._count_records())
+            self._counting.result()
+        elif self._counting.done() and time.monotonic() >= self._recount_at:
+            self._counting = self._network.submit(self._count_records())
+        count, directory = self._count, self._network.directory
+        if count is None:
+            return SwarmSize(len(directory.alive()), error=None)
+        if count.error:
+            return SwarmSize(count.peers, count.error)
+        gone = directory.gone() if count.peers <= MAX_NEIGHBOURS else set()  # it cannot keep up with more peers
+        return SwarmSize(len((count.peer_ids - gone) | directory.alive().keys()))
+
+    async def _count_records(self) -> None:
+        self._count = count = await self._network.dht.count_peers(self.run.run_id)
+        is_large = count is not None and count.peers > MAX_NEIGHBOURS
+        self._recount_at = time.monotonic() + (RECOUNT_LARGE_S if is_large else RECOUNT_S)
 
     def credit(self) -> Credit:
         """Who has trained how much of the model, as its holders say. They are asked again every half minute."""

@@ -1,10 +1,11 @@
-"""swarm monitor: who is in it, who has trained how much, each fragment's newest version, speed and loss.
+"""swarm monitor: how many peers a run has, who has trained how much, each fragment's newest version, speed and loss.
 
     swarm monitor                                       the run of your peer
     swarm monitor --initial-peers /ip4/203.0.113.7/...  any run
 
-Joins as an observer, which peers do not count and which serves nothing. Ends with Ctrl+C; for cron and scripts there
-are --once, --json and --min-peers (exit code 1 where fewer peers answer).
+Peers are counted from their records in the DHT: exactly up to about 2,000, with an error bar beyond. The monitor itself
+is not counted and serves nothing. Ends with Ctrl+C; for cron and scripts there are --once, --json and --min-peers (exit
+code 1 if there are fewer).
 """
 
 from __future__ import annotations
@@ -19,12 +20,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.ui.count_history import CountHistory
 
 if TYPE_CHECKING:
-    from swarm.observer import Observer, Seen
+    from swarm.observer import Observer, Seen, SwarmSize
 
 COLUMNS = "{:<16} {:<10} {:>7} {:>7} {:>7} {:>7} {:>6} {:>6}  {}"
 WIDTH_WITH_IDS = 128
+MAX_PEER_ROWS = 64
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -43,9 +46,10 @@ def watch(options: argparse.Namespace) -> int:
         peers, run_id = [*home.join_maddrs, *home.address_book], saved_run(home, run_id).run_id
     with Observer(peers, run_id=run_id, home=options.home, join_timeout_s=options.join_timeout_s) as observer:
         observer.ask_everybody(at_least=max(1, options.min_peers))
+        history = CountHistory()
         try:
             while True:
-                view = show(observer, options)
+                view = show(observer, options, history)
                 if view["peers"] < options.min_peers:
                     print(f"{view['peers']} peers, fewer than {options.min_peers}", file=sys.stderr)
                     return 1
@@ -57,25 +61,29 @@ def watch(options: argparse.Namespace) -> int:
             return 0  # the ordinary end of watching
 
 
-def show(observer: Observer, options: argparse.Namespace) -> dict[str, Any]:
-    seen = observer.seen()
-    view = summary(observer.run.run_id, seen, num_fragments=observer.run.fragments, credit=observer.credit())
+def show(observer: Observer, options: argparse.Namespace, history: CountHistory | None = None) -> dict[str, Any]:
+    size, seen, run = observer.size(), observer.seen(), observer.run
+    view = summary(run.run_id, seen, num_fragments=run.fragments, credit=observer.credit(), size=size)
     if options.json:
         print(json.dumps(view), flush=True)
     else:
         clear = "\x1b[H\x1b[J" if sys.stdout.isatty() and not options.once else ""
         is_narrow = sys.stdout.isatty() and shutil.get_terminal_size().columns < WIDTH_WITH_IDS
         lines = table(view, seen, ids=not is_narrow)
+        if history is not None:
+            history.add(view["time"], view["peers"])
+            lines[1:1] = history.lines(encoding=sys.stdout.encoding or "ascii")
         print(clear + "\n".join(lines) + ("" if options.once else "\n"), flush=True)
     return view
 
 
 def summary(
-    run_id: str, seen: Sequence[Seen], *, num_fragments: int, credit: Mapping[str, int] = {}
+    run_id: str, seen: Sequence[Seen], *, num_fragments: int, credit: Mapping[str, int] = {},
+    size: SwarmSize | None = None,
 ) -> dict[str, Any]:
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
-    have trained, also those that have left."""
+    have trained, also those that have left. Without `size`, the peers that answer are counted."""
     from swarm.averaging.sync.heads import rank_heads
     from swarm.ui.contributors import contributor_rows
     from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
@@ -93,7 +101,7 @@ def summary(
     loss = mean_reported_loss(peer.status.loss for peer in alive)
     return {
         "run_id": run_id,
-        "peers": len(alive),
+        "peers": len(alive) if size is None else size.peers,
         "tokens": min(tokens, default=0),
         "tokens_per_s": round(sum(peer.status.tokens_per_s for peer in alive), 1),
         "loss": None if loss is None else round(loss, 4),
@@ -108,6 +116,9 @@ def summary(
             for peer in alive
         ],
         "contributors": contributor_rows(credit, {peer.peer_id: peer.status.name for peer in seen}),
+        "peers_error": 0 if size is None else size.error,
+        "answering": len(alive),
+        "time": round(time.time(), 1),
     }
 
 
@@ -116,21 +127,28 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> li
     from swarm.units import format_count, printable
 
     loss = "?" if view["loss"] is None else f"{view['loss']:.3f}"
+    peers, error = f"{view['peers']:,}", view["peers_error"]
+    peers += " or more" if error is None else f" +-{error:,}" if error else ""
     lines = [
-        f"run {view['run_id']}  peers {view['peers']}  tokens {format_count(view['tokens'])}"
+        f"run {view['run_id']}  peers {peers}  tokens {format_count(view['tokens'])}"
         f"  {format_count(view['tokens_per_s'])} tok/s  loss {loss}",
         "",
         COLUMNS.format("peer", "role", "holds", "tokens", "credit", "tok/s", "loss", "heard", "peer id" * ids).rstrip(),
     ]
     credit = {row["peer_id"]: row["tokens"] for row in view["contributors"]}
-    for peer in seen:
+    for peer in seen[:MAX_PEER_ROWS]:
         status = peer.status
-        role = status.role if peer.alive and not status.leaving else "leaving" if peer.alive else "silent"
+        role = "standby" if status.stands_by else status.role
+        role = role if peer.alive and not status.leaving else "leaving" if peer.alive else "silent"
         lines.append(COLUMNS.format(
             printable(status.name, max_chars=16), role, span(status.held(), len(view["fragments"])),
             format_count(status.tokens), format_count(credit.get(peer.peer_id, 0)), format_count(status.tokens_per_s),
             "-" if status.loss is None else f"{status.loss:.3f}", f"{peer.heard_s_ago:.0f} s", peer.peer_id * ids,
         ).rstrip())
+    if len(seen) > MAX_PEER_ROWS:
+        lines.append(f"and {len(seen) - MAX_PEER_ROWS:,} more, which --json lists")
+    if 0 < view["answering"] < view["peers"]:
+        lines.append(f"speed, loss and holders are those of the {view['answering']:,} that answer the monitor")
     if not seen:
         lines.append("nobody has answered yet")
     lines += ["", "fragment  version  holders  at this version  digest"]

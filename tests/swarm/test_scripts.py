@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,14 +16,19 @@ from transformers import AutoModelForCausalLM
 from swarm.averaging.sync.heads import rank_heads
 from swarm.cli import demo, export, monitor
 from swarm.host.home import Home
+from swarm.network.discovery import join
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Head, Status
-from swarm.observer import Observer, Seen
+from swarm.observer import Observer, Seen, SwarmSize
+from tests.swarm.network_support import DEAD, RUN, sealed, status, store
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 ROOT = Path(__file__).parents[2]
 NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
-KEYS = ["run_id", "peers", "tokens", "tokens_per_s", "loss", "fragments", "peer_list", "contributors"]
+KEYS = [
+    "run_id", "peers", "tokens", "tokens_per_s", "loss", "fragments", "peer_list", "contributors", "peers_error",
+    "answering", "time",
+]
 
 
 class Pair:
@@ -113,10 +119,10 @@ def test_monitor_refreshes_until_ctrl_c(pair, capsys, monkeypatch):
         if len(looks) == 2:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr(monitor, "time", SimpleNamespace(sleep=pause))
+    monkeypatch.setattr(monitor, "time", SimpleNamespace(sleep=pause, time=lambda: 7.0 * len(looks)))
     assert monitor.main(["--initial-peers", *pair.maddrs, "--interval", "7"]) == 0
     out = capsys.readouterr().out
-    assert looks == [7.0, 7.0] and out.count(pair.run_id) == 2
+    assert looks == [7.0, 7.0] and out.count(pair.run_id) == 2 and out.count("2 peers in 10 s") == 1
     assert "first?[2J" in out and "\x1b" not in out  # a name must not be able to rewrite the screen
 
 
@@ -156,6 +162,31 @@ def test_silent_peers_and_observers_are_not_counted_and_rendezvous_peers_are():
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1)
     assert (view["peers"], view["tokens"], view["loss"], view["tokens_per_s"]) == (2, 10, 2.0, 5.0)
     assert "silent" in "\n".join(monitor.table(view, peers))
+
+
+def test_a_large_swarm_has_an_error_bar_and_a_table_of_bounded_length():
+    peers = [seen(str(number)) for number in range(200)]
+    view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, size=SwarmSize(40_100, 1600))
+    assert (view["peers"], view["peers_error"], view["answering"], len(view["peer_list"])) == (40_100, 1600, 200, 200)
+    lines = monitor.table(view, peers)
+    assert "peers 40,100 +-1,600" in lines[0] and len(lines) < 80 and "and 136 more, which --json lists" in lines
+    view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, size=SwarmSize(200, None))
+    assert "peers 200 or more" in monitor.table(view, peers)[0]
+
+
+@pytest.mark.slow
+def test_monitor_counts_records_of_peers_that_it_cannot_reach_but_not_of_dead_ones(nets, capsys):
+    [first] = nets.swarm("first")
+    join.serve_run(first.endpoint, RUN)
+    at, expires = f"{RUN.run_id}/peers", time.time() + 300.5
+    for name, more in {
+        "hidden": {"reach": "outbound"}, "also hidden": {"reach": "outbound"}, "dead": {"maddrs": [DEAD]},
+        "has left": {"reach": "outbound", "leaving": True}, "observer": {"role": "observer"},
+    }.items():
+        record = sealed(status(name, **more).model_dump_json(), name=name, at=at, expires=expires)
+        assert store(first, at=at, value=record, expires=expires, signer=name) == [True]
+    code, view, _ = watch(capsys, "--initial-peers", *first.maddrs)
+    assert (code, view["peers"], view["peers_error"], view["answering"]) == (0, 3, 0, 1)
 
 
 def test_a_fragment_counts_those_who_hold_it():
