@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
-from swarm.network.access.tickets import MAX_RELEASED_USES, encode
+from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
 from swarm.participant.access_file import own_ticket
@@ -22,7 +22,7 @@ class FriendLine:
     """What `swarm remove` takes to withdraw the ticket; None for an open run"""
 
 
-def invite_line(home: Home, run: RunConfig, *, until: float, role: str = "member", uses: int = 1) -> FriendLine:
+def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "member", uses: int = 1) -> FriendLine:
     """`until`: when the ticket expires, in seconds since 1970. Raises ConfigError if this peer may not invite."""
     if not home.join_maddrs:
         raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")

@@ -50,7 +50,7 @@ class RendezvousLinks:
         self._problems: dict[str, str] = {}
         self._background = BackgroundTasks()
 
-    def __contains__(self, peer_id: str) -> bool:
+    def __contains__(self, peer_id: object) -> bool:
         return peer_id in self._maddrs
 
     @property
