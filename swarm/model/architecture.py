@@ -90,7 +90,7 @@ def check_positions(config: PreTrainedConfig, sequence_length: int) -> None:
 def from_values(values: dict[str, Any]) -> PreTrainedConfig:
     """The config that transformers reads from a config.json with these values. Raises ConfigError."""
     try:
-        config: PreTrainedConfig = AutoConfig.for_model(**values)
+        config: PreTrainedConfig = AutoConfig.for_model(**PreTrainedConfig._decode_special_floats(values))
     except INVALID as error:
         raise invalid_config_error(error) from None
     return config
@@ -112,7 +112,8 @@ def read_config(folder: Path) -> dict[str, Any]:
     """The config.json of a folder in Hugging Face layout. Raises ConfigError if it has no model_type."""
     path = folder / "config.json"
     try:
-        values = json.loads(path.read_text(encoding="utf-8"))
+        # Mamba's configs have Infinity. A run config is strict JSON, so it is spelt as transformers now writes it
+        values = json.loads(path.read_text(encoding="utf-8"), parse_constant=lambda word: {"__float__": word})
     except OSError as error:
         raise ConfigError(
             f"cannot read {path}",

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from swarm.config import LoraConfig, PeerConfig, RunConfig, canonical_json, run_from_json
+from swarm.config.data import CHAT_FORMATS
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
@@ -189,7 +190,7 @@ def _used_tokens(run: RunConfig, tokenizer: Any, added: dict[int, str], files: L
     thousands of others, whose rows would only cost traffic."""
     texts = [str(tokenizer.eos_token)]
     for source in run.named_sources().values():
-        if source.format == "chat":
+        if source.format in CHAT_FORMATS:
             texts += [str(tokenizer.chat_template), TemplateTraits(tokenizer).two_turns]
         if source.files:
             with contextlib.suppress(ConfigError):  # reading the text reports it

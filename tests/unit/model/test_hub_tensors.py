@@ -17,7 +17,7 @@ from swarm.errors import ConfigError
 from swarm.model import hub_tensors
 from swarm.model.hub_tensors import open_large
 from swarm.model.model_builder import build_model
-from swarm.model.safetensors_reader import ONE, check_has_safetensors
+from swarm.model.safetensors_reader import ONE, SafetensorsCheckpoint, check_has_safetensors, read_stored
 from swarm.model.stage_builder import build_stage
 from tests.unit.model.parts_support import assert_part_of, run_with, trained
 
@@ -126,3 +126,10 @@ def test_a_model_with_other_weights_is_refused_before_the_run_is_published(hub: 
     with pytest.raises(ConfigError, match="not in safetensors") as caught:
         check_has_safetensors("somebody/something", revision=None)
     assert "convert it" in caught.value.do and "refs/pr/40" in caught.value.do
+
+
+def test_some_rows_of_a_tensor_are_downloaded_alone(hub: Hub) -> None:
+    key = "model.embed_tokens.weight"
+    rows = read_stored(SafetensorsCheckpoint("somebody/something"), key, slice(250, 254))
+    assert torch.equal(rows, read_stored(SafetensorsCheckpoint(str(hub.folder)), key)[250:254])
+    assert hub.ranges[3:] == [4 * 16 * 4]

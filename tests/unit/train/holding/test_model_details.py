@@ -12,12 +12,14 @@ import torch
 import yaml
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.config import PeerConfig, RunConfig
+from swarm.config import DataConfig, ModelConfig, PeerConfig, RunConfig, canonical_json, run_from_json
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
 from swarm.events import Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
+from swarm.model.architecture import architecture
+from swarm.model.model_builder import embed_local_config
 from swarm.model.received_base import RECEIVED_FOLDER
 from swarm.network.wire.keys import Keypair
 from swarm.participant.run_choice import choose_run, complete_run, draft_run
@@ -115,3 +117,10 @@ def test_untrained_tokens_that_the_run_uses_get_rows(tmp_path: Path, change: Any
     run, events = start(write_run(tmp_path, {**SIZES, "model_type": "llama"}, lora={"rank": 2}, change=change))
     assert run.model.lora is not None and run.model.lora.tokens == tokens and not run.extras_digest
     assert any("has never learnt <" in event.text for event in events) == bool(tokens)
+
+
+@pytest.mark.parametrize("infinity", ["Infinity", '{"__float__": "Infinity"}'])
+def test_a_folder_whose_config_has_infinity_can_be_published(tmp_path: Path, infinity: str) -> None:
+    (tmp_path / "config.json").write_text(f'{{"model_type": "mamba2", "time_step_limit": [0.0, {infinity}]}}')
+    run = embed_local_config(RunConfig(name="a", model=ModelConfig(source=str(tmp_path)), data=DataConfig(stdlib=True)))
+    assert list(architecture(run_from_json(canonical_json(run))).time_step_limit) == [0.0, float("inf")]
