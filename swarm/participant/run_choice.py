@@ -25,7 +25,7 @@ from swarm.data.sources.found_format import with_found_formats
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
-from swarm.events import Event
+from swarm.events import Check, Event
 from swarm.host.home import Home, atomic_write
 from swarm.host.presets import run_file
 from swarm.host.saved_run import saved_run
@@ -37,8 +37,9 @@ from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.first_part import plan_part
 from swarm.participant.text.text_origin import TEXT_FOLDER, is_text_origin, prepare_shared_text
+from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.extras_sharing import store_extras
-from swarm.train.holding.held_model import HeldModel, build_held_model, check_model
+from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
 from swarm.train.holding.model_details import run_to_start
 from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
 from swarm.train.holding.planner import HoldingPlan
@@ -95,7 +96,8 @@ def choose_run(
     draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
     config = dataclasses.replace(config, base=draft.base_folder)
     plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
-    run, held = complete_run(draft, part=plan.fragment_span)
+    cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
+    run, held = complete_run(draft, part=plan.fragment_span, device=device, cache=cache)
     run = as_started_here(run, home, file=run_file(config.run), peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     run = prepare_shared_text(run, home, files, emit)
@@ -122,9 +124,12 @@ def draft_run(file: str | None, base: str | None = None) -> RunDraft:
     return RunDraft(run, base, base or (source if run.model.source is None else None))
 
 
-def complete_run(draft: RunDraft, *, part: tuple[int, int] | None = None) -> tuple[RunConfig, HeldModel]:
+def complete_run(
+    draft: RunDraft, *, part: tuple[int, int] | None = None, device: torch.device = CPU, cache: BaseCache | None = None
+) -> tuple[RunConfig, HeldModel]:
     """The run config with the digests of its initial weights, ready to be published, and the model that this peer
-    holds: the fragments [first, end) of `part`, or all of them. Raises ConfigError."""
+    holds: the fragments [first, end) of `part`, or all of them. `device` and `cache` are for a frozen base. Raises
+    ConfigError."""
     run, folder = draft.run, draft.weights_from
     if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
         raise ConfigError(
@@ -132,7 +137,7 @@ def complete_run(draft: RunDraft, *, part: tuple[int, int] | None = None) -> tup
             why=f"nobody else could read the other fragments' weights from {folder}",
             do="start it on a machine that fits it whole, without --fragments, or name a model of the hub",
         )
-    held = build_held_model(run, part=part, weights_from=folder)
+    held = build_held_model(run, part=part, weights_from=folder, device=device, cache=cache)
     digests = {index: state.digest for index, state in held.states.items()}
     base_digests = dict(held.base_digests)
     for index in range(run.fragments):  # one at a time, because together they may not fit into memory
