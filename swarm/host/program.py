@@ -26,6 +26,10 @@ PRIVATE = {
     "DISABLE_SAFETENSORS_CONVERSION": "1",  # transformers asks the hub to convert models that have only a .bin
 }
 """what keeps libraries from telling the hub more than which files it should send"""
+FINAL_EXIT_CODES = (2, 77, 130)
+"""a wrong setting, a peer that is not admitted, and Ctrl+C: starting again would not help"""
+LAUNCHD_VARIABLE = "STARTED_BY_SWARM_LAUNCH_AGENT"
+"""launchd restarts a program after every exit code but 0, so with this variable the final ones become 0"""
 
 
 class HelpFormatter(argparse.HelpFormatter):
@@ -90,12 +94,13 @@ def typos(typed: Iterable[str], options: Collection[str]) -> list[str]:
 def guarded(work: Callable[[], int]) -> int:
     """Do `work` and return the exit code; a stated error is printed, 130 after Ctrl+C."""
     try:
-        return work()
+        code = work()
     except SwarmError as error:
         print(error, file=sys.stderr)
-        return error.exit_code
+        code = error.exit_code
     except KeyboardInterrupt:
-        return 130
+        code = 130
+    return 0 if code in FINAL_EXIT_CODES and LAUNCHD_VARIABLE in os.environ else code
 
 
 def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None = None) -> NoReturn:
@@ -105,7 +110,7 @@ def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None 
     try:
         code = main(sys.argv[1:] if arguments is None else arguments)
         sys.stdout.flush()
-    except BrokenPipeError:  # `... | head`: whoever read has seen enough
+    except BrokenPipeError:  # `... | head`: the reader has closed the pipe
         with contextlib.suppress(OSError):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 0
@@ -117,8 +122,8 @@ def quiet_libraries(verbose: bool) -> None:
     """Libraries write to the terminal, report to the hub and take the processors as if they were theirs. Before any of
     them is imported, since they read these variables then. What the person has set stays.
 
-    Only -v shows what they write. And threads that wait for each other sleep: torch's turn around and around for it, so
-    that a peer beside other programs was half as fast as it can be, and they had less of the machine, too."""
+    Only -v shows what they write. Threads that wait for each other sleep: by default torch's spin, which halves the
+    speed of a peer beside other programs and slows those down as well."""
     if not (verbose or sys.warnoptions):
         warnings.simplefilter("ignore")  # of each other, such as hivemind's use of what torch 2.14 calls deprecated
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.errors import SwarmError, one_line
+from swarm.host.program import FINAL_EXIT_CODES, LAUNCHD_VARIABLE
 
 SERVICE_STOP_S, SERVICE_RESTART_S = 120, 30
 
@@ -88,7 +89,7 @@ StandardOutput=null
 StandardError=journal
 Restart=on-failure
 RestartSec={SERVICE_RESTART_S}
-RestartPreventExitStatus=2 77 130
+RestartPreventExitStatus={" ".join(map(str, FINAL_EXIT_CODES))}
 # Only the peer gets the signal: it needs its network process to hand over its work.
 KillMode=mixed
 TimeoutStopSec={SERVICE_STOP_S}
@@ -102,6 +103,8 @@ def _launch_agent(label: str, command: list[str], folder: Path) -> bytes:
     return plistlib.dumps({
         "Label": label, "ProgramArguments": command, "WorkingDirectory": str(folder), "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False}, "ThrottleInterval": SERVICE_RESTART_S, "ExitTimeOut": SERVICE_STOP_S,
+        "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
+        "EnvironmentVariables": {LAUNCHD_VARIABLE: "1"},
     })
 
 

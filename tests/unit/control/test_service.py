@@ -11,6 +11,7 @@ from swarm.config import PeerConfig, load_run
 from swarm.events import Check
 from swarm.host.home import Home
 from swarm.host.presets import run_file
+from swarm.host.program import guarded
 from swarm.host.saved_run import save_run
 from swarm.session.peer_options import parse_peer_config
 from swarm.ui import log_file
@@ -40,6 +41,16 @@ def test_the_service_resumes_the_run_with_the_options(home, tmp_path, monkeypatc
     assert parse_peer_config(command[3:], {}) == PeerConfig(home=home, hours="22-7", phone=True)
     assert service.main(["remove", "--home", home]) == 0 and not file.exists()
     assert (tmp_path / "calls").read_text().count(file.name) == 2, "started and stopped"
+
+
+def test_launchd_neither_throttles_a_peer_nor_restarts_it_after_a_final_error(home, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "platform", "darwin")
+    service.main(["install", "--home", home])
+    agent = plistlib.loads(next(tmp_path.rglob("*.plist")).read_bytes())
+    assert agent["ProcessType"] == "Interactive" and guarded(lambda: 2) == 2
+    for name, value in agent["EnvironmentVariables"].items():
+        monkeypatch.setenv(name, value)
+    assert [guarded(lambda code=code: code) for code in (0, 1, 2, 77, 130)] == [0, 1, 0, 0, 0]
 
 
 def test_what_cannot_work_leaves_nothing(home, tmp_path, capsys):
