@@ -1,21 +1,26 @@
 """Which device to train on, and how much memory this computer has left. What a run takes of it is in memory.py.
 
-Only devices that torch can use count. Each choice comes with its reason, because "why is it on the CPU?" is the first
-thing that people ask.
+Only devices that torch can use count. Each choice comes with its reason, above all if a GPU is present but not used.
 """
 
 from __future__ import annotations
 
 import contextlib
+import warnings
 from pathlib import Path
 
 import psutil
 import torch
 
 from swarm.errors import ConfigError, one_line
+from swarm.host.sensors import query_gpus
 
 CGROUPS = Path("/sys/fs/cgroup")
 OUT_OF_MEMORY_WORDS = ("out of memory", "_ALLOC_FAILED", "can't allocate memory", "Invalid buffer size")
+GPU_RESERVE = 0.05
+"""share of a GPU's free memory that no plan uses, for the fragmentation of torch's allocator"""
+DRIVER_BYTES = 100_000_000
+"""that CUDA may still take outside of torch's allocator, for kernels that it loads on their first use"""
 
 
 def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
@@ -31,7 +36,7 @@ def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
     problem, do = _cuda_problem(name) if kind == "cuda" else _mps_problem()
     if problem:
         raise ConfigError(f"--device {name} cannot be used", why=problem, do=do)
-    return torch.device(name), f"{_accelerator(torch.device(name))} (--device {name})"
+    return torch.device(name), f"{device_name(torch.device(name))} (--device {name})"
 
 
 def is_single_threaded(device: torch.device) -> bool:
@@ -46,6 +51,33 @@ def is_out_of_memory(error: BaseException) -> bool:
     return isinstance(error, torch.OutOfMemoryError) or (
         isinstance(error, RuntimeError) and any(words in str(error) for words in OUT_OF_MEMORY_WORDS)
     )
+
+
+def release_cached_memory() -> None:
+    """Return the memory that torch keeps for reuse to the device."""
+    torch.cuda.empty_cache()
+    if torch.backends.mps.is_available():
+        torch.mps.empty_cache()
+
+
+def free_device_bytes(device: torch.device, max_bytes: int | None) -> int:
+    """What this process may take of a GPU's memory: what is free, up to `max_bytes`. Apple's GPU uses main memory, up
+    to a size that Metal recommends."""
+    free = torch.mps.recommended_max_memory() if device.type == "mps" else torch.cuda.mem_get_info(device)[0]
+    return min(free, max_bytes or free)
+
+
+def limit_device_memory(device: torch.device, max_bytes: int | None) -> None:
+    """Make torch raise an error beyond the free memory of a GPU, or beyond `max_bytes`. Otherwise the driver under
+    WSL2 and Metal spill into main memory or swap, and training only becomes many times slower."""
+    if device.type == "mps":
+        torch.mps.set_per_process_memory_fraction(
+            free_device_bytes(device, max_bytes) / torch.mps.recommended_max_memory()
+        )
+    elif device.type == "cuda":
+        free, total = torch.cuda.mem_get_info(device)
+        allowed = min(torch.cuda.memory_reserved(device) + max(free - DRIVER_BYTES, free // 2), max_bytes or total)
+        torch.cuda.set_per_process_memory_fraction(allowed / total, device.index)
 
 
 def available_bytes() -> int:
@@ -70,9 +102,9 @@ def _cgroup_room(group: Path) -> int:
 def _best_device() -> tuple[torch.device, str]:
     problem, _ = _cuda_problem("cuda")
     if not problem:
-        return torch.device("cuda"), f"{_accelerator(torch.device('cuda'))} (the fastest torch finds here)"
+        return torch.device("cuda"), f"{device_name(torch.device('cuda'))} (the fastest torch finds here)"
     if not _mps_problem()[0]:
-        return torch.device("mps"), f"{_accelerator(torch.device('mps'))} (the fastest torch finds here)"
+        return torch.device("mps"), f"{device_name(torch.device('mps'))} (the fastest torch finds here)"
     return torch.device("cpu"), f"{_cpu()} ({problem})"
 
 
@@ -81,17 +113,29 @@ def _cpu() -> str:
     return f"{threads} thread{'' if threads == 1 else 's'}"
 
 
-def _accelerator(device: torch.device) -> str:
-    return torch.cuda.get_device_name(device) if device.type == "cuda" else "Apple GPU"
+def device_name(device: torch.device) -> str:
+    """Of a GPU."""
+    if device.type != "cuda":
+        return "Apple GPU"
+    return torch.cuda.get_device_name(device) + (", with ROCm, which is not supported" if torch.version.hip else "")
 
 
 def _cuda_problem(name: str) -> tuple[str, str]:
     """Why torch cannot use the GPU `name`, and what to do; ("", "") where it can. Found out by trying."""
     if torch.version.cuda is None and torch.version.hip is None:
         do = 'use --device auto, or install a torch with CUDA: pip install --force-reinstall torch'
-        return f"torch {torch.__version__} was built without CUDA", do
-    if not torch.cuda.is_available():
-        return "torch finds no CUDA device", "use --device auto, or check the driver with nvidia-smi"
+        problem = f"torch {torch.__version__} was built without CUDA"
+        return (f"{card} is not used: {problem}. To use it: pip install --force-reinstall 'torch==2.13.*'"
+                if (card := _nvidia_card()) else problem), do
+    with warnings.catch_warnings(record=True) as caught:  # torch gives its reason, such as an old driver, only here
+        warnings.simplefilter("always")
+        is_available = torch.cuda.is_available()
+    if not is_available:
+        do = "use --device auto, or check the driver with nvidia-smi"
+        if card := _nvidia_card():
+            reason = str(caught[0].message).split(". ")[0] if caught else "it finds no CUDA device"
+            return f"{card} is not used by torch for CUDA {torch.version.cuda}: {reason}. See docs/gpus.md", do
+        return "torch finds no CUDA device", do
     count, index = torch.cuda.device_count(), int(name.partition(":")[2] or 0)
     if index >= count:
         return f"there are {count}, cuda:0 to cuda:{count - 1}", "use one of these, or --device auto"
@@ -100,6 +144,12 @@ def _cuda_problem(name: str) -> tuple[str, str]:
     except RuntimeError as error:  # a card that is too old for this build of torch, or that another program uses
         return f"torch cannot compute on it: {one_line(error)}", "use --device auto or another card"
     return "", ""
+
+
+def _nvidia_card() -> str:
+    """Name and driver of the first GPU that nvidia-smi lists, or ""."""
+    cards = query_gpus("name,driver_version")
+    return cards[0].replace(", ", " with driver ") if cards else ""
 
 
 def _mps_problem() -> tuple[str, str]:

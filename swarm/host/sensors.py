@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import subprocess
 
 import psutil
 
 BUSY_PERCENT = 20
 """of a GPU's time; a desktop takes less"""
+WSL_FOLDER = "/usr/lib/wsl/lib"
+"""where WSL2 has nvidia-smi; it is on the PATH of a shell, but not of a service"""
 PROCESSOR_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "acpitz", "amdgpu")
 
 
@@ -33,7 +36,9 @@ def other_gpu_user(device: str) -> str:
     """The name of another program that keeps the GPU `device` busy; empty if there is none."""
     if device in ("cpu", "mps"):
         return ""
-    lines = _nvidia_smi("pmon", "--count", "1", "--id", device.partition(":")[2] or "0")
+    index = int(device.partition(":")[2] or 0)
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")  # nvidia-smi ignores it
+    lines = _nvidia_smi("pmon", "--count", "1", "--id", "".join(visible[index:index + 1]).strip() or str(index))
     columns = lines[0].lstrip("#").split() if lines else []
     for line in lines[1:]:
         row = dict(zip(columns, line.split(), strict=False))
@@ -42,14 +47,20 @@ def other_gpu_user(device: str) -> str:
     return ""
 
 
+def is_wsl() -> bool:
+    """Under WSL2, nvidia-smi lists no processes."""
+    return os.path.isdir(WSL_FOLDER)
+
+
 def query_gpus(fields: str) -> list[str]:
     """A line for each NVIDIA GPU."""
     return _nvidia_smi(f"--query-gpu={fields}", "--format=csv,noheader")
 
 
 def _nvidia_smi(*arguments: str) -> list[str]:
+    program = shutil.which("nvidia-smi") or f"{WSL_FOLDER}/nvidia-smi"
     try:
-        done = subprocess.run(["nvidia-smi", *arguments], capture_output=True, text=True, timeout=10, check=True)
+        done = subprocess.run([program, *arguments], capture_output=True, text=True, timeout=10, check=True)
     except (OSError, subprocess.SubprocessError):
         return []
     return done.stdout.strip().splitlines()

@@ -31,9 +31,9 @@ FOLLOW_S = 0.5
 
 def gpu_devices() -> list[str]:
     """Raises ConfigError where there is none."""
-    count, visible = len(query_gpus("index")), os.environ.get("CUDA_VISIBLE_DEVICES")
+    count, visible = len(query_gpus("index")), _visible_gpus()
     if visible is not None:
-        count = min(count, len([word for word in visible.split(",") if word]))
+        count = min(count, len(visible))
     if not count:
         raise ConfigError("--device all cannot be used", why="nvidia-smi finds no GPU", do="use --device auto")
     return [f"cuda:{index}" for index in range(count)]
@@ -64,6 +64,11 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
     return next((code if code > 0 else 128 - code for code in codes if code), 0)
 
 
+def _visible_gpus() -> list[str] | None:
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    return None if visible is None else [word for word in visible.split(",") if word]
+
+
 def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: str) -> PeerConfig:
     return dataclasses.replace(
         resume_config(config), home=str(home), device=device, initial_peers=status["maddrs"], run_id=status["run_id"],
@@ -83,6 +88,10 @@ def _follow(home: Path, first: dict[str, Any]) -> None:
 def _start(config: PeerConfig, output: Any) -> subprocess.Popen[bytes]:
     """In a session of its own, so that Ctrl+C reaches it once, through this process."""
     environ = without_settings(os.environ) | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}  # as nvidia-smi counts them
+    if config.device.startswith("cuda:"):  # a peer that sees only its own GPU takes no memory on the others
+        index, visible = int(config.device.partition(":")[2]), _visible_gpus()
+        environ["CUDA_VISIBLE_DEVICES"] = str(index) if visible is None else visible[index]
+        config = dataclasses.replace(config, device="cuda")
     return subprocess.Popen(
         peer_command(config), stdout=output, env=environ, start_new_session=True, preexec_fn=finish_with_parent
     )

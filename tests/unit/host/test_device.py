@@ -1,11 +1,14 @@
 """Devices and free memory: every choice has its reason, every refusal its way out."""
 
+import warnings
+
 import psutil
 import pytest
 import torch
 
 from swarm.errors import ConfigError
-from swarm.host.device import available_bytes, choose_device
+from swarm.host import sensors
+from swarm.host.device import available_bytes, choose_device, is_out_of_memory
 
 CPU = torch.device("cpu")
 no_cuda = pytest.mark.skipif(torch.cuda.is_available(), reason="this computer has a CUDA device")
@@ -80,3 +83,40 @@ def test_a_gpu_is_taken_and_one_too_many_is_not():
 
 def test_free_memory_is_no_more_than_there_is():
     assert 0 < available_bytes() <= psutil.virtual_memory().total
+
+
+@pytest.fixture
+def nvidia_smi_of_wsl(tmp_path, monkeypatch):
+    """It is not on the PATH, and notes its arguments."""
+    program = tmp_path / "nvidia-smi"
+    program.write_text(f'#!/bin/sh\necho "$@" > {tmp_path}/arguments\necho "GeForce GTX 1660, 550.54"\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path / "nothing"))
+    monkeypatch.setattr(sensors, "WSL_FOLDER", str(tmp_path))
+    return tmp_path / "arguments"
+
+
+@no_mps
+@pytest.mark.parametrize("cuda, words", [(None, "built without CUDA"), ("13.0", "driver on your system is too old")])
+def test_a_gpu_that_is_present_and_not_used_is_named_with_the_reason(nvidia_smi_of_wsl, monkeypatch, cuda, words):
+    def is_available():
+        warnings.warn("CUDA initialization: The NVIDIA driver on your system is too old. Please update", stacklevel=1)
+        return False
+
+    monkeypatch.setattr(torch.version, "cuda", cuda)
+    monkeypatch.setattr(torch.cuda, "is_available", is_available)
+    device, reason = choose_device("auto", 0)
+    assert device == CPU and "GeForce GTX 1660 with driver 550.54 is not used" in reason and words in reason
+
+
+def test_a_peer_that_sees_one_gpu_asks_who_uses_that_one(nvidia_smi_of_wsl, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
+    sensors.other_gpu_user("cuda")
+    assert nvidia_smi_of_wsl.read_text().split()[-2:] == ["--id", "3"]
+
+
+def test_running_out_of_memory_is_told_from_other_errors():
+    with pytest.raises(RuntimeError) as caught:
+        torch.empty(2**60, dtype=torch.uint8)
+    assert is_out_of_memory(caught.value) and is_out_of_memory(RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED"))
+    assert not is_out_of_memory(RuntimeError("CUDA error: an illegal memory access was encountered"))
