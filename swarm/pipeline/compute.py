@@ -26,7 +26,9 @@ from torch.func import functional_call
 
 from swarm.data.base.batch import Batch
 from swarm.errors import BadMessage, PeerRefused
-from swarm.model.compute.autocast import bf16_autocast
+from swarm.host.device import is_out_of_memory
+from swarm.model.compute.autocast import hidden_dtype
+from swarm.model.compute.loss_scale import MixedPrecision
 from swarm.model.compute.segment_attention import Segments, attention_inputs, targets_of
 from swarm.model.fragments import FragmentSpec
 from swarm.model.objectives.training_loss import (
@@ -74,6 +76,8 @@ class _Graph:
     tokens: int
     parts: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
     """(inputs, outputs with their autograd graph) of each part; empty: they are computed again"""
+    scale: float = 1.0
+    """the loss scale when the parts were computed, which their balancing loss contains"""
 
     @property
     def begins(self) -> bool:
@@ -98,6 +102,9 @@ class _BackwardResult:
     """gradients of the inputs, fp32, one tensor for each part"""
     gradients: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict, repr=False)
 
+    def is_finite(self) -> bool:
+        return _is_finite([*self.input_gradients, *(one for own in self.gradients.values() for one in own.values())])
+
 
 class StageCompute:
     """The stage can be replaced by another one that shares their common fragments. A peer may also hold fragments that
@@ -109,11 +116,11 @@ class StageCompute:
         training_loss: TrainingLoss = CROSS_ENTROPY,
     ) -> None:
         """`fragments`: all that this peer holds, by index; `parameters`: their working weights, by name in the whole
-        model. Both may change between two calls. `autocast`: compute in bfloat16. `keeps_parts`: there is room for the
+        model. Both may change between two calls. `autocast`: compute in 16 bits. `keeps_parts`: there is room for the
         graphs of all parts of a microbatch. Microbatches that do not train always get the cross-entropy."""
         self.training_loss = training_loss
         prepare_for_loss(stage.model, training_loss)
-        self._autocast, self._keeps_parts = autocast, keeps_parts
+        self._keeps_parts = keeps_parts
         self._stage, self.fragments, self._parameters = stage, fragments, parameters
         self._weights: _Weights | None = None
         self._aliased: list[_Weights] = []
@@ -121,9 +128,13 @@ class StageCompute:
         self._graphs: dict[Hashable, _Graph] = {}
         self.gradients = MicrobatchGradients(fragments)
         """of the microbatches that are computed here"""
-        any_parameter = next(iter(parameters.values()))
-        self.device, self._dtype = any_parameter.device, any_parameter.dtype
+        self.device, self._dtype = next(iter(parameters.values())).device, hidden_dtype(stage.model)
         self.oom_splitter = oom_splitter or OomSplitter()
+        self._precision = MixedPrecision(self.device, autocast, self.oom_splitter.warn)
+
+    @property
+    def stage(self) -> Stage:
+        return self._stage
 
     @property
     def in_flight(self) -> int:
@@ -157,7 +168,7 @@ class StageCompute:
             return torch.cat([self._reference(graph, span).float() for span in sequence_slices(len(inputs), at_once)])
 
         reference = None if graph.reference_inputs is None else self.oom_splitter.run(len(inputs), compute_reference)
-        result = self.oom_splitter.run(len(inputs), compute)
+        result = self._precision.run(lambda: self.oom_splitter.run(len(inputs), compute), lambda out: _is_finite([out]))
         if keep:
             graph.weights.users += 1
             self._graphs[key] = graph
@@ -265,7 +276,7 @@ class StageCompute:
 
         def compute(at_once: int) -> _BackwardResult:
             spans = sequence_slices(len(graph.inputs), at_once)
-            if graph.parts and len(graph.parts[0][0]) == at_once:
+            if graph.parts and len(graph.parts[0][0]) == at_once and graph.scale == self._precision.scale:
                 with self._giving_up_parts(graph, len(spans)):
                     return through(spans)
             graph.parts = []
@@ -284,7 +295,9 @@ class StageCompute:
             return result
 
         try:
-            result = self.oom_splitter.run(len(graph.inputs), compute)
+            result = self._precision.run(
+                lambda: self.oom_splitter.run(len(graph.inputs), compute), _BackwardResult.is_finite
+            )
         finally:
             graph.weights.users -= 1
         self.gradients.add_pending(key, result.gradients, tokens=graph.tokens, targets=graph.count())
@@ -296,18 +309,18 @@ class StageCompute:
         """
         try:
             yield
-        except torch.OutOfMemoryError:
+        except RuntimeError as error:
             graph.parts = []
-            if num_parts == 1:
+            if num_parts == 1 or not is_out_of_memory(error):
                 raise
             self._keeps_parts = False
 
     def _learn(self, graph: _Graph, span: slice) -> tuple[torch.Tensor, torch.Tensor]:
         """(inputs, outputs with their autograd graph) of these sequences."""
-        inputs = _leaf(graph.inputs[span], graph)
+        inputs, graph.scale = _leaf(graph.inputs[span], graph), self._precision.scale
         return inputs, with_balancing(
             graph.weights.stage.model, lambda: self._run(graph, span, inputs, learns=True),
-            lambda: row_shares(graph.loss, graph.batch.slice_rows(span), graph.count()),
+            lambda: graph.scale * row_shares(graph.loss, graph.batch.slice_rows(span), graph.count()),
         )
 
     def _add(
@@ -319,8 +332,9 @@ class StageCompute:
         weights = [graph.weights.leaves[name] for _, name in names]
         wanted = weights if graph.begins else [inputs, *weights]
         if gradient is not None:
-            gradient = gradient.to(outputs.dtype)
+            gradient = (gradient * self._precision.scale if self._precision.is_scaled else gradient).to(outputs.dtype)
         gradients = list(torch.autograd.grad(outputs, wanted, gradient, allow_unused=True))
+        self._precision.unscale(gradients)
         if not graph.begins:
             result.input_gradients.append(gradients.pop(0).to(torch.float32))
         for fragment in graph.fragments:
@@ -336,7 +350,7 @@ class StageCompute:
         """The stage's outputs for these sequences of a microbatch; where there are targets, their mean loss. Without
         `learns` there is no dropout."""
         stage = graph.weights.stage
-        with torch.set_grad_enabled(grad), _dropout(stage, learns), bf16_autocast(self.device, self._autocast):
+        with torch.set_grad_enabled(grad), _dropout(stage, learns), self._precision.autocast():
             if graph.targets is None:
                 return self._call_stage(graph, span, inputs)
             if not graph.count(span):
@@ -350,7 +364,7 @@ class StageCompute:
 
     def _reference(self, graph: _Graph, span: slice, **options: Any) -> torch.Tensor:
         assert graph.reference_inputs is not None
-        with as_reference(graph.weights.stage), bf16_autocast(self.device, self._autocast):
+        with as_reference(graph.weights.stage), self._precision.autocast():
             return self._call_stage(graph, span, graph.reference_inputs[span], **options)
 
     def _call_stage(self, graph: _Graph, span: slice, inputs: torch.Tensor, **options: Any) -> torch.Tensor:
@@ -375,6 +389,10 @@ class StageCompute:
             self._weights = _Weights(self._stage, leaves)
             self._aliased = [*(weights for weights in self._aliased if weights.users), self._weights]
         return self._weights
+
+
+def _is_finite(tensors: list[torch.Tensor]) -> bool:
+    return bool(torch.nn.utils.get_total_norm(tensors).isfinite())
 
 
 def _leaf(values: torch.Tensor, graph: _Graph) -> torch.Tensor:

@@ -1,11 +1,11 @@
-"""How many sequences of a microbatch are computed at once: half as many each time that memory runs out."""
+"""Repeats a computation that ran out of memory: with half as many sequences at once, then in the next memory mode."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import TypeVar
 
-import torch
+from swarm.host.device import is_out_of_memory, release_cached_memory
 
 T = TypeVar("T")
 
@@ -14,24 +14,30 @@ class OomSplitter:
     def __init__(
         self, *, max_sequences: int | None = None, warn: Callable[[str], None] = lambda text: None
     ) -> None:
-        """`max_sequences`: at once, to begin with; None: all. `warn` gets what a person should know."""
+        """`max_sequences`: at once, to begin with; None: all. `warn` receives messages for the user."""
         self.max_sequences = max_sequences
-        self._warn = warn
+        self.next_mode: Callable[[], str] = lambda: ""
+        """switches to a mode that takes less memory and returns its description; "" if there is none"""
+        self.warn = warn
 
     def run(self, sequences: int, compute: Callable[[int], T]) -> T:
-        """Call `compute(sequences at once)`, and again with half as many each time that memory runs out; later calls
-        begin with that number. Raises torch.OutOfMemoryError where one sequence is too much."""
+        """Call `compute(sequences at once)` until it fits; later calls begin with that number. Raises the device's
+        error if one sequence does not fit in the last mode."""
         while True:
             at_once = min(sequences, self.max_sequences or sequences)
             try:
                 return compute(at_once)
-            except torch.OutOfMemoryError:
-                if at_once == 1:
+            except RuntimeError as error:
+                if not is_out_of_memory(error):
                     raise
-            # not within `except`: the exception keeps the tensors of the failed attempt in memory
-            self.max_sequences = at_once // 2
-            torch.cuda.empty_cache()
-            self._warn(f"out of memory: going on with {self.max_sequences} of a microbatch's sequences at once")
+                failure = error.with_traceback(None)  # the traceback keeps the tensors of this attempt in memory
+            release_cached_memory()
+            if at_once > 1:
+                self.max_sequences = at_once // 2
+                change = f"{self.max_sequences} of a microbatch's sequences at once"
+            elif not (change := self.next_mode()):
+                raise failure
+            self.warn(f"out of memory: going on with {change}")
 
 
 def sequence_slices(sequences: int, at_once: int) -> list[slice]:

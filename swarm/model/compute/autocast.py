@@ -1,6 +1,7 @@
-"""Mixed precision: matrix products and attention in bfloat16, over weights and gradients that stay fp32.
+"""Mixed precision: matrix products and attention in 16 bits, over weights and gradients that stay fp32.
 
-A GPU needs it to use its tensor cores and flash attention.
+A GPU needs it to use its tensor cores and fused attention. Cards without bfloat16 use float16, whose gradients need a
+loss scale (loss_scale.py).
 """
 
 from __future__ import annotations
@@ -8,24 +9,45 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
+from torch import nn
 
 FIRST_BF16_CAPABILITY = 8
 """NVIDIA's 30 series. Older cards emulate bfloat16, more slowly than they compute in fp32"""
+FIRST_FP16_CAPABILITY = 7
+"""V100, T4, RTX 20 and GTX 16. The GTX 10 series computes float16 at 1/64 of its fp32 rate"""
+
+
+def fast_half_dtype(device: torch.device) -> torch.dtype | None:
+    """The 16-bit type in which this device multiplies faster than in fp32; None if there is none. ROCm reports
+    capabilities that mean something else, so AMD cards get none."""
+    if device.type != "cuda" or not torch.cuda.is_available() or torch.version.hip is not None:
+        return None
+    major = torch.cuda.get_device_capability(device)[0]
+    if major >= FIRST_BF16_CAPABILITY:
+        return torch.bfloat16
+    return torch.float16 if major >= FIRST_FP16_CAPABILITY else None
 
 
 def has_fast_bf16(device: torch.device) -> bool:
-    if device.type != "cuda" or not torch.cuda.is_available():
-        return False
-    return torch.cuda.get_device_capability(device)[0] >= FIRST_BF16_CAPABILITY
+    return fast_half_dtype(device) == torch.bfloat16
 
 
 def bf16_autocast(device: torch.device, enabled: bool) -> AbstractContextManager[object]:
-    """The context of a forward pass."""
-    return torch.autocast(device.type, torch.bfloat16) if enabled else nullcontext()
+    """The context of a forward pass: in bfloat16, or in float16 on a card that has only that."""
+    return torch.autocast(device.type, fast_half_dtype(device) or torch.bfloat16) if enabled else nullcontext()
 
 
 def product_dtype(values: torch.Tensor) -> torch.dtype:
-    """The type in which a matrix product of these values would be computed now."""
-    kind = values.device.type
+    """The type in which a matrix product of these values would be computed now. Meta tensors, on which memory is
+    planned, follow the CPU's autocast."""
+    kind = "cpu" if values.is_meta else values.device.type
     is_cast = kind in ("cpu", "cuda") and torch.is_autocast_enabled(kind)
     return torch.get_autocast_dtype(kind) if is_cast else values.dtype
+
+
+def hidden_dtype(model: nn.Module) -> torch.dtype:
+    """The type of the hidden states between blocks, which is that of the norms. Adapters and a frozen embedding may
+    have another one."""
+    parameters = list(model.parameters())
+    trained = [one for one in parameters if one.requires_grad]
+    return next((one for one in parameters if one.dim() == 1), (trained or parameters)[0]).dtype

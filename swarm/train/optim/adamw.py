@@ -30,7 +30,7 @@ def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch
     ]
     return torch.optim.AdamW(
         [group for group in groups if group["params"]],
-        lr=train.learning_rate, betas=train.betas, eps=EPS, fused=_can_fuse(parameters[0]),
+        lr=train.learning_rate, betas=train.betas, eps=EPS, fused=True,
     )
 
 
@@ -55,7 +55,7 @@ class PlainAdamW:
             for parameter in group["params"]:
                 state = self._optimizer.state[parameter]
                 if not state:  # torch creates it in the first step
-                    state["step"] = torch.zeros((), device=parameter.device if group["fused"] else "cpu")
+                    state["step"] = torch.zeros((), device=parameter.device)
                     state.update(exp_avg=torch.zeros_like(parameter), exp_avg_sq=torch.zeros_like(parameter))
                 tensors += state["step"], state["exp_avg"], state["exp_avg_sq"]
         return tensors
@@ -90,7 +90,7 @@ class StridedAdamW:
                 weights, (first, second) = split_bf16.read_fp32(parameter, start, end), moments.read(start, end)
                 functional_adamw(
                     [weights], [flat[start:end].to(torch.float32) * scale], [first], [second], [],
-                    [weights.new_full((), earlier)], fused=_can_fuse(weights), amsgrad=False, maximize=False,
+                    [weights.new_full((), earlier)], fused=True, amsgrad=False, maximize=False,
                     beta1=self._betas[0], beta2=self._betas[1], lr=learning_rate, weight_decay=decay, eps=eps,
                 )
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
@@ -104,11 +104,6 @@ class StridedAdamW:
                 self._moments[index] = moments_of(parameter, self._bits)
             tensors += self._moments[index].state()
         return tensors
-
-
-def _can_fuse(values: torch.Tensor) -> bool:
-    """Whether torch has one kernel for the whole step on their device."""
-    return values.device.type != "mps"
 
 
 def ramp(number: int, steps: int = RAMP_STEPS) -> float:

@@ -50,6 +50,8 @@ class FragmentOptimizer:
             self._groups.append((others, adamw_of(others)))
         self._given: list[torch.Tensor | None] | None = None
         self._scale = 1.0
+        self._embedding_norms: dict[int, float] = {}
+        """of their clipped gradients, by index of the parameter"""
         self.steps = 0
 
     def zero_grad(self) -> None:
@@ -67,32 +69,40 @@ class FragmentOptimizer:
         for parameter, values in zip(self._parameters, gradients, strict=True):
             parameter.grad = values
 
-    def norm(self) -> torch.Tensor:
-        """The norm of the gradient, on its device, without waiting for that."""
-        found = [gradient for gradient in self._gradients() if gradient is not None]
-        if not self._exact:  # a norm in bfloat16 would be rough
-            found = [torch.linalg.vector_norm(gradient, dtype=torch.float32) for gradient in found]
-        return torch.nn.utils.get_total_norm(found).to(self._parameters[0].device)
+    def norms(self) -> list[torch.Tensor]:
+        """The norm of the whole gradient, then that of each embedding with its own step size. They stay on the device,
+        so that the caller can read those of all fragments with one wait."""
+        gradients = self._gradients()
+        present = {index: gradient for index, gradient in enumerate(gradients) if gradient is not None}
+        if not present:
+            return [torch.zeros((), device=self._parameters[0].device)] * (1 + len(self._embeddings))
+        # in fp32, because a norm in bfloat16 would be rough
+        norms = dict(zip(present, torch._foreach_norm(list(present.values()), 2, dtype=torch.float32), strict=True))
+        total = torch.linalg.vector_norm(torch.stack(list(norms.values())))
+        return [total, *(norms.get(index, total) for index in self._embeddings)]
 
-    def clip(self, norm: float | None = None) -> float:
-        """Clip the gradient to the run's norm. Returns its `norm` before, which is computed unless it is given; it is
-        not finite where the gradient is not."""
-        norm = float(self.norm()) if norm is None else norm
+    def clip(self, norms: Sequence[float] | None = None) -> float:
+        """Clip the gradient to the run's norm. Returns its norm before that, which is not finite if the gradient is
+        not. `norms`: the values of `norms()`, if the caller has read them."""
+        norm, *of_embeddings = torch.stack(self.norms()).tolist() if norms is None else norms
         scale = min(1.0, self._clip_norm / (norm + 1e-6))
+        self._embedding_norms = {index: scale * one for index, one in zip(self._embeddings, of_embeddings, strict=True)}
         if not self._exact:
             self._scale = scale  # applied in the step, which saves one rounding
         elif scale < 1:
             on_device = self._parameters[0].new_full((), norm)
             torch.nn.utils.clip_grads_with_norm_(self._parameters, self._clip_norm, on_device)
-        return norm
+        return float(norm)
 
     def step(self, learning_rate: float) -> None:
         self.steps += 1
         gradients, rate = self._gradients(), learning_rate * ramp(self.steps, self._train.ramp_steps)
-        for index, adamw in self._embeddings.items():  # first, since each waits for a GPU
+        for index, adamw in self._embeddings.items():
             if (gradient := gradients[index]) is not None:
-                rms = self._scale * float(torch.linalg.vector_norm(gradient)) / math.sqrt(gradient.numel())
-                eps = EPS + self._train.embedding_epsilon * rms
+                norm = self._embedding_norms.pop(index, None)
+                if norm is None:  # a step without `clip`
+                    norm = float(torch.linalg.vector_norm(gradient))
+                eps = EPS + self._train.embedding_epsilon * norm / math.sqrt(gradient.numel())
                 adamw.step([gradient], rate * self._train.embedding_rate, scale=self._scale, eps=eps)
         for indices, optimizer in self._groups:
             optimizer.step([gradients[index] for index in indices], rate, scale=self._scale)

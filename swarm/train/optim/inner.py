@@ -13,7 +13,7 @@ import torch
 
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
-from swarm.model.compute.autocast import bf16_autocast
+from swarm.model.compute.loss_scale import MixedPrecision
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
 from swarm.model.objectives.training_loss import loss_of, predictions_of, prepare_for_loss, row_shares
@@ -29,9 +29,10 @@ class InnerOptimizer(OptimizerSet):
         optimizer_bits: int = 32, at_once: int = 0, autocast: bool = False,
     ) -> None:
         """`fragments`: all of `model`. `between` is called before each microbatch; `warn` gets what a person should
-        know. `at_once`: sequences of a microbatch, at most; 0: the whole batch. `autocast`: compute in bfloat16."""
+        know. `at_once`: sequences of a microbatch, at most; 0: the whole batch. `autocast`: compute in 16 bits."""
         super().__init__(run, warn=warn, bits=optimizer_bits)
-        self._model, self._between, self._autocast = model, between, autocast
+        self._model, self._between = model, between
+        self._precision = MixedPrecision(next(model.parameters()).device, autocast, warn)
         self.loss = loss_of(run)
         prepare_for_loss(model, self.loss)
         parameters = dict(model.named_parameters())
@@ -40,9 +41,20 @@ class InnerOptimizer(OptimizerSet):
         self._oom_splitter = OomSplitter(max_sequences=at_once or run.train.batch_sequences, warn=warn)
 
     def forward_backward(self, batch: Batch) -> float:
-        """The mean loss of `batch`; leaves its gradient in the parameters. Raises torch.OutOfMemoryError if not even
-        one sequence fits."""
-        return self._oom_splitter.run(len(batch), lambda at_once: self._forward_backward(batch, at_once))
+        """The mean loss of `batch`; leaves its gradient in the parameters. Raises the device's error if not even
+        one sequence fits into memory."""
+        return self._precision.run(
+            lambda: self._oom_splitter.run(len(batch), lambda at_once: self._forward_backward(batch, at_once)),
+            is_finite=lambda loss: self.has_finite_gradients(),
+        )
+
+    def set_next_mode(self, next_mode: Callable[[], str]) -> None:
+        """See `OomSplitter.next_mode`."""
+        self._oom_splitter.next_mode = next_mode
+
+    @property
+    def _autocast(self) -> bool:
+        return self._precision.is_enabled
 
     def close(self) -> None:
         """Abort work that may take long, and release what it needs. Any thread may call it."""
@@ -55,14 +67,19 @@ class InnerOptimizer(OptimizerSet):
             share = self.loss.count(microbatch) / max(1, count)
             if not share:
                 continue
+            scale = self._precision.scale
             loss = share * with_balancing(
-                self._model, partial(self._loss, microbatch), partial(row_shares, self.loss, microbatch, count)
+                self._model, partial(self._loss, microbatch), partial(self._row_weights, microbatch, count)
             )
-            torch.autograd.backward(loss)
+            torch.autograd.backward(loss if scale == 1 else loss * scale)
             total += loss.detach()
-        return float(total)
+        self._precision.unscale(parameter.grad for parameter in self.parameters.values())
+        return self.read_loss(total)
+
+    def _row_weights(self, microbatch: Batch, count: int) -> torch.Tensor:
+        return self._precision.scale * row_shares(self.loss, microbatch, count)
 
     def _loss(self, microbatch: Batch) -> torch.Tensor:
         predictions = predictions_of(self._model, microbatch)
-        with bf16_autocast(self._model.device, self._autocast):
+        with self._precision.autocast():
             return self.loss(predictions, microbatch)

@@ -20,6 +20,7 @@ import torch
 
 from swarm.config import TrainConfig
 from swarm.model.compute import split_bf16
+from swarm.model.compute.autocast import has_fast_bf16
 from swarm.train.optim.adamw import EPS
 
 MOMENTUM = 0.95
@@ -29,7 +30,7 @@ COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """of the Newton-Schulz iteration"""
 ITERATIONS = 5
 STACK_VALUES = 2**22
-"""matrices of one shape are computed together, up to so many values"""
+"""matrices of one shape are computed together, up to this number of values"""
 
 
 class Muon:
@@ -101,7 +102,7 @@ def orthogonal(matrices: torch.Tensor) -> torch.Tensor:
     values = values / values.abs().amax((1, 2), keepdim=True).clamp(min=torch.finfo(torch.float32).tiny)
     values /= torch.linalg.matrix_norm(values, keepdim=True).clamp(min=1)
     wide = values if rows <= columns else values.mT
-    if matrices.is_cuda:  # a GPU multiplies bfloat16 many times faster, and the result is rough anyway
+    if has_fast_bf16(matrices.device):  # many times faster, and the result is rough anyway
         wide = _iterate(wide.to(torch.bfloat16)).to(torch.float32)
     else:
         wide = _iterate_on_gram(wide) if wide.shape[2] >= 2 * wide.shape[1] else _iterate(wide)

@@ -6,7 +6,7 @@ Fragments may be added and removed while the peer trains. The learning rate foll
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 import torch
@@ -22,12 +22,14 @@ class OptimizerSet:
     def __init__(
         self, run: RunConfig, *, warn: Callable[[str], None] = lambda text: None, bits: int = 32
     ) -> None:
-        """`bits` of AdamW's moments: 32 or 8. `warn` gets what a person should know."""
+        """`bits` of AdamW's moments: 32 or 8. `warn` receives messages for the user."""
         self._train, self._warn = run.train, warn
         # sync runs take no inner steps, and all peers must clip gradients in the same way
         self._bits = 32 if run.averaging.mode == "sync" else bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
         self._was_finite = True
+        self._norms: dict[int, list[float]] | None = None
+        """by fragment, from `read_loss` until `clip`"""
         self._specs: dict[int, FragmentSpec] = {}
         self._names: dict[int, list[str]] = {}
         """fragment -> its parameters' names, in its optimizer's order"""
@@ -85,16 +87,41 @@ class OptimizerSet:
 
     def clip(self, indices: Sequence[int] | None = None) -> bool:
         """Clip the gradient of each fragment, or of these ones. False: one is not finite."""
-        chosen = [self._optimizers[index] for index in (self._optimizers if indices is None else indices)]
-        norms = torch.stack([one.norm() for one in chosen]).tolist() if chosen else []  # one wait for a GPU
-        for optimizer, norm in zip(chosen, norms, strict=True):
-            optimizer.clip(norm)
-        finite = all(math.isfinite(norm) for norm in norms)
+        known, self._norms = self._norms if indices is None else None, None
+        norms = known or self._read_norms(self._optimizers if indices is None else indices)[0]
+        finite = all([math.isfinite(self._optimizers[index].clip(own)) for index, own in norms.items()])
         if not finite and self._was_finite:
             self._warn("a gradient was not finite: left that step out")
         self._was_finite = finite
         return finite
 
+    def read_loss(self, loss: torch.Tensor) -> float:
+        """The value of `loss`, after its backward pass. On a GPU the norms of the gradients are read with it, so that a
+        step waits for the device only once. The gradients must then stay as they are until `clip` or `step`."""
+        if loss.is_cpu:
+            return float(loss)
+        self._norms, [value] = self._read_norms(self._optimizers, loss)
+        return value
+
+    def has_finite_gradients(self) -> bool:
+        norms = self._norms or self._read_norms(self._optimizers)[0]
+        return all(math.isfinite(own[0]) for own in norms.values())
+
+    def use_eight_bits(self) -> None:
+        """Give all fragments new optimizers with 8-bit moments. As at a start, their learning rate ramps up."""
+        self._bits = 8
+        self.zero_grad()
+        for index in list(self._specs):
+            self.restart(index)
+
     def zero_grad(self) -> None:
+        self._norms = None
         for optimizer in self._optimizers.values():
             optimizer.zero_grad()
+
+    def _read_norms(self, indices: Iterable[int], *others: torch.Tensor) -> tuple[dict[int, list[float]], list[float]]:
+        """`FragmentOptimizer.norms` of these fragments, and the values of other scalars, in one copy to the host."""
+        norms = {index: self._optimizers[index].norms() for index in indices}
+        scalars = [*(norm for own in norms.values() for norm in own), *others]
+        values = iter(torch.stack(scalars).tolist() if scalars else [])
+        return {index: [next(values) for _ in own] for index, own in norms.items()}, list(values)

@@ -1,0 +1,61 @@
+"""Loss scaling for float16 (https://arxiv.org/abs/1710.03740), in which small gradients would round to zero.
+
+Unlike torch's GradScaler, it repeats a backward pass that overflowed instead of skipping the step. So no text is lost,
+and a gradient that is still not finite means the same as on any other device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import TypeVar
+
+import torch
+
+from swarm.model.compute.autocast import bf16_autocast, fast_half_dtype
+
+T = TypeVar("T")
+
+MAX_SCALE, BACKOFF, GROWTH_INTERVAL = 2.0**15, 8.0, 1000
+
+
+class MixedPrecision:
+    """The autocast of a training loop, with the loss scale that it needs."""
+
+    def __init__(self, device: torch.device, enabled: bool, warn: Callable[[str], None] = lambda text: None) -> None:
+        self._device, self._warn, self.is_enabled = device, warn, enabled
+        self._is_fp16 = fast_half_dtype(device) == torch.float16
+        self.scale = MAX_SCALE if self.is_scaled else 1.0
+        """multiplies the loss before a backward pass; always a power of two"""
+        self._passes_at_scale = 0
+
+    @property
+    def is_scaled(self) -> bool:
+        return self.is_enabled and self._is_fp16
+
+    def autocast(self) -> AbstractContextManager[object]:
+        return bf16_autocast(self._device, self.is_enabled)
+
+    def unscale(self, gradients: Iterable[torch.Tensor | None]) -> None:
+        """Divide these gradients by the scale, in place."""
+        if self.scale != 1 and (found := [one for one in gradients if one is not None]):
+            torch._foreach_mul_(found, 1 / self.scale)
+
+    def run(self, compute: Callable[[], T], is_finite: Callable[[T], bool]) -> T:
+        """Call `compute`, a forward and backward pass. With float16, repeat it with smaller scales and at last in fp32
+        until its result `is_finite`. If that never happens, the last result is returned and no setting changes."""
+        if not self.is_scaled:
+            return compute()
+        before = self.scale
+        while not is_finite(result := compute()):
+            if not self.is_enabled:
+                self.is_enabled, self.scale = True, before
+                return result
+            self.is_enabled, self.scale = self.scale > 1, max(1.0, self.scale / BACKOFF)
+            del result  # its memory is needed for the next attempt
+        self._passes_at_scale = self._passes_at_scale + 1 if self.scale == before else 0
+        if not self.is_enabled:
+            self._warn("this model overflows in float16: continuing in fp32, which is slower")
+        elif self._passes_at_scale >= GROWTH_INTERVAL:
+            self.scale, self._passes_at_scale = min(MAX_SCALE, 2 * self.scale), 0
+        return result

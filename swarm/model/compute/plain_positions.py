@@ -1,0 +1,40 @@
+"""Removes a host wait from each forward pass over plain rows on a GPU.
+
+Without a mask, transformers looks for packed texts by taking the differences of the position ids, and reads the answer
+from the device. These position ids know that they are consecutive, and give their differences in main memory.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import nn
+
+from swarm.model.compute.segment_attention import takes_positions
+
+
+def use_plain_positions(model: Any) -> None:
+    """From now on, training passes that have neither a mask nor position ids get these. Call it only for families
+    whose default positions count from 0."""
+    if takes_positions(model):
+        model.base_model.register_forward_pre_hook(_add_positions, with_kwargs=True)
+
+
+def _add_positions(body: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    given = {name: value for name, value in kwargs.items() if value is not None}
+    rows = given.get("input_ids", given.get("inputs_embeds"))
+    if rows is None or not body.training or given.keys() & {"attention_mask", "position_ids", "past_key_values"}:
+        return args, kwargs
+    positions = torch.arange(rows.shape[1], device=rows.device)[None].as_subclass(_PlainPositions)
+    return args, {**kwargs, "position_ids": positions}
+
+
+class _PlainPositions(torch.Tensor):
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with torch._C.DisableTorchFunctionSubclass():  # all other results are plain tensors
+            if func is torch.diff and "prepend" in (kwargs or {}):
+                return torch.ones(args[0].shape, dtype=torch.long, device="cpu")
+            result = func(*args, **(kwargs or {}))
+        return result.as_subclass(cls) if func is torch.Tensor.expand else result
