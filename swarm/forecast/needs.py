@@ -18,8 +18,10 @@ from swarm.averaging.state import scaling
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
 from swarm.config import PeerConfig, RunConfig
+from swarm.host.device import GPU_RESERVE
 from swarm.model.fragments import FragmentSpec, cut, find_blocks, fragments_of
 from swarm.model.model_builder import CausalModel
+from swarm.model.objectives.training_loss import loss_of
 from swarm.model.skeleton import build_skeleton
 from swarm.pipeline import microbatch_codec
 from swarm.train.holding.microbatches import microbatch_sequences
@@ -102,7 +104,7 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     on_gpu = machine.gpu_bytes > 0
     selector = MemoryModeSelector(
         replace(
-            planner, main_bytes=machine.main_bytes, gpu_bytes=machine.gpu_bytes,
+            planner, main_bytes=machine.main_bytes, gpu_bytes=int((1 - GPU_RESERVE) * machine.gpu_bytes),
             work=replace(planner.work, on_gpu=on_gpu),
         ), PeerConfig(), device=torch.device("cuda" if on_gpu else "cpu"), problem=lambda device, *, halved, bits: "",
         fast_bf16=on_gpu,
@@ -155,7 +157,8 @@ def costs_of(run: RunConfig) -> Costs:
     shape = (1, length, config.hidden_size)
     ids = microbatch_codec.tokens_bytes((1, length), vocabulary=config.vocab_size)
     lora = run.model.lora is not None
-    plain = build_skeleton(replace(run, model=replace(run.model, lora=None))) if lora else whole
+    plain = build_skeleton(replace(run, model=replace(run.model, lora=None), phases=[])) if lora else whole
+    has_reference = loss_of(run).has_reference
     flop = block_flop(plain, length=length)
     return Costs(
         run.train.total_tokens, math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
@@ -163,12 +166,12 @@ def costs_of(run: RunConfig) -> Costs:
             compress.usual_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, run.averaging.bits)
             for layout in layouts
         ),
-        (microbatch_codec.values_bytes(shape, bits) + ids) / length,
+        ((1 + has_reference) * microbatch_codec.values_bytes(shape, bits) + ids) / length,
         microbatch_codec.values_bytes(shape, back_bits) / length,
         sum(layout.num_parameters for layout in layouts), run.train.batch_sequences * length,
         round_values=tuple(layout.numel for layout in layouts),
         forward_flop=tuple(sum(flop[slice(*fragment.blocks)]) for fragment in fragments),
-        passes=2 if lora else 3, microbatch_tokens=microbatch_sequences(run) * length,
+        passes=(2 if lora else 3) + has_reference, microbatch_tokens=microbatch_sequences(run) * length,
         step_flop=tuple(
             sum(
                 muon.step_flop(*tensor.shape) for tensor in fragment.tensors if tensor.is_hidden_matrix

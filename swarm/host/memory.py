@@ -2,15 +2,14 @@
 
 Counts what training and averaging keep, and what they take for a moment: weights, gradients, the inner optimizer's
 state, global weights with outer momentum, error feedback, old states (retention.py), a round under way, and the
-activations of the microbatches in flight (after Korthikanti et al. 2022, "Reducing Activation Recomputation", with
-constants measured on the models of transformers). Joining takes less than training, because there are no gradients and
-moments yet. Pure.
+activations of the microbatches in flight. What a block keeps is measured (train/holding/block_memory.py); where that
+is not possible, an upper bound over the usual families takes its place.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from swarm.errors import ConfigError
 from swarm.host.retention import FULL_RETENTION, MAX_OWN_CONTRIBUTIONS, Retention
@@ -24,15 +23,21 @@ CUDA_BYTES = 850_000_000
 """main memory of CUDA's libraries and driver: a peer that takes 0.5 to 0.7 GB on the CPU takes 1.4 to 1.6 GB with a GPU
 (torch 2.11, CUDA 13). They also take 0.8 GB of an H200's own memory, but before free memory is looked up"""
 VALUES_PER_HIDDEN = 50
-"""values that a block keeps for its backward, for each token and hidden unit. Measured without dropout: gpt_neox 18,
-opt 22, gptj 26, gpt2 28, llama 33, qwen3 49 (it normalises its heads). In bfloat16 some of them stay fp32, within the
-same bound"""
+"""upper bound of the values that a block keeps for its backward, for each token and hidden unit. Without dropout:
+gpt_neox 18, opt 22, gptj 26, gpt2 28, llama 33, qwen3 49"""
 VALUES_PER_SCORE = 3
-"""fp32 values for each head and pair of tokens, where attention is not fused: gptj 1, with dropout 3; fused: 0"""
+"""upper bound of the fp32 values for each head and pair of tokens, if attention is not fused"""
 VALUES_PER_LOGIT = 3
-"""logits, their logarithms of probabilities, and their gradient"""
+"""fp32 values: logits, their log-probabilities, and their gradient"""
 INPUTS_PER_BLOCK = 1
-"""values for each token and hidden unit that a block keeps where its forward is computed again: only its inputs"""
+"""values for each token and hidden unit that a block keeps if it is recomputed: only its inputs"""
+VALUES_AT_HEAD = 5
+"""fp32 values for each token and hidden unit that the final norm and the loss keep"""
+ACTIVATION_MARGIN = 1.05
+"""for what real kernels and allocators take beyond a measurement on the meta device"""
+DECODING_BYTES = 50_000_000
+"""temporary tensors while a frozen matrix is decoded, at most"""
+LOADER_BYTES = 100_000_000
 ROUND_BYTES = 26
 """for each value of a fragment in a round, without outer momentum: this peer's contribution, as it is and encoded, the
 others' contributions to the part that this peer reduces, their sum, the average, and the next weights: at most 24 at
@@ -48,6 +53,16 @@ FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
 
 
 @dataclass(frozen=True)
+class BlockBytes:
+    """What one block takes for one sequence, without weights and their gradients."""
+
+    kept: int
+    """from its forward to its backward"""
+    peak: int
+    """at any moment of the two"""
+
+
+@dataclass(frozen=True)
 class StageSize:
     """The size of a fragment, or of several consecutive ones."""
 
@@ -59,11 +74,17 @@ class StageSize:
     largest: int = 0
     """parameters of the largest fragment; 0: there is only one fragment"""
     base_bytes: int = 0
-    """bytes of the matrices of a frozen base model; `num_parameters` then counts only the adapters"""
+    """bytes of the compact tensors of a frozen base model; `num_parameters` then counts only the adapters"""
     base_values: int = 0
     """values in the rest of a frozen base model: embedding, norms, biases, head"""
     largest_matrix: int = 0
     """weights of the frozen base model's largest matrix, which is decoded for each product"""
+    largest_tensor: int = 0
+    """values of the largest tensor that is trained"""
+    loading_bytes: int = 0
+    """main memory that loading one block of a frozen base takes for a moment"""
+    tied_bytes: int = 0
+    """of `base_bytes`: a head that shares the embedding's memory if the peer holds the whole model"""
 
     @property
     def largest_fragment(self) -> int:
@@ -75,6 +96,8 @@ class StageSize:
             self.logits + other.logits, self.num_fragments + other.num_fragments,
             max(self.largest_fragment, other.largest_fragment), self.base_bytes + other.base_bytes,
             self.base_values + other.base_values, max(self.largest_matrix, other.largest_matrix),
+            max(self.largest_tensor, other.largest_tensor), max(self.loading_bytes, other.loading_bytes),
+            self.tied_bytes + other.tied_bytes,
         )  # fmt: skip
 
 
@@ -121,11 +144,36 @@ class Workload:
     """the graphs of all slices of a microbatch are kept"""
     loss_tokens: int = 0
     """tokens that have logits at the same time; 0: all of a forward"""
+    head_slice: int = 0
+    """with `loss_tokens`: rows of a frozen head that have logits at the same time in training; 0: all"""
+    block: BlockBytes | None = None
+    """as measured; None: an upper bound is used"""
+    adapters: bool = False
+    """only adapters are trained. They and their gradients are fp32, also with `uses_bf16`"""
+    validates: bool = False
+    """the global weights are measured on held-out text: on a GPU between two microbatches, otherwise beside them"""
 
     @property
     def value_bytes(self) -> int:
-        """Bytes of a value of a gradient or an activation."""
+        """Bytes of a value of a hidden state."""
         return BF16_BYTES if self.uses_bf16 else FP32_BYTES
+
+    @property
+    def splits_weights(self) -> bool:
+        """Whether trained weights and their gradients are in bfloat16."""
+        return self.uses_bf16 and not self.adapters
+
+    @property
+    def gradient_bytes(self) -> int:
+        return BF16_BYTES if self.splits_weights else FP32_BYTES
+
+    @property
+    def block_bytes(self) -> BlockBytes:
+        if self.block is not None:
+            return BlockBytes(*(math.ceil(ACTIVATION_MARGIN * size) for size in (self.block.kept, self.block.peak)))
+        scores = VALUES_PER_SCORE * self.num_heads * self.sequence_length * FP32_BYTES
+        bound = self.sequence_length * (VALUES_PER_HIDDEN * self.hidden_size * self.value_bytes + scores)
+        return BlockBytes(bound, bound)
 
 
 @dataclass(frozen=True)
@@ -155,6 +203,11 @@ class MemoryPlan:
     def fits(self) -> bool:
         return self.main_bytes <= self.main_limit_bytes and self.gpu_bytes <= self.gpu_limit_bytes
 
+    @property
+    def summary(self) -> str:
+        gpu = f" and {format_bytes(self.gpu_bytes)} on the GPU" if self.gpu_bytes else ""
+        return format_bytes(self.main_bytes) + gpu
+
     def table(self) -> str:
         """A line for each row, then for each memory its sum and its limit."""
         lines = [(row.what + (" (GPU)" if row.on_gpu else ""), format_bytes(row.num_bytes), "") for row in self.rows]
@@ -172,12 +225,16 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
 
     Without a GPU everything is in main memory. Averaging always is (I1: fp32 on the CPU). Rows of 0 bytes are left
     out."""
-    rows = [*_training(size, work), *_averaging(size, work)]
+    rows = [*_training(size, work), *_averaging(size, work), *_validation(size, work)]
+    # a base is loaded before anything else is allocated
+    unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in ("program", "frozen base"))
+    loading = size.loading_bytes + LOADER_BYTES if size.loading_bytes else 0
+    rows.append(MemoryItem("more while the base is loaded", max(0, loading - unused), False, shared=True))
     return MemoryPlan(tuple(row for row in rows if row.num_bytes), main_limit_bytes, gpu_limit_bytes)
 
 
 def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
-    n, gpu, k, value = size.num_parameters, work.on_gpu, work.microbatches_in_flight, work.value_bytes
+    n, gpu, k, value = size.num_parameters, work.on_gpu, work.microbatches_in_flight, work.gradient_bytes
     eight = work.optimizer_bits == 8 and not work.is_sync
     # each moment has a byte for each value, and an fp32 scale for each 256 values
     moments = 2 * n + 2 * FP32_BYTES * -(-n // 256) if eight else 0 if work.is_sync else 2 * n * FP32_BYTES
@@ -186,25 +243,25 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     # a graph keeps the weights that it was built on, and these change while microbatches are in flight: by inner steps,
     # or, with one microbatch in flight, by rounds of one or two fragments
     old = 2 * size.largest_fragment if k == 1 else n * -(-k // work.microbatches_per_step)
-    stride = min(GPU_STRIDE_VALUES, size.largest_fragment) if gpu and (eight or work.uses_bf16) else 0
     many = f"{k} x {work.microbatch_sequences} x {work.sequence_length} tokens"
-    kept, again = activations(size, work)
+    at_once, sequences = _graphs(work)
+    casts = -(-sequences // at_once) if work.autocast or (work.adapters and work.uses_bf16) else 0
+    if work.adapters and work.uses_bf16 and work.recompute:  # adapters cast themselves, without autocast's cache
+        casts = 0
     program_bytes = PROGRAM_BYTES + (EIGHT_BIT_BYTES if eight else 0) + (CUDA_BYTES if gpu else 0)
+    base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0)
+    kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
     return [
         MemoryItem("program", program_bytes, False, shared=True),
         MemoryItem(
-            f"weights ({format_count(n)} parameters" + (", bfloat16 and 8 further bits)" if work.uses_bf16 else ")"),
-            n * (BF16_BYTES + EXTRA_BITS_BYTES if work.uses_bf16 else FP32_BYTES), gpu),
-        MemoryItem("weights in bfloat16", (k + bool(work.batch_sequences)) * n * BF16_BYTES * work.autocast, gpu),
-        MemoryItem("frozen base", size.base_bytes + size.base_values * value, gpu),
-        MemoryItem("values of a frozen matrix", size.largest_matrix * value, gpu, shared=True),
+            f"weights ({format_count(n)} parameters{kind})",
+            n * (BF16_BYTES + EXTRA_BITS_BYTES if work.splits_weights else FP32_BYTES), gpu),
+        MemoryItem("weights in 16 bits", casts * n * BF16_BYTES, gpu),
+        MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, gpu),
         MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
-        # no block is computed during a step
-        MemoryItem("a stride of AdamW", max(0, stride * STRIDE_BYTES - again), gpu, shared=True),
-        MemoryItem("a matrix that Muon works on", work.muon_values * MUON_BYTES, gpu, shared=True),
-        MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), kept, gpu),
-        MemoryItem("a block that is computed again", again, gpu, shared=True),
+        MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
+        MemoryItem("temporary tensors", temporaries(size, work), gpu, shared=True),
         MemoryItem("attention masks", _masks(work), gpu, shared=True),
         MemoryItem(f"gradients of {k} that wait for a verdict", k * n * value, gpu),
         MemoryItem("sums of gradients", sums, gpu),
@@ -243,27 +300,66 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
     ]  # fmt: skip
 
 
-def activations(size: StageSize, work: Workload) -> tuple[int, int]:
-    """Two numbers of bytes. First, what is kept between forward and backward of all microbatches in flight, and of the
-    own batch of a peer with the whole model, with the logits of the current one. Second, what one block takes while its
-    forward is computed again."""
-    k, sequences, length = work.microbatches_in_flight, work.microbatch_sequences, work.sequence_length
+def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
+    if not work.validates:
+        return []
+    n = size.num_parameters
+    # fp32 weights on a CPU are views of the global ones
+    copy = n * work.gradient_bytes if work.on_gpu or work.splits_weights else 0
+    logits = _logits(size, replace(work, head_slice=0), sequences=1)
+    forward = max(work.block_bytes.peak + _decoding(size, work), logits)
+    return [
+        MemoryItem("a version that is validated", n * (1 + work.buffers) * FP32_BYTES, False),
+        MemoryItem("validation", copy + (0 if work.on_gpu else forward), work.on_gpu),
+    ]
+
+
+def activations(size: StageSize, work: Workload) -> int:
+    """Bytes that are kept between forward and backward: of all microbatches in flight, and of the own batch of a peer
+    with the whole model."""
     at_once, graphs = _graphs(work)
-    scores = VALUES_PER_SCORE * work.num_heads * length
-    a_token = work.hidden_size * work.value_bytes
-    a_block = VALUES_PER_HIDDEN * a_token + scores * FP32_BYTES
-    left = INPUTS_PER_BLOCK * a_token if work.recompute else a_block
-    # in the last stage the backward follows the forward at once, so there is only one set of logits
-    logits = FP32_BYTES * min(at_once * length, work.loss_tokens or at_once * length) * VALUES_PER_LOGIT * size.logits
-    entered = k * sequences * length * a_token if sequences > at_once else 0
-    again = at_once * length * a_block if work.recompute else 0
-    return graphs * length * size.num_blocks * left + entered + logits, again
+    a_sequence = work.sequence_length * work.hidden_size * work.value_bytes
+    a_block = INPUTS_PER_BLOCK * a_sequence if work.recompute else work.block_bytes.kept
+    is_sliced = work.microbatch_sequences > at_once
+    entered = work.microbatches_in_flight * work.microbatch_sequences * a_sequence if is_sliced else 0
+    return graphs * size.num_blocks * a_block + entered
+
+
+def temporaries(size: StageSize, work: Workload) -> int:
+    """Bytes of the largest of the computations that follow each other: a block, the loss, and the optimizer's step."""
+    at_once, block = _graphs(work)[0], work.block_bytes
+    in_block = at_once * (block.peak if work.recompute else block.peak - block.kept) + _decoding(size, work)
+    # a new gradient exists beside the sum that it is added to, and under autocast first in 16 bits
+    gradient = size.largest_tensor * (work.gradient_bytes + BF16_BYTES * work.autocast)
+    is_strided = work.on_gpu and (work.splits_weights or (work.optimizer_bits == 8 and not work.is_sync))
+    stride = STRIDE_BYTES * min(GPU_STRIDE_VALUES, size.largest_fragment) if is_strided else 0
+    return max(max(in_block, _logits(size, work, sequences=at_once)) + gradient, stride + work.muon_values * MUON_BYTES)
+
+
+def _decoding(size: StageSize, work: Workload) -> int:
+    """Bytes of the values of the largest frozen matrix, and of decoding them."""
+    values = size.largest_matrix * (BF16_BYTES if work.autocast else work.value_bytes)
+    return values + min(DECODING_BYTES, 2 * FP32_BYTES * size.largest_matrix)
+
+
+def _logits(size: StageSize, work: Workload, *, sequences: int) -> int:
+    """Bytes of the loss of one forward. Its backward follows at once, so there is never a second one."""
+    tokens = sequences * work.sequence_length
+    if not size.logits:
+        return 0
+    if work.loss_tokens and work.head_slice:
+        logits = tokens * min(work.head_slice, size.logits) * VALUES_PER_LOGIT * FP32_BYTES
+    elif work.loss_tokens:
+        logits = min(tokens, work.loss_tokens) * size.logits * VALUES_PER_LOGIT * FP32_BYTES
+    else:  # such models may also keep their logits from before scaling or capping
+        logits = tokens * size.logits * (VALUES_PER_LOGIT * FP32_BYTES + work.value_bytes)
+    return logits + tokens * work.hidden_size * VALUES_AT_HEAD * FP32_BYTES
 
 
 def _graphs(work: Workload) -> tuple[int, int]:
     """(sequences in one forward, sequences whose graphs are in memory at the same time)."""
     k, sequences = work.microbatches_in_flight, work.microbatch_sequences
-    largest = max(sequences if k else 0, work.batch_sequences)
+    largest = max(sequences if k else 1, work.batch_sequences)
     at_once = min(work.forward_sequences or largest, largest)
     # a microbatch that is computed in slices keeps its inputs, and the graph of one slice at a time, or those of all
     in_pieces = sequences > at_once and not work.keeps_parts

@@ -8,6 +8,7 @@ from pathlib import Path
 import torch
 
 from swarm.config import PeerConfig, RunConfig
+from swarm.host.device import limit_device_memory
 from swarm.host.malloc import keep_freed_memory, return_freed_memory
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.network.wire.records import Status
@@ -23,9 +24,10 @@ def plan_part(
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. Raises SwarmError where not even one fragment fits."""
     plan = plan_holding(run, config, device=device, statuses=statuses, peer_id=peer_id)
+    limit_device_memory(device, config.max_memory)
     if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:
         return_freed_memory()
-    elif device.type == "cpu" and 2 * plan.memory_plan.main_bytes <= plan.memory_plan.main_limit_bytes:
+    elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:
         keep_freed_memory()
     return plan
 

@@ -212,6 +212,7 @@ class Mover:
         fragment, start = await asyncio.to_thread(
             build_fragment, context.run, index, device=context.serving.compute.device,
             settings=context.planner.memory_mode,
+            on_training_thread=lambda work: context.serving.boundary.submit(work).result(),
         )
         downloaded = await context.averager.add(
             index, start.layout, start.state, fragment.parameters, trusted=start.is_run_start

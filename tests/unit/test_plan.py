@@ -59,23 +59,23 @@ def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixtu
             assert peer["in_flight"] >= 1
     assert len(large["peers"]) <= 4 and len(twelve["peers"]) <= 8 and not twelve["too_large"]
     assert small["too_large"] == [0, 27] and len(small["peers"]) == 26, "embedding and head are a block each"
-    assert eight["too_large"] == [27] and "frozen base" not in eight["short_of"]
+    assert eight["too_large"] == [] and "frozen base" not in small["short_of"]
     # GPT-JT: 633 TB with data parallelism, 12.7 TB as it was trained; ours is below both
     assert found["published"] == {"ddp_bytes": 633e12, "bytes": 12.7e12}
     assert found["ddp_bytes"] == pytest.approx(27_008 * 4 * GPT_J * 0.75, rel=0.01)
     assert max(peer["sent_bytes"] for machine in found["machines"] for peer in machine["peers"]) < 9e12
 
 
-def test_a_small_gpu_holds_a_share_of_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The promise: nf4, adapters only, 6 GB of GPU memory."""
     lora = document(lora={"rank": 16})["model"]
-    found = planned("--run", run_file(tmp_path, model=lora), "--memory", "6GB+12GB", "8GB+12GB", capsys=capsys)
-    [small, eight] = found["machines"]
+    found = planned("--run", run_file(tmp_path, model=lora), "--memory", "4GB+12GB", "6GB+12GB", capsys=capsys)
+    [small, six] = found["machines"]
     assert found["adapters"] and found["trained_parameters"] == 28 * 16 * (4 * 8192 + 2 * 20480)
     assert small["too_large"] == [] and len(small["peers"]) == 2
-    assert max(end - first for first, end in spans(small)) >= 20 and spans(eight) == [[0, 28]]
+    assert max(end - first for first, end in spans(small)) >= 14 and spans(six) == [[0, 28]]
     table = small["peers"][0]["table"]
-    assert "frozen base" in table and "a block that is computed again" in table
+    assert "frozen base" in table and "temporary tensors" in table
     assert found["round_bytes"] < 0.02e9 and small["peers"][0]["averaging_bytes"] < 0.02e12
 
 

@@ -14,6 +14,7 @@ import torch
 
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec.transfer import to_device
+from swarm.host.device import is_single_threaded
 from swarm.model.compute import split_bf16
 
 BeforeWrite = Callable[[], None]
@@ -32,6 +33,11 @@ class Drift:
         """what is to be added to the working weights, fp32 [numel]"""
         self._replacement: torch.Tensor | None = None
         """what is to replace the working weights before that, fp32 [numel]"""
+
+    @property
+    def needs_training_thread(self) -> bool:
+        """Whether `snapshot` must run at a boundary, because no other thread may use the device."""
+        return any(is_single_threaded(self._parameters[slot.name].device) for slot in self._layout.slots[:1])
 
     def snapshot(self, out: torch.Tensor) -> None:
         """Copy what an inner step changes to `out`, zeros in fp32 [numel]."""

@@ -6,18 +6,21 @@ the inner optimizer go on with the same tensors.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from pathlib import Path
 
 import torch
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
+from swarm.host.device import is_single_threaded
 from swarm.model.fragments import FragmentSpec, block_of_each, find_blocks, frozen_counts
 from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import join_stages
+from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import HeldModel, build_held_model, matches_start
 from swarm.train.holding.memory_modes import MemoryMode
 
@@ -46,12 +49,23 @@ class InitialFragment:
 
 
 def build_fragment(
-    run: RunConfig, index: int, *, device: torch.device, settings: MemoryMode
+    run: RunConfig, index: int, *, device: torch.device, settings: MemoryMode,
+    on_training_thread: Callable[[Callable[[], None]], None] = lambda work: work(),
 ) -> tuple[FragmentTensors, InitialFragment]:
-    """Build a fragment with its initial weights. Raises ConfigError as `build_held_model` does."""
-    held = build_held_model(run, part=(index, index + 1), weights_from=settings.base)
-    held.model.to(device)  # type: ignore[arg-type]
-    settings.prepare_model(held.model)
+    """Build a fragment with its initial weights. Raises ConfigError as `build_held_model` does.
+
+    `on_training_thread(work)` runs `work` there and waits for it. It is used if no other thread may use the device."""
+    cache = None if settings.home is None else BaseCache(Path(settings.home).expanduser())
+    held = build_held_model(run, part=(index, index + 1), weights_from=settings.base, cache=cache)
+
+    def place() -> None:
+        held.model.to(device)  # type: ignore[arg-type]
+        settings.prepare_model(held.model)
+
+    if is_single_threaded(device):
+        on_training_thread(place)
+    else:
+        place()
     return split_fragments(held)[0], InitialFragment(
         held.layouts[index], held.states[index], matches_start(run, held)[index]
     )

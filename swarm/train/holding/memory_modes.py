@@ -1,24 +1,30 @@
 """How a peer uses its memory: precision of weights and optimizer, how many old states it keeps, how much it recomputes.
 
-Each peer chooses for itself; the others notice only how fast it is. Modes are tried from the best to the one that takes
-the least memory, so that precision and speed are given up last.
+Each peer chooses for itself; the others notice only how fast it is. It takes the fastest mode that fits: fewer
+sequences at once cost the least speed, then fewer bits, then recomputation. Adapters and their moments are small, so
+they stay in fp32.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, replace
+import functools
+import itertools
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
 
 import torch
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
+from swarm.model.chunked_loss import LINEAR_HEADS
 from swarm.model.compute import split_bf16
-from swarm.model.compute.autocast import has_fast_bf16
+from swarm.model.compute.autocast import fast_half_dtype
+from swarm.model.compute.plain_positions import use_plain_positions
 from swarm.model.lora import cast_frozen_parameters, is_adapted
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
+from swarm.train.holding.microbatches import forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
 
 RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
@@ -27,7 +33,7 @@ RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old vers
 @dataclass(frozen=True)
 class MemoryMode:
     uses_bf16: bool = False
-    """weights in bfloat16 with 8 further bits (swarm/model/compute/split_bf16.py)"""
+    """frozen weights in bfloat16, or if none is frozen, all with 8 further bits (split_bf16.py)"""
     optimizer_bits: int = 32
     retention: Retention = FULL_RETENTION
     recompute: bool = False
@@ -37,18 +43,26 @@ class MemoryMode:
     base: str | None = None
     """folder of the frozen base model, in runs that train adapters"""
     autocast: bool = False
-    """fp32 weights are multiplied in bfloat16 (swarm/model/compute/autocast.py)"""
+    """fp32 weights are multiplied in 16 bits (swarm/model/compute/autocast.py)"""
     keeps_parts: bool = False
     """with `forward_sequences`: the graphs of all parts of a microbatch are kept, which saves a forward"""
     block_forward: BlockForward = plain_forward
     """a `BlockCompiler`, where the owner asks for it"""
+    home: str | None = field(default=None, compare=False)
+    """the peer's home folder, in which the frozen base is cached"""
+    uses_fp16: bool = False
+    """`autocast` is in float16, with a loss scale"""
+    adapters: bool = False
+    """the run trains adapters"""
+    may_use_eight_bits: bool = False
+    """the peer may switch to 8-bit moments when memory runs out"""
 
     def prepare_model(self, model: CausalModel) -> None:
         """Convert the weights. The model must be on its device, and its initial state must have been copied."""
-        if self.uses_bf16:
+        if self.uses_bf16 and is_adapted(model):
+            cast_frozen_parameters(model, torch.bfloat16)
+        elif self.uses_bf16:
             split_bf16.split_parameters(parameter for parameter in model.parameters() if parameter.requires_grad)
-            if is_adapted(model):
-                cast_frozen_parameters(model, torch.bfloat16)
         self.prepare_blocks(model)
 
     def prepare_blocks(self, model: CausalModel) -> None:
@@ -57,12 +71,17 @@ class MemoryMode:
             recompute_blocks(model, self.block_forward)
         elif self.block_forward is not plain_forward:
             train_blocks_with(model, self.block_forward)
+        is_on_gpu = not next(model.parameters()).is_cpu
+        if is_on_gpu and self.block_forward is plain_forward and model.config.model_type in LINEAR_HEADS:
+            use_plain_positions(model)
 
     @property
     def description(self) -> str:
-        weights = "bfloat16 weights with 8 further bits" if self.uses_bf16 else "fp32 weights"
+        halved = "fp32 adapters on bfloat16" if self.adapters else "bfloat16 weights with 8 further bits"
+        weights = halved if self.uses_bf16 else "fp32 weights"
+        products = "float16 with loss scaling" if self.uses_fp16 else "bfloat16"
         how = "".join([
-            ", products in bfloat16" if self.autocast else "",
+            f", products in {products}" if self.autocast and not self.uses_bf16 else "",
             ", blocks computed twice" if self.recompute else "",
             f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
             if self.forward_sequences else "",
@@ -75,8 +94,8 @@ def memory_modes(
     run: RunConfig, config: PeerConfig, device: torch.device, *, round_bytes: int,
     problem: Callable[..., str] | None = None, fast_bf16: bool | None = None,
 ) -> Iterator[MemoryMode]:
-    """The modes that this machine can use, from the best to the one that takes the least memory. Raises ConfigError
-    where `config` asks for one that it cannot use.
+    """The modes that this machine can use, from the fastest to the one that takes least memory. Raises ConfigError
+    if `config` asks for one that it cannot use.
 
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
     `problem(device, halved=, bits=)`: why a device cannot compute so, or ""; by default it is tried, which takes time,
@@ -88,39 +107,69 @@ def memory_modes(
         raise ConfigError(
             "--weights bf16 is not for this run", why=f"{kind}: weights are fp32 there", do="leave it out"
         )
-    casts = not exact and config.weights == "auto" and (has_fast_bf16(device) if fast_bf16 is None else fast_bf16)
-    possible: list[MemoryMode] = []
-    for halved, bits in _precisions(config, sync=sync, exact=exact):
+    half = fast_half_dtype(device) if fast_bf16 is None else torch.bfloat16 if fast_bf16 else None
+    is_fast, adapters = half == torch.bfloat16, run.model.lora is not None
+    casts = not exact and config.weights == "auto" and half is not None
+
+    @functools.cache
+    def is_possible(halved: bool, bits: int) -> bool:
         trouble = problem(device, halved=halved, bits=bits)
         if trouble and (str(bits) == config.optimizer_bits or (halved and config.weights == "bf16")):
             asked = f"--weights {config.weights} --optimizer-bits {config.optimizer_bits}"
             raise ConfigError(f"{asked} cannot be used here", why=trouble, do="leave them out")
-        if not trouble:
-            possible.append(MemoryMode(halved, bits, base=config.base, autocast=casts and not halved))
-            yield from _kept(possible[-1], run, round_bytes=round_bytes, levels=RETENTION_LEVELS)
-    # modes that cost speed come after those that cost a little precision
-    for at_once, keeps_parts in ((0, False), (1, True), (1, False)):
-        least = replace(possible[-1], recompute=True, forward_sequences=at_once, keeps_parts=keeps_parts)
-        yield from _kept(least, run, round_bytes=round_bytes, levels=RETENTION_LEVELS[1:])
+        return not trouble
+
+    precisions = _precisions(config, sync=sync, exact=exact, adapters=adapters, fast_bf16=is_fast)
+    if config.weights == "auto" and precisions[0][0] and not is_possible(*precisions[0]):
+        precisions = [(False, bits) for _, bits in precisions]
+    levels = [(recompute, halved, bits) for recompute in (False, True) for halved, bits in precisions]
+    if not is_fast:  # emulated bfloat16 is slower than recomputation
+        levels.sort(key=lambda level: level[1])
+    for recompute, halved, bits in levels:
+        if is_possible(halved, bits):
+            # autocast lets fp32 adapters meet bfloat16 activations in any module
+            autocast = adapters and half != torch.float16 and device.type != "mps" if halved else casts
+            mode = MemoryMode(
+                halved, bits, recompute=recompute, base=config.base, autocast=autocast, adapters=adapters,
+                home=config.home, uses_fp16=autocast and half == torch.float16,
+                may_use_eight_bits=bits == 32 and any(other == 8 for _, other in precisions),
+            )
+            yield from _with_forward_sizes(mode, run, device, round_bytes=round_bytes)
 
 
-def _kept(
-    settings: MemoryMode, run: RunConfig, *, round_bytes: int, levels: Iterable[Retention]
+def _with_forward_sizes(
+    mode: MemoryMode, run: RunConfig, device: torch.device, *, round_bytes: int
 ) -> Iterator[MemoryMode]:
-    for keep in levels:
+    """A stage that computes a microbatch in slices and does not keep their graphs needs another forward pass, so such
+    modes come last."""
+    sizes = forward_sizes(run, on_cuda=device.type == "cuda")
+    sliced = [size for size in sizes if size < microbatch_sequences(run)]
+    for some, keeps_parts in ((sizes, True), (sliced, False)):
+        for kept, size in itertools.product(_kept(mode, run, round_bytes=round_bytes), some):
+            at_once = size if size < run.train.batch_sequences else 0
+            yield replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
+
+
+def _kept(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
+    for keep in RETENTION_LEVELS:
         # a step of a sync run averages all fragments at the same time
         rounds = run.fragments if run.averaging.mode == "sync" else keep.max_rounds
         results_bytes = max(keep.results_bytes, rounds * round_bytes)
-        yield replace(settings, retention=replace(keep, max_rounds=rounds, results_bytes=results_bytes))
+        yield replace(mode, retention=replace(keep, max_rounds=rounds, results_bytes=results_bytes))
 
 
-def _precisions(config: PeerConfig, *, sync: bool, exact: bool) -> list[tuple[bool, int]]:
+def _precisions(
+    config: PeerConfig, *, sync: bool, exact: bool, adapters: bool, fast_bf16: bool
+) -> list[tuple[bool, int]]:
     """(weights in bfloat16, bits of the optimizer), the best first. The optimizer's moments are reduced before the
     weights, because that saves more memory and costs less precision."""
     if sync:  # there is no inner optimizer, and averaging is exact
         return [(False, 32)]
-    halved = [False] if exact else [False, True] if config.weights == "auto" else [config.weights == "bf16"]
-    bits = [32, 8] if config.optimizer_bits == "auto" else [int(config.optimizer_bits)]
+    if exact or config.weights != "auto":
+        halved = [config.weights == "bf16"]
+    else:  # the values of a frozen base are bfloat16 anyway
+        halved = [True] if adapters and fast_bf16 else [False, True]
+    bits = [int(config.optimizer_bits)] if config.optimizer_bits != "auto" else [32] if adapters else [32, 8]
     return [(which, count) for which in halved for count in bits if count == min(bits) or which == halved[0]]
 
 

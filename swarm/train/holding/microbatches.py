@@ -9,7 +9,19 @@ MAX_IN_FLIGHT = 32
 """microbatches that a peer has memory for at once, at most"""
 GPU_IN_FLIGHT = 4
 """what a stage on a GPU should have memory for: with fewer, it waits for gradients that are on the line"""
+FORWARD_TOKENS = 2048
+"""tokens of one forward pass without CUDA, at most: more take main memory and are no faster"""
+GPU_FORWARD_TOKENS = 4096
+"""with fewer tokens in a forward pass, the kernels of a small model take less time than launching them"""
 
 
 def microbatch_sequences(run: RunConfig) -> int:
     return max(1, run.train.batch_sequences // MICROBATCHES_PER_STEP)
+
+
+def forward_sizes(run: RunConfig, *, on_cuda: bool) -> list[int]:
+    """The numbers of sequences that one forward pass may have, from the fastest down to 1."""
+    sizes = [run.train.batch_sequences]
+    while sizes[-1] > 1:
+        sizes.append(sizes[-1] // 2)
+    return [size for size in sizes if on_cuda or size == 1 or size * run.train.sequence_length <= FORWARD_TOKENS]

@@ -1,10 +1,11 @@
 """Which fragments a peer holds at its start: those that its owner chose, or the whole model where it fits, or as many
 fragments as fit, at the place where the swarm needs them most (placement/placement.py).
 
-The plan counts all that training and averaging keep in memory. Where a stage is too large, the peer first plans for
+The plan counts all that training and averaging keep in memory. A peer with the whole model plans its own training and
+validation first, and gives what is left to the microbatches of other peers. If a stage is too large, the peer plans for
 fewer microbatches at once, down to one, then for a mode that takes less memory (memory_modes.py), and last for fewer
-fragments. A GPU rather gives up those two than its room for four microbatches, but it takes fewer fragments only where
-others hold the whole model.
+fragments. A GPU gives up its room for four microbatches last, and takes fewer fragments for it only if others hold the
+whole model.
 """
 
 from __future__ import annotations
@@ -12,30 +13,36 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import count
+from functools import cached_property
+from itertools import count, groupby
 
 import torch
 
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import most_bits
 from swarm.config import PeerConfig, RunConfig
-from swarm.errors import SwarmError
-from swarm.host.device import available_bytes
-from swarm.host.memory import MemoryPlan, StageSize, Workload, check_fits, plan_memory
-from swarm.host.retention import MINIMAL_RETENTION
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes
+from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
-from swarm.model.fragments import FragmentSpec, block_of_each, fragments_of
-from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
-from swarm.model.model_builder import CausalModel
+from swarm.model.compute.autocast import has_fast_bf16
+from swarm.model.compute.sliced_head import SLICE_ROWS
+from swarm.model.fragments import fragments_of
+from swarm.model.lora import is_adapted
 from swarm.model.recompute import BlockForward
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
 from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer
 from swarm.train.holding import peer_snapshot
+from swarm.train.holding.block_memory import BlockMeter, BlockSetting
+from swarm.train.holding.fragment_sizes import fragment_sizes
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
-from swarm.train.holding.microbatches import GPU_IN_FLIGHT, MAX_IN_FLIGHT, microbatch_sequences
+from swarm.train.holding.microbatches import GPU_FORWARD_TOKENS, GPU_IN_FLIGHT, MAX_IN_FLIGHT, microbatch_sequences
 from swarm.train.optim.muon import largest_stack
+
+MEASURE_ABOVE_BYTES = 100_000_000
+"""if the upper bound of a step's activations is smaller, measuring them would change nothing"""
 
 
 @dataclass(frozen=True)
@@ -52,6 +59,27 @@ class HoldingPlan:
     spares_fit: bool = True
     """False: there is no memory left for spare copies of other fragments. They never make a stage smaller"""
 
+    @property
+    def needed(self) -> MemoryPlan:
+        """The part of `memory_plan` that the peer's own training takes. The rest is used only on demand: by further
+        microbatches, and by old versions that newcomers download."""
+        mode, is_whole = self.planner.memory_mode, self.fragment_span == (0, len(self.planner.sizes))
+        run, kept, sizes = self.planner.run, mode.retention, self.planner.sizes[slice(*self.fragment_span)]
+        values = math.ceil(run.train.total_tokens / run.averaging.tokens_per_round) * sum(
+            size.num_parameters for size in sizes
+        )
+        kept = replace(  # a short run does not fill its history
+            kept, leases=0, results_bytes=min(kept.results_bytes, _result_bytes(run, values)),
+            own_contribution_values=min(kept.own_contribution_values, values // len(sizes)),
+        )
+        alone = replace(self.planner, memory_mode=replace(mode, retention=kept))
+        return alone.memory_of(range(*self.fragment_span), 0 if is_whole else 1)
+
+    @property
+    def memory_summary(self) -> str:
+        needed, most = self.needed.summary, self.memory_plan.summary
+        return f"needs {needed}" + ("" if most == needed else f", up to {most} if other peers ask for it")
+
     def computed_by(self, forward: BlockForward) -> HoldingPlan:
         mode = replace(self.planner.memory_mode, block_forward=forward)
         return replace(self, planner=replace(self.planner, memory_mode=mode))
@@ -62,14 +90,16 @@ def plan_holding(
 ) -> HoldingPlan:
     """Raises ConfigError where the fragments that were asked for do not fit, SwarmError where none does."""
     main_bytes = min(available_bytes(), config.max_memory or available_bytes())
-    gpu_bytes = 0
-    if device.type == "cuda":
-        free = torch.cuda.mem_get_info(device)[0]
-        gpu_bytes = min(free, config.max_memory or free)
+    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, config.max_memory)) if device.type == "cuda" else 0
+    if device.type == "mps":
+        main_bytes = min(main_bytes, free_device_bytes(device, None))
     base = planner_of(run, on_gpu=device.type == "cuda", main_bytes=main_bytes, gpu_bytes=gpu_bytes)
-    base = replace(base, spares=config.spare_disk != 0)
+    has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
+    base = replace(base, spares=config.spare_disk != 0, validates=not config.no_validation, is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)
     everything = (0, run.fragments)
+    if run.all_phases()[0].objective == "grpo":
+        return _plan_for_sampling(modes, everything, asked=config.fragment_span)
     if config.fragment_span is not None:
         plan = modes.best(config.fragment_span, "as set with --fragments")
         check_fits(plan.memory_plan)
@@ -97,41 +127,73 @@ def plan_holding(
     return plan
 
 
+def _plan_for_sampling(
+    modes: MemoryModeSelector, everything: tuple[int, int], *, asked: tuple[int, int] | None
+) -> HoldingPlan:
+    why = "it learns from rewards, so each peer samples answers with the whole model"
+    if asked not in (None, everything):
+        raise ConfigError("--fragments is not for this run", why=why, do="leave it out")
+    plan = modes.best(everything, "it fits")
+    if not plan.memory_plan.fits:
+        raise SwarmError(
+            "this run needs the whole model, which does not fit", why=f"{why}:\n{plan.memory_plan.table()}",
+            do="use a machine with more memory, or allow more (--max-memory)",
+        )
+    return plan
+
+
 class MemoryModeSelector:
-    """Tries the memory modes that this machine can use, from the best to the one that takes the least memory."""
+    """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory."""
 
     def __init__(
         self, planner: MemoryPlanner, config: PeerConfig, *, device: torch.device,
         problem: Callable[..., str] | None = None, fast_bf16: bool | None = None,
     ) -> None:
         """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
-        run, self._planner = planner.run, planner
+        run, has_flash = planner.run, has_fast_bf16(device) if fast_bf16 is None else fast_bf16
+        self._planner = replace(planner, device_type=device.type, has_flash_attention=has_flash)
         largest = max(size.num_parameters for size in planner.sizes)
-        bits = most_bits(run)
-        round_bytes = largest * (3 * bits + max(8, bits)) // 32  # a quarter is 8-bit
+        round_bytes = _result_bytes(run, largest)
         self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
         self._known: list[MemoryPlanner] = []
 
     def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
-        """The plan for these fragments in the first mode in which they fit, or in the last one where they fit in none.
-
-        For the whole model, modes in which the peer can also compute microbatches of others come first."""
+        """The plan for these fragments in the first mode in which they fit, or in the last one if they fit in none."""
         is_whole = part == (0, len(self._planner.sizes))
-        wanted = (GPU_IN_FLIGHT, GPU_IN_FLIGHT // 2, 1) if self._planner.work.on_gpu else (1,)
-        of_stage = [max(least, self._planner.least_in_flight) for least in wanted]
-        for least in (1, 0) if is_whole else of_stage:
-            for planner in self._all():
-                plan = planner.plan_span(part, why, least=least)
-                if plan.memory_plan.fits:
-                    return plan
-        return plan
+        for planner, least in self._for_whole_model() if is_whole else self._for_stage():
+            if planner.memory_of(range(*part), least).fits:
+                break
+        return planner.plan_span(part, why, least=least)
 
     def roomiest(self) -> MemoryPlanner:
-        """In the mode in which most fragments fit, or the one that takes the least memory where not even one does. For
-        a small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70 MB."""
-        least = [planner for planner in self._all() if planner.memory_mode.retention.name == MINIMAL_RETENTION.name]
+        """In the mode in which most fragments fit, or the one that takes the least memory if not even one does. For a
+        small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70 MB."""
+        least = [replace(level[-1], validates=False) for level in self._levels()]
         best = max(least, key=MemoryPlanner.longest)
         return best if best.longest() else least[-1]
+
+    def _for_stage(self) -> Iterator[tuple[MemoryPlanner, int]]:
+        """(planner, microbatches in flight) in the order of preference."""
+        for least in (GPU_IN_FLIGHT, GPU_IN_FLIGHT // 2, 1) if self._planner.work.on_gpu else (1,):
+            yield from ((planner, max(least, planner.least_in_flight)) for planner in self._all())
+
+    def _for_whole_model(self) -> Iterator[tuple[MemoryPlanner, int]]:
+        """The same for the whole model. Room for a microbatch of others is worth a slower mode only if a peer that
+        needs it is there. Validation is given up last."""
+        if self._planner.is_needed:
+            yield from ((planner, 1) for planner in self._all())
+        for level in self._levels():
+            yield from ((planner, 1) for planner in level if planner.fills_device())
+            yield from ((planner, 0) for planner in level)
+        if self._planner.validates:
+            yield from ((replace(planner, validates=False), 0) for planner in self._all())
+
+    def _levels(self) -> Iterator[list[MemoryPlanner]]:
+        """All planners, grouped by precision and recomputation. Those of one group are about equally fast."""
+        def level(planner: MemoryPlanner) -> tuple[bool, int, bool]:
+            return planner.memory_mode.uses_bf16, planner.memory_mode.optimizer_bits, planner.memory_mode.recompute
+
+        return (list(group) for _, group in groupby(self._all(), level))
 
     def _all(self) -> Iterator[MemoryPlanner]:
         for number in count():
@@ -158,18 +220,25 @@ class MemoryPlanner:
     """may this peer keep copies of fragments that it does not hold?"""
     least_in_flight: int = 1
     """microbatches that a stage of its own choice has room for"""
+    validates: bool = True
+    """with the whole model, room is kept to measure it on held-out text"""
+    is_needed: bool = False
+    """other peers hold parts of the model, and so need this one to compute their microbatches"""
+    device_type: str = "cpu"
+    has_flash_attention: bool = False
+    block_meter: BlockMeter | None = None
 
     def plan_span(self, part: tuple[int, int], why: str, *, least: int = 1) -> HoldingPlan:
         """For the fragments [first, end) of `part`, with as many microbatches at once as fit, but at least `least`.
         `why` goes into the description."""
         in_flight = max(self.max_in_flight(range(*part)), least)
-        plan = self._plan(range(*part), in_flight)
+        plan = self.memory_of(range(*part), in_flight)
         is_whole = part == (0, len(self.sizes))
         which = "the whole model" if is_whole else f"{part[1] - part[0]} of the model's {len(self.sizes)} parts"
         text = f"{which}: {why}; {self.memory_mode.description}"
         if is_whole or not self.spares:
             return HoldingPlan(part, in_flight, plan, text, self)
-        with_spares = self._plan(range(*part), in_flight, spares=True)
+        with_spares = self.memory_of(range(*part), in_flight, spares=True)
         if with_spares.fits:
             return HoldingPlan(part, in_flight, with_spares, text, self)
         return HoldingPlan(part, in_flight, plan, f"{text}; no memory for spare copies", self, spares_fit=False)
@@ -177,9 +246,14 @@ class MemoryPlanner:
     def max_in_flight(self, held: Collection[int]) -> int:
         """Microbatches that fit into memory at the same time, beside these fragments; 0: not even one."""
         in_flight = MAX_IN_FLIGHT
-        while in_flight and not self._plan(held, in_flight).fits:
+        while in_flight and not self.memory_of(held, in_flight).fits:
             in_flight //= 2
         return in_flight
+
+    def fills_device(self) -> bool:
+        """Whether a forward pass has enough tokens that more would not make training much faster."""
+        at_once = self.memory_mode.forward_sequences
+        return not (self.work.on_gpu and at_once) or at_once * self.work.sequence_length >= GPU_FORWARD_TOKENS
 
     def fragments(self) -> FragmentCosts:
         """Bytes and computing time of each fragment, for placement."""
@@ -203,27 +277,39 @@ class MemoryPlanner:
         """All stages [first, end) that fit with `least_in_flight` microbatches."""
         for first in range(len(self.sizes)):
             for end in range(first + 1, len(self.sizes) + 1):
-                if not self._plan(range(first, end), self.least_in_flight).fits:
+                if not self.memory_of(range(first, end), self.least_in_flight).fits:
                     break
                 yield first, end
 
     def bytes_of(self, index: int) -> int:
         """Memory that one more fragment takes, with one microbatch at a time; on the GPU where there is one."""
-        rows = self._plan([index], 1).rows
+        rows = self.memory_of([index], 1).rows
         return sum(row.num_bytes for row in rows if row.on_gpu == self.work.on_gpu and not row.shared)
 
-    def _plan(self, held: Collection[int], in_flight: int, *, spares: bool = False) -> MemoryPlan:
+    def memory_of(self, held: Collection[int], in_flight: int, *, spares: bool = False) -> MemoryPlan:
         sizes, mode = [self.sizes[index] for index in held], self.memory_mode
         is_whole = len(sizes) == len(self.sizes)
+        is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
         work = replace(
             self.work, microbatches_in_flight=in_flight, uses_bf16=mode.uses_bf16, retention=mode.retention,
             optimizer_bits=mode.optimizer_bits, recompute=mode.recompute, forward_sequences=mode.forward_sequences,
             batch_sequences=self.run.train.batch_sequences if is_whole else 0, autocast=mode.autocast,
-            keeps_parts=mode.keeps_parts,
+            keeps_parts=mode.keeps_parts, block=self._block, validates=self.validates and is_whole,
+            head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
         )
         size = sum(sizes[1:], start=sizes[0])
         return plan_memory(size, work, main_limit_bytes=self.main_bytes, gpu_limit_bytes=self.gpu_bytes)
+
+    @cached_property
+    def _block(self) -> BlockBytes | None:
+        mode, work, blocks = self.memory_mode, self.work, sum(size.num_blocks for size in self.sizes)
+        bound = work.block_bytes.kept * blocks * self.run.train.batch_sequences
+        if self.block_meter is None or bound < MEASURE_ABOVE_BYTES:
+            return None
+        return self.block_meter.measure(BlockSetting(
+            work.sequence_length, work.masked, mode.uses_bf16, mode.autocast, self.device_type, self.has_flash_attention
+        ))
 
 
 def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int) -> MemoryPlanner:
@@ -237,24 +323,13 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=most_bits(run),
         buffers=outer_step.num_buffers(run), is_sync=run.averaging.mode == "sync", on_gpu=on_gpu, masked=run.is_mixture,
         muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
-        loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
+        loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0, adapters=is_adapted(whole),
     )
-    return MemoryPlanner(_sizes(whole, fragments), work, run, main_bytes, gpu_bytes, MemoryMode())
+    sizes = fragment_sizes(run, whole, fragments)
+    return MemoryPlanner(sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole))
 
 
-def _sizes(whole: CausalModel, fragments: Sequence[FragmentSpec]) -> list[StageSize]:
-    block_of = block_of_each(whole)
-    kept = [(block_of[name], name, tensor) for name, tensor in frozen_tensors(whole)] if is_adapted(whole) else []
-    found = []
-    for fragment in fragments:
-        first, end = fragment.blocks
-        own = [(name, tensor) for block, name, tensor in kept if first <= block < end]
-        matrices = [tensor for name, tensor in own if is_frozen_matrix_name(name)]
-        found.append(StageSize(
-            sum(math.prod(tensor.shape) for tensor in fragment.tensors), end - first,
-            whole.config.get_text_config().vocab_size if fragment is fragments[-1] else 0,
-            base_bytes=sum(tensor.numel() * tensor.element_size() for tensor in matrices),
-            base_values=sum(tensor.numel() for name, tensor in own if not is_frozen_matrix_name(name)),
-            largest_matrix=largest_matrix(whole),
-        ))
-    return found
+def _result_bytes(run: RunConfig, values: int) -> int:
+    """Of the encoded results of rounds over this number of values. A quarter of them is taken to have 8 bits."""
+    bits = most_bits(run)
+    return values * (3 * bits + max(8, bits)) // 32

@@ -3,7 +3,7 @@
 Averaging runs on the network's thread. To change weights it leaves a function here, and the training thread runs it
 before the next microbatch, so that a microbatch's backward uses the same weights as its forward. There is also a
 boundary between the inner steps of two fragments. Where nothing trains, functions run at once. Rounds do not wait for a
-boundary (averaging/state/drift.py).
+boundary (averaging/state/drift.py), except on a device that only one thread may use.
 """
 
 from __future__ import annotations
@@ -28,16 +28,17 @@ class Boundary:
 
     def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
         """From the event loop: run `function` at the next boundary. Await the result."""
+        return asyncio.wrap_future(self.submit(function))
+
+    def submit(self, function: Callable[[], T]) -> concurrent.futures.Future[T]:
+        """From any thread: run `function` at the next boundary. One that takes long should call `run_pending` now and
+        then."""
         future: concurrent.futures.Future[T] = concurrent.futures.Future()
         with self._changed:
             self._queue.append((function, future))
             self._changed.notify_all()
-            training = self._training
-        if not training:
-            with self._running:  # keeps training from beginning
-                if not self._training:
-                    self._run_queue()
-        return asyncio.wrap_future(future)
+        self._run_if_idle()
+        return future
 
     def begin_training(self) -> None:
         """From now on a training thread calls `run_pending` often."""
@@ -47,9 +48,10 @@ class Boundary:
     def end_training(self) -> None:
         """Training has ended: functions that wait run now, and later ones at once."""
         with self._running:
+            self._run_queue()
             with self._changed:
                 self._training = False
-            self._run_queue()
+        self._run_if_idle()
 
     def run_pending(self, *, wait_s: float = 0.0) -> None:
         """On the training thread: run the functions that wait; where there are none, wait `wait_s` for one."""
@@ -58,6 +60,16 @@ class Boundary:
                 self._changed.wait(wait_s)
         with self._running:
             self._run_queue()
+
+    def _run_if_idle(self) -> None:
+        """Without training, run the queue on this thread. If another thread is doing that, it takes the new functions
+        too: it looks at the queue again after it has released the lock."""
+        while not self._training and self._queue and self._running.acquire(blocking=False):
+            try:
+                if not self._training:
+                    self._run_queue()
+            finally:
+                self._running.release()
 
     def _run_queue(self) -> None:
         while True:

@@ -32,8 +32,10 @@ from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.microbatches import microbatch_sequences
+from swarm.train.holding.next_mode import NextMode
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps
+from swarm.train.optim.inner import InnerOptimizer
 from swarm.train.optim.optimizers import OptimizerSet
 
 FORGET_EVERY_S = 10.0
@@ -80,6 +82,9 @@ async def start_pipeline_service(
         oom_splitter=OomSplitter(max_sequences=mode.forward_sequences or None, warn=warn), autocast=mode.autocast,
         keeps_parts=mode.keeps_parts, training_loss=loss_of(run),
     )
+    compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, inner)
+    if isinstance(inner, InnerOptimizer):
+        inner.set_next_mode(compute.oom_splitter.next_mode)
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint, network.directory)
     config = held.model.config.get_text_config()

@@ -12,9 +12,14 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 
+import torch
+
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
+from swarm.errors import one_line
+from swarm.host.device import is_out_of_memory
 from swarm.network.network import Network
+from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import PipelineService
 
 RECENT_LOSSES = 50
@@ -68,6 +73,10 @@ class Trainer(ABC):
     @abstractmethod
     def speed(self) -> float:
         """Fragments times tokens a second that this peer could do; 0: not known yet."""
+
+    @property
+    def boundary(self) -> Boundary:
+        return self._serving.boundary
 
     @property
     def loss(self) -> float | None:
@@ -124,13 +133,26 @@ class Trainer(ABC):
         else:  # a GPU stands still whenever this thread waits, for the processor or for Python's lock
             sys.setswitchinterval(SWITCH_S)
         try:
+            if (device := self._serving.compute.device).type == "cuda":
+                torch.cuda.set_device(device)  # each thread begins on GPU 0
             self._train()
             self._serving.steps.step_rest()
         except BaseException as error:
-            self.error = error
+            self.error = _explained(error)
         finally:
             self._serving.work.close()
             self._serving.boundary.end_training()
+
+
+def _explained(error: BaseException) -> BaseException:
+    if not is_out_of_memory(error):
+        return error
+    explained = MemoryError(
+        "the device is out of memory in the smallest mode that a running peer can switch to. Close other programs that"
+        f" use it, or plan for less with --max-memory ({one_line(error)[:120]})"
+    )
+    explained.__cause__ = error
+    return explained
 
 
 def lower_thread_priority() -> None:

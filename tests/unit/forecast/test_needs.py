@@ -103,5 +103,5 @@ def test_more_memory_never_needs_more_peers(planner: MemoryPlanner) -> None:
 def test_a_machine_that_holds_nothing_is_told_what_one_fragment_takes(planner: MemoryPlanner) -> None:
     need = fewest_machines(planner, MachineMemory("tiny", 100 * MB))
     assert need.holding_plans == () and need.too_large == tuple(range(6))
-    for part in ("program", "too little", "computed again"):
+    for part in ("program", "too little", "temporary tensors"):
         assert part in need.too_large_table

@@ -13,6 +13,7 @@ from swarm.host.memory import (
     CUDA_BYTES,
     EIGHT_BIT_BYTES,
     PROGRAM_BYTES,
+    BlockBytes,
     MemoryItem,
     MemoryPlan,
     StageSize,
@@ -20,6 +21,7 @@ from swarm.host.memory import (
     activations,
     check_fits,
     plan_memory,
+    temporaries,
 )
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION
 from swarm.model.compute import split_bf16
@@ -36,7 +38,7 @@ def rows(size: StageSize = MILLION, **changes: object) -> dict[str, int]:
 
 
 def activation_bytes(size: StageSize, work: Workload) -> int:
-    return sum(activations(size, work))
+    return activations(size, work) + temporaries(size, work)
 
 
 def test_each_row_by_hand() -> None:
@@ -60,7 +62,7 @@ def test_each_row_by_hand() -> None:
 
 
 def test_muon_works_on_one_matrix_at_a_time() -> None:
-    assert rows(muon_values=1000)["a matrix that Muon works on"] == 24_000
+    assert rows(muon_values=1000)["temporary tensors"] == 24_000
     more = plan_memory(MILLION + MILLION, dataclasses.replace(WORK, muon_values=1000), main_limit_bytes=ROOM)
     assert more.main_bytes - plan_memory(MILLION + MILLION, WORK, main_limit_bytes=ROOM).main_bytes == 24_000
 
@@ -93,7 +95,7 @@ def test_what_changes_a_row() -> None:
     small = activation_bytes(MILLION, dataclasses.replace(WORK, microbatch_sequences=1))
     assert 2 * small == activation_bytes(MILLION, WORK)
     head = dataclasses.replace(MILLION, logits=5000)
-    assert activation_bytes(head, WORK) - activation_bytes(MILLION, WORK) == 20 * 5000 * 3 * 4
+    assert activation_bytes(head, WORK) - activation_bytes(MILLION, WORK) == 20 * (5000 * 4 + 100 * 5) * 4
     more = dataclasses.replace(WORK, microbatches_in_flight=4)
     assert activation_bytes(head, more) - activation_bytes(head, WORK) == 2 * 20 * 5120 * 4, "but no more logits"
 
@@ -114,7 +116,7 @@ def test_a_whole_model_has_a_batch_of_its_own_and_does_others_work_if_there_is_r
     assert helping["gradients of 2 that wait for a verdict"] == 8_000_000
     head = dataclasses.replace(MILLION, logits=100)
     work = dataclasses.replace(WORK, batch_sequences=8)
-    assert activation_bytes(head, work) - activation_bytes(MILLION, work) == 8 * 10 * 3 * 100 * 4, "one at a time"
+    assert activation_bytes(head, work) - activation_bytes(MILLION, work) == 80 * (4 + 5) * 100 * 4, "one at a time"
 
 
 def test_a_sync_run_has_no_inner_optimizer_and_averages_gradients_of_all_fragments_at_once() -> None:
@@ -303,8 +305,8 @@ def test_of_a_block_that_is_computed_again_only_what_came_in_is_kept() -> None:
     plain, again = rows(), rows(recompute=True)
     tokens, a_value = 3 * 2 * 10, 4
     assert again["activations of 3 x 2 x 10 tokens"] == tokens * 2 * 100 * a_value
-    assert again["a block that is computed again"] == 2 * 10 * (50 * 100 + 3 * 4 * 10) * a_value
-    changed = {"activations of 3 x 2 x 10 tokens", "a block that is computed again"}
+    assert again["temporary tensors"] == 2 * 10 * (50 * 100 + 3 * 4 * 10) * a_value
+    changed = {"activations of 3 x 2 x 10 tokens", "temporary tensors"}
     assert {name: size for name, size in again.items() if name not in changed} == {
         name: size for name, size in plain.items() if name not in changed
     }
@@ -325,9 +327,9 @@ def test_a_whole_models_batch_in_pieces_has_a_graph_of_one_piece() -> None:
 def test_logits_are_there_for_as_many_sequences_as_are_computed_at_once() -> None:
     last = dataclasses.replace(MILLION, logits=1000)
     for at_once, sequences in ((0, 2), (1, 1)):
-        work = dataclasses.replace(WORK, forward_sequences=at_once, recompute=True)
+        work = dataclasses.replace(WORK, forward_sequences=at_once)
         more = activation_bytes(last, work) - activation_bytes(MILLION, work)
-        assert more == sequences * 10 * 3 * 1000 * 4
+        assert more == sequences * 10 * (4 * 1000 + 5 * 100) * 4
 
 
 def test_rows_of_a_frozen_base() -> None:
@@ -335,7 +337,7 @@ def test_rows_of_a_frozen_base() -> None:
     base = dataclasses.replace(MILLION, base_bytes=5_000_000, base_values=300_000, largest_matrix=70_000)
     found, plain = rows(base), rows()
     assert found.pop("frozen base") == 5_000_000 + 4 * 300_000
-    assert found.pop("values of a frozen matrix") == 4 * 70_000
+    assert found.pop("temporary tensors") == (4 + 8) * 70_000
     assert found == plain
     assert rows(base, uses_bf16=True)["frozen base"] == 5_000_000 + 2 * 300_000
 
@@ -351,4 +353,28 @@ def test_what_is_there_once_is_marked_so() -> None:
     size = dataclasses.replace(MILLION, base_bytes=1000, largest_matrix=10)
     plan = plan_memory(size, work, main_limit_bytes=ROOM, gpu_limit_bytes=ROOM)
     shared = {row.what for row in plan.rows if row.shared and row.on_gpu}
-    assert shared == {"values of a frozen matrix", "a block that is computed again"}
+    assert shared == {"temporary tensors"}
+
+
+def test_a_measured_block_takes_the_place_of_the_bound() -> None:
+    block = BlockBytes(kept=1000, peak=1400)
+    plain, again = rows(block=block), rows(block=block, recompute=True)
+    assert (plain["activations of 3 x 2 x 10 tokens"], plain["temporary tensors"]) == (6 * 2 * 1050, 2 * 420)
+    assert again["temporary tensors"] == 2 * 1470
+
+
+def test_adapters_stay_in_fp32_beside_a_base_in_bfloat16() -> None:
+    found = rows(adapters=True, uses_bf16=True, batch_sequences=8, microbatches_in_flight=0)
+    assert found["weights (1M parameters)"] == found["gradients"] == 4_000_000
+
+
+def test_validation_on_a_gpu_uses_the_memory_of_the_activations() -> None:
+    whole = {"batch_sequences": 8, "microbatches_in_flight": 0, "validates": True, "block": BlockBytes(1000, 2000)}
+    assert (rows(**whole)["validation"], rows(**whole, on_gpu=True)["validation"]) == (2100, 4_000_000)
+    assert rows(**whole)["a version that is validated"] == 8_000_000
+
+
+def test_loading_a_base_counts_as_far_as_it_exceeds_training() -> None:
+    small, large = (dataclasses.replace(MILLION, loading_bytes=size) for size in (10**6, 10**10))
+    assert rows(small) == rows()
+    assert sum(rows(large).values()) == PROGRAM_BYTES + 10**10 + 100_000_000

@@ -160,7 +160,7 @@ def test_microbatches_add_up_to_the_step_of_the_batch() -> None:
         torch.testing.assert_close(found[1][1][name], gradient, rtol=1e-4, atol=1e-6)
 
 
-def test_in_bfloat16_everything_meets_in_one_type() -> None:
+def test_in_bfloat16_only_the_adapters_stay_fp32() -> None:
     run = run_with()
     stages, losses = chain(run, [0, 1, NUM], MemoryMode(uses_bf16=True, recompute=True))
     assert losses == pytest.approx(chain(run, [0, 1, NUM], MemoryMode())[1], rel=0.01)
@@ -168,8 +168,8 @@ def test_in_bfloat16_everything_meets_in_one_type() -> None:
     held = build_held_model(run, part=(0, 1))
     MemoryMode(uses_bf16=True).prepare_model(held.model)
     for name, parameter in held.model.named_parameters():
-        assert parameter.dtype == torch.bfloat16, name
-        assert (split_bf16.low_bits_of(parameter) is not None) == parameter.requires_grad, name
+        assert parameter.dtype == (torch.float32 if parameter.requires_grad else torch.bfloat16), name
+        assert split_bf16.low_bits_of(parameter) is None, name
 
 
 def test_a_round_moves_the_adapters_of_both_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:

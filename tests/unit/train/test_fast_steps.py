@@ -62,7 +62,7 @@ def error(gradient, lora=None):
 ])
 def test_bfloat16_rounds_and_no_more(step, lora, mode):
     gradient = step(mode, lora)
-    assert 1e-4 < error(gradient, lora) < 0.02 and (gradient.dtype == torch.float32) == mode.autocast
+    assert 1e-4 < error(gradient, lora) < 0.02 and (gradient.dtype == torch.float32) == bool(mode.autocast or lora)
 
 
 class Counted:

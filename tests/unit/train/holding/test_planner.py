@@ -122,7 +122,7 @@ def test_who_is_on_its_way_there_counts_and_who_leaves_does_not() -> None:
     first, end = place({"coming": coming, "a": holding(3, 4), "b": holding(4, 5)}, **with_room(170)).fragment_span
     assert first <= 5 < end, "0 to 2 are cared for"
     leaving = holding(3, 6).model_copy(update={"leaving": True})
-    first, end = place({"here": holding(0, 3), "leaving": leaving}, **with_room(170)).fragment_span
+    first, end = place({"here": holding(0, 3), "leaving": leaving}, **with_room(150)).fragment_span
     assert first >= 3 and end > first
 
 
@@ -248,20 +248,45 @@ def test_a_prepared_model_has_what_was_chosen() -> None:
         assert {p.dtype for p in model.parameters()} == {torch.bfloat16 if halved else torch.float32}
 
 
-def test_what_costs_time_comes_after_what_costs_precision() -> None:
-    ways = list(memory_modes(run_with(), PeerConfig(), CPU, round_bytes=0, problem=lambda device, *, halved, bits: ""))
-    first = next(index for index, way in enumerate(ways) if way.recompute)
-    assert all(way.recompute for way in ways[first:]) and ways[first - 1].uses_bf16
-    assert [way.forward_sequences for way in ways[first:]] == [0, 0, 1, 1, 1, 1]
-    assert [way.keeps_parts for way in ways[-4:]] == [True, True, False, False]
-    assert {(way.uses_bf16, way.optimizer_bits) for way in ways[first:]} == {(True, 8)}
-    assert "blocks computed twice, 1 sequence at once" in ways[-1].description and "twice" not in ways[0].description
+def modes_of(run: RunConfig, *, fast_bf16: bool) -> list[MemoryMode]:
+    return list(memory_modes(run, PeerConfig(), CPU, round_bytes=0, problem=lambda *_, **__: "", fast_bf16=fast_bf16))
+
+
+def levels(modes: list[MemoryMode]) -> list[tuple[bool, int, bool]]:
+    return list(dict.fromkeys((mode.uses_bf16, mode.optimizer_bits, mode.recompute) for mode in modes))
+
+
+def test_fewer_sequences_come_first_then_fewer_bits_then_recomputation() -> None:
+    modes = modes_of(run_with(batch_sequences=8), fast_bf16=True)
+    assert [(mode.forward_sequences, mode.keeps_parts) for mode in modes[:4]] == [
+        (0, False), (4, False), (2, False), (1, True)
+    ]
+    precisions = [(False, 32), (False, 8), (True, 8)]
+    assert levels(modes) == [(*precision, recompute) for recompute in (False, True) for precision in precisions]
+    assert "blocks computed twice, 1 sequence at once" in modes[-1].description and not modes[-1].keeps_parts
+
+
+def test_emulated_bfloat16_comes_after_recomputation() -> None:
+    assert levels(modes_of(run_with(), fast_bf16=False))[2:] == [
+        (False, 32, True), (False, 8, True), (True, 8, False), (True, 8, True)
+    ]
+
+
+@pytest.mark.parametrize("fast_bf16", [False, True])
+def test_adapters_keep_fp32_moments(fast_bf16: bool) -> None:
+    modes = modes_of(lora_run(), fast_bf16=fast_bf16)
+    assert {mode.optimizer_bits for mode in modes} == {32} and not any(mode.may_use_eight_bits for mode in modes)
+    assert modes[0].uses_bf16 == modes[0].autocast == fast_bf16
+
+
+def test_a_cpu_computes_no_more_tokens_at_once_than_make_it_faster() -> None:
+    assert modes_of(run_with(sequence_length=1024, batch_sequences=8), fast_bf16=False)[0].forward_sequences == 2
 
 
 def test_blocks_are_computed_twice_where_only_that_fits() -> None:
     """Long sequences: what is kept of them is more than the weights."""
     long = run_with(sequence_length=2048, batch_sequences=4)
-    few = place(run=long, fragments="1:5", **with_room(550), optimizer_bits="32", weights="fp32").planner.memory_mode
+    few = place(run=long, fragments="1:5", **with_room(250), optimizer_bits="32", weights="fp32").planner.memory_mode
     many = place(run=long, fragments="1:5", max_memory=8000 * MB).planner.memory_mode
     assert few.recompute and few.optimizer_bits == 32 and not few.uses_bf16, "what was asked for is kept to"
     assert not many.recompute

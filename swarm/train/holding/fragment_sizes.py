@@ -1,0 +1,54 @@
+"""The sizes of a model's fragments that its memory plan depends on, read from its skeleton."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+import torch
+
+from swarm.config import RunConfig
+from swarm.host.memory import BF16_BYTES, FP32_BYTES, StageSize
+from swarm.model.architecture import architecture
+from swarm.model.base.tables import table_names
+from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
+from swarm.model.lora import frozen_tensors, is_adapted, is_frozen_matrix_name, largest_matrix
+from swarm.model.model_builder import CausalModel
+from swarm.train.holding.base_loader import SOURCE_VALUES_AT_ONCE
+
+
+def fragment_sizes(run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec]) -> list[StageSize]:
+    sizes = []
+    for fragment in fragments:
+        values = [math.prod(tensor.shape) for tensor in fragment.tensors]
+        logits = skeleton.config.get_text_config().vocab_size if fragment is fragments[-1] else 0
+        first, end = fragment.blocks
+        sizes.append(StageSize(sum(values), end - first, logits, largest_tensor=max(values, default=0)))
+    return _with_base(run, skeleton, fragments, sizes) if is_adapted(skeleton) else sizes
+
+
+def _with_base(
+    run: RunConfig, skeleton: CausalModel, fragments: Sequence[FragmentSpec], sizes: Sequence[StageSize]
+) -> list[StageSize]:
+    block_of, frozen, config = block_of_each(skeleton), dict(frozen_tensors(skeleton)), architecture(run)
+    weights = Counter[int]()
+    for name, count in frozen_counts(skeleton).items():
+        weights[block_of[name]] += count
+    is_half = run.model.source is not None and config.dtype in (torch.bfloat16, torch.float16)
+    tables = table_names(skeleton)
+    tied_head = tables[1] if tables and getattr(config, "tie_word_embeddings", False) else ""
+    found, matrix = [], largest_matrix(skeleton)
+    for fragment, size in zip(fragments, sizes, strict=True):
+        blocks = range(*fragment.blocks)
+        own = {name: tensor for name, tensor in frozen.items() if block_of[name] in blocks}
+        compact = {name for name in own if is_frozen_matrix_name(name) or own[name].element_size() == BF16_BYTES}
+        base_bytes, counts = sum(own[name].nbytes for name in compact), [weights[block] for block in blocks]
+        read_at_once = min(sum(counts), max(SOURCE_VALUES_AT_ONCE, *counts))
+        found.append(replace(
+            size, base_bytes=base_bytes, base_values=sum(own[name].numel() for name in own.keys() - compact),
+            largest_matrix=matrix, tied_bytes=own[tied_head].nbytes if tied_head in compact else 0,
+            loading_bytes=read_at_once * (BF16_BYTES if is_half else FP32_BYTES) + base_bytes,
+        ))
+    return found

@@ -1,0 +1,104 @@
+"""Tiny models and real peers on the stand-in GPU."""
+
+import contextlib
+import threading
+
+import torch
+
+from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
+from swarm.data.base.batch import Batch
+from swarm.evaluation.validator import Validator
+from swarm.events import Round, Validation, Warning
+from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.optim.inner import InnerOptimizer
+from tests.swarm.support import peers_in_process, wait_until, write_run
+
+LLAMA = {
+    "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 4,
+    "num_key_value_heads": 2, "vocab_size": 1024, "bos_token_id": 256, "eos_token_id": 256,
+}
+BATCH = Batch(torch.randint(1024, (2, 32), generator=torch.Generator().manual_seed(0)))
+
+
+def tiny_run(*, lora=False, config=LLAMA, **train):
+    model = ModelConfig(config, lora=LoraConfig(rank=4) if lora else None)
+    train = TrainConfig(sequence_length=32, batch_sequences=2, **train)
+    return RunConfig("test", model, DataConfig(stdlib=True), fragments=2, train=train)
+
+
+def prepared(run, device, warn=lambda text: None):
+    """(model, optimizer, mode) as a peer with enough memory has them."""
+    mode = next(memory_modes(run, PeerConfig(), torch.device(device), round_bytes=0))
+    held = build_held_model(run)
+    held.model.to(device)
+    mode.prepare_model(held.model)
+    return held, InnerOptimizer(held.model, held.fragments, run, autocast=mode.autocast, warn=warn), mode
+
+
+def flat(gradients):
+    return torch.cat([gradient.flatten().cpu() for gradient in gradients])
+
+
+def gradient_of(inner, batch=BATCH):
+    inner.forward_backward(batch)
+    return flat(parameter.grad for parameter in inner.parameters.values())
+
+
+def error(gradient, exact):
+    return float((gradient - exact).norm() / exact.norm())
+
+
+def run_file(folder, *, lora=False):
+    model = {"config": LLAMA} | ({"lora": {"rank": 4}} if lora else {})
+    train = {"batch_sequences": 2, "warmup_tokens": 0, "total_tokens": 80_000}
+    return str(write_run(folder, model=model, format=3, train=train, averaging={"tokens_per_round": 256}))
+
+
+def events_of(peer, kind):
+    return [event for event in peer.events if isinstance(event, kind)]
+
+
+def wait_for_rounds(peer, count):
+    def is_done():
+        assert peer.participant.trainer.error is None
+        return len(events_of(peer, Round)) >= count
+
+    wait_until(is_done, timeout_s=200, what=f"{count} rounds")
+
+
+def train_alone(folder, device, *, lora):
+    """Start, train, validate, leave, and resume. Returns the first peer's events."""
+    with peers_in_process() as make:
+        peer = make(folder / "home", new_swarm=True, run=run_file(folder, lora=lora), device=device)
+        peer.participant.join()
+        assert all(tensor.device.type == device for tensor in peer.participant.tensors(0).values())
+        peer.participant.start()
+        with contextlib.closing(Validator(peer.participant)):
+            wait_until(lambda: events_of(peer, Validation), timeout_s=200, what="a validation")
+            wait_for_rounds(peer, 2)
+            peer.participant.leave()
+        heads = peer.heads()
+        peer.close()
+        again = make(folder / "home", device=device)
+        again.participant.join()
+        assert again.heads() == heads
+        again.participant.start()
+        wait_for_rounds(again, 1)
+        assert not events_of(peer, Warning) + events_of(again, Warning)
+    assert "training" not in [thread.name for thread in threading.enumerate()]
+    return peer.events
+
+
+def train_in_stages(folder, first_device, second_device):
+    with peers_in_process() as make:
+        first = make(folder / "first", new_swarm=True, run=run_file(folder), device=first_device, fragments="0:1")
+        first.participant.join()
+        first.participant.start_averaging()
+        second = make(folder / "second", initial_peers=first.maddrs, device=second_device, fragments="1:2")
+        second.participant.join()
+        second.participant.start()
+        first.participant.start_training()
+        for peer in (first, second):
+            wait_for_rounds(peer, 2)
+        assert first.participant.trainer.loss < 7.0

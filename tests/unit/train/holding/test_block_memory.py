@@ -1,0 +1,87 @@
+"""What the meta device measures of a block, against real tensors; and the plans for real models that follow."""
+
+import dataclasses
+
+import pytest
+import torch
+
+from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
+from swarm.host.device import GPU_RESERVE
+from swarm.model.skeleton import build_skeleton
+from swarm.train.holding.block_memory import BlockMeter, BlockSetting
+from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.planner import MemoryModeSelector, planner_of
+from tests.seeds import slow
+
+LENGTH = 64
+SETTING = BlockSetting(LENGTH, False, uses_bf16=False, autocast=False, device_type="cpu", has_flash_attention=False)
+SMALL = {"hidden_size": 64, "num_attention_heads": 4, "vocab_size": 300, "bos_token_id": 1, "eos_token_id": 2}
+GROUPED = {"intermediate_size": 160, "num_key_value_heads": 2}
+FAMILIES = {"llama": GROUPED, "qwen3": {**GROUPED, "head_dim": 16}, "gptj": {"rotary_dim": 8}, "gpt2": {}, "opt": {}}
+
+
+def run_of(config, *, lora=False, length=LENGTH, fragments=1):
+    model = ModelConfig(config=config, lora=LoraConfig() if lora else None)
+    train = TrainConfig(sequence_length=length, batch_sequences=8)
+    return RunConfig("test", model, DataConfig(stdlib=True), fragments=fragments, train=train)
+
+
+def saved_bytes(run):
+    model, kept = build_held_model(run).model, {}
+    own = {tensor.untyped_storage().data_ptr() for tensor in (*model.parameters(), *model.buffers())}
+
+    def keep(tensor):
+        kept[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+        model(input_ids=torch.ones(1, LENGTH, dtype=torch.long))
+    return sum(storage.nbytes() for place, storage in kept.items() if place not in own)
+
+
+@pytest.mark.parametrize("family, lora", [
+    ("llama", True), ("gpt2", False), slow("llama", False), slow("qwen3", True), slow("gptj", False), slow("opt", False)
+])
+def test_a_block_keeps_what_was_measured(family, lora):
+    one, two = (
+        run_of({"model_type": family, "num_hidden_layers": blocks, **SMALL, **FAMILIES[family]}, lora=lora)
+        for blocks in (1, 2)
+    )
+    skeleton = build_skeleton(two)
+    measured, real = BlockMeter(skeleton).measure(SETTING), saved_bytes(two) - saved_bytes(one)
+    assert 0.98 * real <= measured.kept <= 1.15 * real and measured.kept < measured.peak
+    assert all(parameter.grad is None for parameter in skeleton.parameters())
+
+
+def test_a_block_that_cannot_run_without_values_is_not_measured():
+    skeleton = build_skeleton(run_of({"model_type": "llama", "num_hidden_layers": 1, **SMALL, **GROUPED}))
+    skeleton.model.layers[0].mlp.register_forward_hook(lambda module, args, output: output.sum().item())
+    assert BlockMeter(skeleton).measure(SETTING) is None
+
+
+def llama(layers, hidden, inner, heads, groups, vocabulary):
+    return {
+        "model_type": "llama", "num_hidden_layers": layers, "hidden_size": hidden, "intermediate_size": inner,
+        "num_attention_heads": heads, "num_key_value_heads": groups, "vocab_size": vocabulary,
+    }
+
+
+def plan_on_gpu(config, *, gpu_bytes, main_bytes):
+    run = run_of(config, lora=True, length=1024, fragments=config["num_hidden_layers"])
+    planner = planner_of(run, on_gpu=True, main_bytes=main_bytes, gpu_bytes=int(gpu_bytes * (1 - GPU_RESERVE)))
+    planner = dataclasses.replace(planner, work=dataclasses.replace(planner.work, masked=True))
+    modes = MemoryModeSelector(
+        planner, PeerConfig(), device=torch.device("cuda"), problem=lambda *_, **__: "", fast_bf16=True
+    )
+    return modes.best((0, run.fragments), "")
+
+
+def test_a_small_model_on_a_large_card_gets_the_fastest_mode():
+    plan = plan_on_gpu(llama(30, 576, 1536, 9, 3, 49152), gpu_bytes=24e9, main_bytes=16 * 10**9)
+    assert plan.planner.memory_mode.description == "fp32 adapters on bfloat16, 32-bit moments"
+    assert plan.planner.validates and plan.max_in_flight and plan.needed.gpu_bytes < plan.memory_plan.gpu_bytes
+
+
+def test_llama_3_8b_with_adapters_fits_8_gb_of_gpu_and_8_gb_of_main_memory():
+    plan = plan_on_gpu(llama(32, 4096, 14336, 32, 8, 128256), gpu_bytes=8e9, main_bytes=7 * 10**9)
+    assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
