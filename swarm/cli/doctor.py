@@ -40,7 +40,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     home = options.home.expanduser().absolute()
-    for findings in (_machine(home), _network(home), _device()):
+    for findings in (_machine(home), _network(home), _device(benchmark=options.benchmark)):
         for name, text in findings:
             print(textwrap.fill(text, 80, initial_indent=f"{name:<11}", subsequent_indent=" " * 11), flush=True)
     return 0
@@ -74,12 +74,16 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
     yield "clock", unknown if skew_s is None else f"{abs(skew_s):.1f} s from the other peers' (3 s are allowed)"
 
 
-def _device() -> Iterator[tuple[str, str]]:
+def _device(*, benchmark: bool) -> Iterator[tuple[str, str]]:
     try:
         from swarm.host.device import choose_device  # last, because torch takes seconds
 
         device, reason = choose_device("auto", 0)
         yield "device", f"{device}: {reason}"
+        if benchmark:
+            from swarm.evaluation.device_benchmark import benchmark_device
+
+            yield from benchmark_device(device)
     except Exception as error:  # a broken installation is what this command is for
         yield "device", f"torch does not work: {one_line(error)}"
 
@@ -99,4 +103,8 @@ def _is_free(port: int) -> bool:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("doctor", __doc__)
     parser.add_home()
+    parser.add_argument(
+        "--benchmark", action="store_true",
+        help="also check a training step against the CPU, and time it beside a plain transformers loop (a minute)",
+    )
     return parser

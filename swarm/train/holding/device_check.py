@@ -1,0 +1,90 @@
+"""Checks that a device trains correctly: two inner steps of a tiny model, on the device and in fp32 on the CPU.
+
+This takes about a second, and finds drivers and builds of torch that fail in an operator or compute something else.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import NamedTuple
+
+import torch
+
+from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
+from swarm.data.base.batch import Batch
+from swarm.errors import one_line
+from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.memory_modes import MemoryMode, memory_modes
+from swarm.train.optim.inner import InnerOptimizer
+
+CHECK_MODEL = {
+    "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 128, "intermediate_size": 256,
+    "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": 1024,
+}
+CHECK_TEXTS = (((1, 40), (8, 24)),) * 2
+CHECK_RATE = 1e-3
+FP32_TOLERANCE, HALF_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.05, 0.1
+"""relative errors: of the gradient in each precision, and of what one step takes off the loss"""
+
+
+class DeviceCheck(NamedTuple):
+    problem: str
+    """empty if the device trains correctly"""
+    gradient_error: float = 0.0
+    """the largest one, relative to the gradient's norm"""
+
+
+def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
+    """With all weights on plain rows, and with adapters on packed ones. `weights`: as in `PeerConfig`."""
+    largest = 0.0
+    for lora in (False, True):
+        exact, exact_progress = _on_cpu(lora)
+        try:
+            mode = fastest_mode(_run_of(lora), device, weights=weights)
+            gradient, progress = _two_steps(lora, device, mode)
+        except Exception as error:  # each driver and operator fails in its own way
+            return DeviceCheck(f"a training step fails: {one_line(error)}")
+        difference = float((gradient - exact).norm() / exact.norm())
+        if not difference <= (HALF_TOLERANCE if mode.autocast or mode.uses_bf16 else FP32_TOLERANCE):
+            return DeviceCheck(f"its gradient differs from the CPU's by {difference:.1%}")
+        if not abs(progress / exact_progress - 1) <= PROGRESS_TOLERANCE:
+            return DeviceCheck(f"a step lowers the loss by {progress:.3g}, and by {exact_progress:.3g} on the CPU")
+        largest = max(largest, difference)
+    return DeviceCheck("", largest)
+
+
+def fastest_mode(run: RunConfig, device: torch.device, *, weights: str = "auto") -> MemoryMode:
+    return next(memory_modes(run, PeerConfig(weights=weights), device, round_bytes=0))
+
+
+def inner_optimizer_on(run: RunConfig, device: torch.device, mode: MemoryMode) -> InnerOptimizer:
+    """Builds the run's whole model on the device, as a peer in this mode trains it."""
+    held = build_held_model(run, device=device)
+    held.model.to(device)  # type: ignore[arg-type]
+    mode.prepare_model(held.model)
+    return InnerOptimizer(
+        held.model, held.fragments, run, optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences,
+        autocast=mode.autocast,
+    )
+
+
+def _run_of(lora: bool) -> RunConfig:
+    model = ModelConfig(config=CHECK_MODEL, lora=LoraConfig() if lora else None)
+    train = TrainConfig(sequence_length=64, batch_sequences=2, ramp_steps=1)
+    return RunConfig("check", model, DataConfig(stdlib=True), fragments=1, train=train)
+
+
+@functools.cache
+def _on_cpu(lora: bool) -> tuple[torch.Tensor, float]:
+    return _two_steps(lora, torch.device("cpu"), MemoryMode())
+
+
+def _two_steps(lora: bool, device: torch.device, mode: MemoryMode) -> tuple[torch.Tensor, float]:
+    """The first gradient, and by how much the first step lowers the loss."""
+    tokens = torch.randint(1024, (2, 64), generator=torch.Generator().manual_seed(0))
+    inner, batch = inner_optimizer_on(_run_of(lora), device, mode), Batch(tokens, CHECK_TEXTS if lora else None)
+    before = inner.forward_backward(batch)
+    gradients = [parameter.grad for parameter in inner.parameters.values()]
+    gradient = torch.cat([one.flatten().to("cpu", torch.float32) for one in gradients if one is not None])
+    inner.step(CHECK_RATE)
+    return gradient, before - inner.forward_backward(batch)
