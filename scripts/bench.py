@@ -13,6 +13,7 @@
     scripts/bench.py overlap    a peer's inner steps while a round is under way, against those without
     scripts/bench.py join       seconds until a newcomer's tokens count
     scripts/bench.py memory     a model that fits on no peer: each one's peak of memory against its plan
+    scripts/bench.py gpu        on a stand-in GPU: plan against peak, and the work of a step beside PEFT (minutes)
     scripts/bench.py churn      speed and tokens that are kept while peers die, freeze and lose each other
     scripts/bench.py soak       digests, memory and disk of four real peers with faults and amendments (two hours)
     scripts/bench.py placement  efficiency of rules by which peers choose fragments (simulated)
@@ -70,6 +71,7 @@ from benches import (
     yardstick,
 )
 from benches import round as rounds
+from benches.gpu import compare as gpu
 from benches.soak import bench as soak
 from benches.throughput import compare as throughput
 
@@ -82,6 +84,7 @@ BENCHES = {
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
         throughput,
+        gpu,
         soak,
     )
 }

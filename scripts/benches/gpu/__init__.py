@@ -1,0 +1,1 @@
+"""Benchmarks on the stand-in GPU (swarm/testing/gpu)."""
