@@ -34,7 +34,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
-from swarm.host.device import available_bytes, choose_device
+from swarm.host.device import available_bytes
 from swarm.host.home import Home
 from swarm.model.block_compiler import BlockCompiler
 from swarm.model.received_base import is_received
@@ -60,6 +60,7 @@ from swarm.participant.text.lazy_text import LazyText
 from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.train.holding.base_cache import BaseCache
+from swarm.train.holding.device_choice import choose_checked_device
 from swarm.train.holding.extras_sharing import serve_extras
 from swarm.train.holding.held_model import HeldModel, build_held_model, slow_base_note
 from swarm.train.holding.model_sharing import HeldTensors, ModelReceiver, ModelSender, tensors_of
@@ -145,7 +146,8 @@ class Participant:
         known. Raises SwarmError; then call `close`."""
         config, network = self.config, self.network
         began = time.monotonic()
-        device, reason = choose_device(config.device, config.threads)
+        device, reason, config = choose_checked_device(config, self.home.path, self.bus.emit)
+        self.config = config
         self._check("device", f"{device}: {reason}", began)
 
         began = time.monotonic()
@@ -218,7 +220,7 @@ class Participant:
         if note := slow_base_note(entry.run, device):
             self.bus.emit(Check("model", note, 0.0))
         held_blocks = [block for one in held.all_fragments[slice(*plan.fragment_span)] for block in range(*one.blocks)]
-        most = f"{format_layers(held_blocks)}, at most {format_bytes(plan.memory_plan.main_bytes)} when busiest"
+        most = f"{format_layers(held_blocks)}, {plan.memory_summary}"
         self._check("memory", f"{plan.description}; {most}\n{plan.memory_plan.table()}", began)
         if self.config.compile:
             cache = self.home.path / "cache" / "compiled"

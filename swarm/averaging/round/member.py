@@ -278,7 +278,7 @@ class Member:
             self._push_all(current, opening, 0, dict.fromkeys(range(len(opening.parts)), b""))
             return 0
         take = partial(self._copy_drift, opening, current)
-        if ledger.moves_weights_at_once:
+        if ledger.contributes_at_boundary:
             contribution = await self._context.at_boundary(take)
         else:
             contribution = await self._context.compute(take, num_values=self._layout.numel)

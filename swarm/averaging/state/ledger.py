@@ -78,6 +78,9 @@ class Ledger:
         """times that the drift was discarded; the inner optimizer starts again after each"""
         self.moves_weights_at_once = isinstance(work, GradientAccumulator)
         """working weights change with the books: the next step of a `sync` run begins with its newest version"""
+        self.contributes_at_boundary = self.moves_weights_at_once or (
+            isinstance(work, Drift) and work.needs_training_thread
+        )
         self.weights_lock = threading.RLock()
         """held while working weights are written, so that no contribution has half of an inner step. AdamW of a large
         fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
