@@ -1,0 +1,7 @@
+"""Prints 200 short chats as JSON Lines, for docs/getting-started.md."""
+
+import json
+
+for n in range(200):
+    question, answer = f"What comes after {n}?", f"After {n} comes {n + 1}."
+    print(json.dumps({"messages": [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]}))
