@@ -1,10 +1,33 @@
-"""swarm: people with ordinary computers on home links train a language model together. See docs/architecture.md."""
+"""swarm: people with ordinary computers on home connections train a language model together.
 
+`swarm.start` starts a run and `swarm.join` joins one; see docs/python-api.md.
+"""
+
+import importlib
 import sys
+from typing import TYPE_CHECKING, Any
 
 from swarm._moved import MovedModuleFinder
 from swarm.version import VERSION
 
+if TYPE_CHECKING:
+    from swarm.api.handle import PeerHandle
+    from swarm.api.launch import join, start
+    from swarm.errors import SwarmError
+
+__all__ = ["PeerHandle", "SwarmError", "join", "start"]
 __version__ = VERSION
+_LAZY = {"PeerHandle": "api.handle", "SwarmError": "errors", "join": "api.launch", "start": "api.launch"}
 
 sys.meta_path.insert(0, MovedModuleFinder())
+
+if not TYPE_CHECKING:  # type checkers would accept every attribute
+    def __getattr__(name: str) -> Any:
+        """Import on first use, so that `import swarm` and the commands start quickly."""
+        if name not in _LAZY:
+            raise AttributeError(f"module 'swarm' has no attribute {name!r}")
+        return getattr(importlib.import_module(f"swarm.{_LAZY[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -7,6 +7,7 @@ to stderr. Exit codes: 0 done, 1 error, 2 wrong usage, 77 not admitted to the ru
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import os
 import signal
@@ -17,6 +18,7 @@ from typing import NoReturn
 
 from swarm.config import PeerConfig
 from swarm.errors import SwarmError
+from swarm.events import Failed
 from swarm.host.pasted import plain_arguments
 from swarm.host.program import guarded, quiet_libraries
 from swarm.new_run.early_checks import check_early
@@ -24,8 +26,12 @@ from swarm.session import every_gpu, peer_options, restart
 from swarm.session.peer_options import make_parser
 from swarm.session.peer_session import ECHO_S, POLL_S, PeerSession
 from swarm.session.peer_signals import STOPS, CalledOff, Stop
+from swarm.ui.journal import json_line
+from swarm.ui.trackers import check_trackers
 
-__all__ = ["ECHO_S", "POLL_S", "CalledOff", "Stop", "live", "main", "make_parser", "quiet_libraries", "run"]
+__all__ = [
+    "ECHO_S", "POLL_S", "CalledOff", "Stop", "live", "main", "make_parser", "quiet_libraries", "run", "run_and_report",
+]
 
 
 def main(argv: list[str] | None = None) -> int:
@@ -38,14 +44,17 @@ def _start(arguments: list[str]) -> int:
     config = peer_options.parse_peer_config(arguments, dict(os.environ))
     if warning := check_early(config):
         print(warning, file=sys.stderr, flush=True)
+    check_trackers(config.report_to)
     quiet_libraries(config.verbose)
+    if (parent := os.environ.get(restart.PARENT_VARIABLE, "")).isdecimal():
+        restart.end_with(int(parent))
     if config.check:
         return show_preview(dataclasses.replace(config, device="cuda") if config.device == "all" else config)
     if config.device == "all":
         return every_gpu.run_on_each(config, every_gpu.gpu_devices())
     if config.restart:
-        return restart.supervise(config, live)
-    code = live(config)
+        return restart.supervise(config, run_and_report)
+    code = run_and_report(config)
     return _start_afresh(config) if code == restart.PAUSED else code
 
 
@@ -67,21 +76,29 @@ def show_preview(config: PeerConfig) -> int:
     return 0
 
 
-def live(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
+def run_and_report(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:
     """The same as `run`, but prints errors and returns the exit code."""
     try:
         return run(config, on_ready)
     except SwarmError as error:
-        if config.verbose:
-            traceback.print_exc()
-        print(error, file=sys.stderr)
-        return error.exit_code
+        return _report(error, config)
     except Exception as error:
-        if config.verbose:
-            traceback.print_exc()
-        print(f"unexpected error: {type(error).__name__}: {error}", file=sys.stderr)
-        print("  do:   run again with -v, and report what it shows; the same command resumes", file=sys.stderr)
-        return 1
+        do = "run again with -v, and report what it shows; the same command resumes"
+        return _report(SwarmError(f"unexpected error: {type(error).__name__}: {error}", do=do), config)
+
+
+live = run_and_report
+
+
+def _report(error: SwarmError, config: PeerConfig) -> int:
+    if config.verbose:
+        traceback.print_exc()
+    print(error, file=sys.stderr)
+    if config.ui == "json":
+        kind = next(cls.__name__ for cls in type(error).__mro__ if cls.__module__ == SwarmError.__module__)
+        with contextlib.suppress(OSError):  # the reader may have gone
+            print(json_line(Failed(kind, error.what, error.why, error.do)), end="", flush=True)
+    return error.exit_code
 
 
 def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> int:

@@ -18,7 +18,7 @@ LAYERS = [
     ["averaging", "pipeline"],
     ["train", "participant"],
     ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],
-    ["session", "peer", "testing", "cli", "__main__"],
+    ["session", "peer", "testing", "cli", "api", "__main__"],
 ]
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
@@ -30,7 +30,7 @@ ROOMS = {
 }
 ONLY_IN = {
     "hivemind": {"network"},
-    "transformers": {"model", "data", "inference", "evaluation", "cli"},
+    "transformers": {"model", "data", "inference", "evaluation", "cli", "api"},
     "datasets": {"data", "evaluation", "cli"},
     "rich": {"ui"},
     "configargparse": {"session"},
@@ -143,10 +143,10 @@ def test_every_file_of_the_package_says_what_it_is():
 
 
 def test_no_public_name_means_two_things():
-    """Those in swarm/testing are called as what they stand in for."""
+    """Those in swarm/testing are named after what they stand in for. `swarm.start` is used with its prefix."""
     places = collections.defaultdict(set)
     for path, tree in trees().items():
-        if part_of(path) == "testing":
+        if part_of(path) == "testing" or name_of(path) == "swarm/api/launch.py":
             continue
         for node in tree.body:
             targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", node)]
@@ -173,7 +173,8 @@ def test_what_is_imported_is_declared():
     settings = configparser.ConfigParser()
     settings.read(ROOT / "setup.cfg")
     extras = settings["options.extras_require"]
-    wanted = settings["options"]["install_requires"] + "".join(extras[name] for name in ("all", "eval"))
+    for_users = [extras[name] for name in extras if name not in ("dev", "bench")]
+    wanted = settings["options"]["install_requires"] + "".join(for_users)
     declared = {re.split(r"[^\w-]", line)[0].lower() for line in wanted.splitlines()}
     imported = {module.split(".")[0] for modules in imports().values() for module in modules}
     others = imported - sys.stdlib_module_names - {"swarm"}

@@ -7,15 +7,13 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
-import time
+import functools
 from collections.abc import Sequence
 
 from swarm.cli.finish import FINISH_S
 from swarm.cli.invite import duration_s
-from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded
-from swarm.session.owner_socket import NotRunning, ask_peer
+from swarm.session.owner_socket import pause_peer
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -24,16 +22,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    status = ask_peer(options.home, "pause", seconds=options.time)
-    deadline = time.monotonic() + FINISH_S
-    print("it hands over its work ...", flush=True)
-    while status["pause"] and status["activity"]["state"] not in ("paused", "complete"):
-        if time.monotonic() > deadline:
-            raise SwarmError("the peer has not paused yet", do="swarm status shows what it is doing")
-        time.sleep(0.2)
-        with contextlib.suppress(NotRunning):  # for a moment, while its process is replaced
-            status = ask_peer(options.home, "status")
-    print(f"paused {status['pause']}")
+    announce = functools.partial(print, "it hands over its work ...", flush=True)
+    print(f"paused {pause_peer(options.home, options.time, timeout_s=FINISH_S, on_asked=announce)}")
     return 0
 
 

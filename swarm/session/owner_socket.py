@@ -11,6 +11,7 @@ import os
 import socket
 import socketserver
 import threading
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -86,6 +87,22 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
     if "error" in answer:
         raise (ConfigError if answer.get("code") == ConfigError.exit_code else SwarmError)(**answer["error"])
     return answer
+
+
+def pause_peer(
+    home: Path, seconds: float | None, *, timeout_s: float, on_asked: Callable[[], None] = lambda: None
+) -> str:
+    """Pause the peer, and wait until it has handed over its work. Returns until when it pauses. Raises SwarmError."""
+    status = ask_peer(home, "pause", seconds=seconds)
+    deadline = time.monotonic() + timeout_s
+    on_asked()
+    while status["pause"] and status["activity"]["state"] not in ("paused", "complete"):
+        if time.monotonic() > deadline:
+            raise SwarmError("the peer has not paused yet", do="swarm status shows what it is doing")
+        time.sleep(0.2)
+        with contextlib.suppress(NotRunning):  # for a moment, while its process is replaced
+            status = ask_peer(home, "status")
+    return str(status["pause"])
 
 
 @contextlib.contextmanager

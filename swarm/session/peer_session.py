@@ -1,7 +1,6 @@
-"""A peer's process from its first words to its last: screen, page and commands around the `Participant` that trains.
+"""A peer's process: the terminal output, the web page and the control socket around the `Participant` that trains.
 
-All but the participant is there within a second and stays through a pause, so nothing here imports torch before it is
-time to train.
+These are available within a second and during a pause, so nothing here imports torch until training starts.
 """
 
 from __future__ import annotations
@@ -26,12 +25,13 @@ from swarm.session.owner_socket import OwnerSocket
 from swarm.session.peer_signals import CalledOff, Stop
 from swarm.session.restart import PAUSED, load_libraries
 from swarm.session.steering import Steering
-from swarm.ui.console import make_ui
+from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.ending import ending_of
 from swarm.ui.journal import Journal
 from swarm.ui.log_file import LogFile
 from swarm.ui.page import Page, page_key
+from swarm.ui.trackers import TrackerView, open_tracker
 
 if TYPE_CHECKING:
     from swarm.participant.participant import Participant
@@ -40,6 +40,8 @@ POLL_S = 0.25
 ECHO_S = 1.0
 """with --restart, a signal to all processes reaches the peer twice: once more through restart.py. The second one within
 this time does not count"""
+TRACKER_CLOSE_S = 60.0
+"""time for a tracker to upload its last metrics"""
 TOLD_TO_STOP = "told to stop"
 
 
@@ -86,11 +88,12 @@ class PeerSession:
         for listener in (screen, self._log.show, self._dashboard):
             bus.listen(listener)
         try:
-            self._stack.enter_context(closing(OwnerSocket(home.path, self._obey)))
+            self._stack.enter_context(closing(OwnerSocket(home.path, self._handle_command)))
         except HomeError as error:
             home.notes.append(error.summary)
         if config.page_port != 0:
-            page = Page(config.page_port, self._dashboard, obey=self._obey, key=page_key(home.path), phone=config.phone)
+            key = page_key(home.path)
+            page = Page(config.page_port, self._dashboard, obey=self._handle_command, key=key, phone=config.phone)
             self._page = self._stack.enter_context(closing(page))
             bus.emit(Check("page", f"{page.url} in a browser", 0.0))
             if config.phone:
@@ -98,12 +101,13 @@ class PeerSession:
         for note in home.notes:
             bus.emit(Warning(note))
 
-    def _obey(self, request: dict[str, Any]) -> dict[str, Any]:
+    def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Carry out a command of the owner, on any thread, and return the status. Raises SwarmError."""
         steering, peer = self._steering, self._peer
         commands: dict[str, Callable[[], None]] = {
             "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,
             "limits": lambda: steering.set_limits(dict(request["changes"])), "finish": self._stop.ask,
+            "checkpoint": peer.write_checkpoint if peer else lambda: None,
         }
         commands[request["command"]]()
         return {
@@ -154,7 +158,17 @@ class PeerSession:
             peer.join(on_run=self._keep_journal)
         self._dashboard.recall_validations(peer.entry.folder)
         self._dashboard.watch(peer)
+        for name in dict.fromkeys(config.report_to):
+            self._report_to(name, peer)
         return peer
+
+    def _report_to(self, name: str, peer: Participant) -> None:
+        bus, tracker = self._bus, open_tracker(name, peer.run, peer.entry.folder, peer.network.peer_id)
+        view = TrackerView(name, tracker, warn=lambda text: bus.emit(Warning(text)))
+        thread = ViewThread(view, sys.stdout, clock=time.monotonic)
+        self._stack.callback(thread.close, TRACKER_CLOSE_S)
+        bus.listen(thread)
+        bus.emit(Check(name, tracker.location, 0.0))
 
     def _keep_journal(self, folder: Path) -> None:
         journal = Journal(folder, warn=lambda text: self._bus.emit(Warning(text)))

@@ -40,6 +40,9 @@ EARLY_S = 60.0
 SUPERVISOR_POLL_S = 1.0
 """between two looks at signals, and, in the peer, at whether its supervisor is alive"""
 
+PARENT_VARIABLE = "SWARM_PARENT_PID"
+"""set by the Python API, so that the peer finishes when the user's program is killed"""
+
 PeerMain = Callable[[PeerConfig, Callable[[], object]], int]
 """Runs a peer and returns its exit code. Calls the function once the peer is in the swarm."""
 
@@ -142,7 +145,7 @@ def _fork(config: PeerConfig, live: PeerMain, ready: mmap.mmap) -> int:
         signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
-        threading.Thread(target=_end_with, args=(parent,), name="parent", daemon=True).start()
+        end_with(parent)
         code = live(config, lambda: ready.__setitem__(0, 1))
     except KeyboardInterrupt:
         code = STOPPED_NOW
@@ -152,8 +155,11 @@ def _fork(config: PeerConfig, live: PeerMain, ready: mmap.mmap) -> int:
         os._exit(code)
 
 
-def _end_with(parent: int) -> None:
-    """In the peer: finish as after Ctrl+C, when the process that would restart it has ended."""
-    while os.getppid() == parent:
-        time.sleep(SUPERVISOR_POLL_S)
-    os.kill(os.getpid(), signal.SIGTERM)
+def end_with(parent: int) -> None:
+    """Finish as after Ctrl+C when the process `parent`, which started this one, has ended."""
+    def watch() -> None:
+        while os.getppid() == parent:
+            time.sleep(SUPERVISOR_POLL_S)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=watch, name="parent", daemon=True).start()

@@ -1,0 +1,183 @@
+"""`PeerHandle`: what `swarm.start` and `swarm.join` return."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from swarm.api.process import FINISH_TIMEOUT_S, PeerProcess
+from swarm.api.progress_bar import ProgressBar
+from swarm.api.rows import PathLike
+from swarm.errors import SwarmError
+from swarm.events import Activity, Complete, Event, Ready
+from swarm.host.home import Home
+from swarm.host.saved_run import saved_run
+from swarm.session.owner_socket import NotRunning, ask_peer, pause_peer
+from swarm.units import DURATIONS
+
+if TYPE_CHECKING:
+    from transformers import PreTrainedTokenizerBase
+
+    from swarm.inference.global_weights import Which
+
+
+_RESTART_S = 60.0
+
+
+class PeerHandle:
+    """A peer that this program has started. As a context manager, it finishes the peer on exit.
+
+    `export`, `model` and `tokenizer` also work after the peer has ended. Methods raise `SwarmError`."""
+
+    def __init__(self, process: PeerProcess, *, progress: bool = True) -> None:
+        """Use `swarm.start` or `swarm.join`."""
+        self._process, self._shows_progress, self._next_shown = process, progress, 0
+        self._is_complete = False
+        self._tokenizer: PreTrainedTokenizerBase | None = None
+        try:
+            self._follow(until=_has_started)
+        except BaseException:  # such as Ctrl+C: the caller gets no handle with which to end the peer
+            process.finish()
+            raise
+        process.raise_if_failed()
+
+    def __enter__(self) -> PeerHandle:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self.finish()
+        else:  # an error of the peer must not hide the one that is being raised
+            self._process.finish()
+
+    def __repr__(self) -> str:
+        return f"<swarm peer in {self.home}: {'running' if self.is_running else 'ended'}>"
+
+    @property
+    def home(self) -> Path:
+        """The peer's home folder, which the commands take as `--home`."""
+        return self._process.home
+
+    @property
+    def is_running(self) -> bool:
+        return self._process.is_running
+
+    @property
+    def run_id(self) -> str:
+        return self._process.ready.run_id if self._process.ready else saved_run(self._open_home(), None).run_id
+
+    @property
+    def line(self) -> str:
+        """The command with which a friend joins. In a private run, each access makes an invitation for one person."""
+        ready = self._process.ready
+        return ready.join if ready is not None and not ready.invite else self.invite()
+
+    def invite(self, name: str | None = None, *, uses: int = 1, days: float = 7) -> str:
+        """The line for `uses` friends, valid for `days`, like `swarm invite`."""
+        from swarm.participant.invitation import invite_line, with_name
+
+        home, until = self._open_home(), time.time() + days * DURATIONS["d"]
+        return with_name(invite_line(home, saved_run(home, self.run_id), until=until, uses=uses).command, name)
+
+    def status(self) -> dict[str, Any]:
+        """What `swarm status --json` prints."""
+        return self._ask("status")
+
+    def events(self, timeout: float | None = None) -> Iterator[Event]:
+        """The peer's events (`swarm.events`): the last 10,000, and then new ones, until the peer has ended or
+        `timeout` seconds have passed."""
+        for _, event in self._process.events(timeout=timeout):
+            yield event
+        self._process.raise_if_failed()
+
+    def pause(self, seconds: float | None = None) -> None:
+        """Hand over the peer's work and free its GPU and memory, for `seconds` or until `resume`."""
+        self.status()
+        pause_peer(self.home, seconds, timeout_s=FINISH_TIMEOUT_S)
+
+    def resume(self) -> None:
+        self._ask("resume")
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait until the run is complete or the peer has ended. Returns False if `timeout` seconds pass first.
+
+        The peer keeps training if this call is interrupted."""
+        if not self._is_complete:
+            self._follow(until=lambda event: isinstance(event, Complete), timeout=timeout)
+        self._process.raise_if_failed()
+        return self._is_complete or not self.is_running
+
+    def finish(self) -> None:
+        """Hand over the peer's work, write a checkpoint and end the peer. The run continues on the other peers."""
+        self._process.finish()
+        self._process.raise_if_failed()
+
+    def export(self, folder: PathLike, *, adapter: bool = False, checkpoint: Which = "auto") -> Path:
+        """Write the model as a Hugging Face folder, or only its PEFT adapter, like `swarm export`.
+
+        `checkpoint` is "newest", "best" (on held-out text), or "auto": the best one if the run is complete and has
+        overfitted."""
+        from swarm.cli.export import write
+        from swarm.inference.global_weights import from_home
+
+        self._write_checkpoint()
+        weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
+        return Path(write(weights, Path(folder), adapter=adapter)["folder"])
+
+    def model(self, *, adapter: bool = False, checkpoint: Which = "auto", device: str = "cpu") -> Any:
+        """A copy of the swarm's current model: a transformers model, or a `peft.PeftModel` if `adapter` is set."""
+        from swarm.inference.current_model import load_current_model
+
+        self._write_checkpoint()
+        model, self._tokenizer = load_current_model(
+            self.home, run_id=self.run_id, which=checkpoint, as_peft=adapter, device=device, say=self._say
+        )
+        return model
+
+    def tokenizer(self) -> PreTrainedTokenizerBase:
+        """The run's tokenizer, with the chat template that the model was trained with."""
+        if self._tokenizer is None:
+            self.model()
+        assert self._tokenizer is not None
+        return self._tokenizer
+
+    def _write_checkpoint(self) -> None:
+        with contextlib.suppress(NotRunning):  # it wrote one when it ended
+            self._ask("checkpoint")
+
+    def _ask(self, command: str) -> dict[str, Any]:
+        deadline = time.monotonic() + _RESTART_S
+        while self.is_running:
+            with contextlib.suppress(NotRunning):  # for a moment, while its process is replaced for a pause
+                return ask_peer(self.home, command)
+            if time.monotonic() > deadline:
+                raise SwarmError(f"the peer in {self.home} does not answer", do="look at the log in that folder")
+            time.sleep(0.1)
+        raise NotRunning(f"the peer in {self.home} has ended", do="call swarm.start or swarm.join again to resume")
+
+    def _follow(self, *, until: Callable[[Event], bool] = lambda event: False, timeout: float | None = None) -> None:
+        """Show the events that have not been shown yet."""
+        with contextlib.closing(ProgressBar()) as bar:
+            for number, event in self._process.events(start=self._next_shown, timeout=timeout):
+                self._next_shown = number + 1
+                self._is_complete |= isinstance(event, Complete)
+                if self._shows_progress:
+                    bar(event)
+                if until(event):
+                    return
+
+    def _open_home(self) -> Home:
+        return Home.open(self.home, exclusive=False)
+
+    def _say(self, text: str) -> None:
+        if self._shows_progress:
+            print(text, file=sys.stderr)
+
+
+def _has_started(event: Event) -> bool:
+    """A paused peer counts, because only its handle can resume it."""
+    return isinstance(event, (Ready, Complete)) or (isinstance(event, Activity) and event.state == "paused")

@@ -1,0 +1,121 @@
+"""`swarm.start` and `swarm.join`: keyword arguments become the options of `swarm peer`, which checks and runs them."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import shlex
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from swarm.api.handle import PeerHandle
+from swarm.api.process import PeerProcess
+from swarm.api.rows import PathLike, Rows, store_rows
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError
+from swarm.host.pasted import plain_arguments
+from swarm.new_run.early_checks import check_early
+from swarm.session.peer_options import parse_peer_config
+from swarm.ui.trackers import check_trackers
+
+_LINE_OPTIONS = ("--initial-peers", "--ticket", "--run-id", "--name")
+"""A line comes from another person, so it must not choose files, folders or code on this machine."""
+_COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
+
+
+def start(
+    model: PathLike | None = None, data: PathLike | Rows | None = None, *, lora: bool = False, progress: bool = True,
+    **options: Any,
+) -> PeerHandle:
+    """Start a run, or resume it if the home folder has one with the same arguments.
+
+    Returns when the peer has begun to train. It trains in a process of its own until the run is complete,
+    `PeerHandle.finish` is called, or this program ends.
+
+    Args:
+        model: A folder with a transformers model, or its id on the Hugging Face hub.
+        data: A file, folder or pattern; or rows: a list of dicts or strings, a `datasets.Dataset` or a DataFrame.
+        lora: Train LoRA adapters instead of all weights.
+        progress: Show the steps of the start, warnings and a progress bar on stderr.
+        **options: Any option of `swarm peer`, such as `share_text=True`, `epochs=2`, `run="run.yaml"` or `home="a"`.
+
+    Raises:
+        SwarmError: The same error that the command would print.
+    """
+    return _launch([], {**options, "new_swarm": True, "model": model, "lora": lora}, data, progress)
+
+
+def join(line: str, data: PathLike | Rows | None = None, *, progress: bool = True, **options: Any) -> PeerHandle:
+    """Join a run. Returns when the peer has the model and has begun to train.
+
+    Args:
+        line: The command that the starter sent (`PeerHandle.line`), or the address of a peer.
+        data: This peer's own text, as in `start`. Not needed if the run shares its text.
+        progress: Show the steps of the start, warnings and a progress bar on stderr.
+        **options: Any option of `swarm peer`, such as `device="cpu"` or `home="b"`.
+
+    Raises:
+        SwarmError: The same error that the command would print.
+    """
+    return _launch(line_arguments(line), options, data, progress)
+
+
+def line_arguments(line: str) -> list[str]:
+    """The options in a join command, without the words that start the program. Raises ConfigError."""
+    do = "pass the whole line that the starter sent, or the address of a peer"
+    try:
+        words = plain_arguments(shlex.split(line))
+    except (ValueError, AttributeError) as error:
+        raise ConfigError("this is not a join line", why=str(error), do=do) from None
+    if words and words[0].startswith(("/ip4/", "/ip6/", "/dns")):
+        words.insert(0, "--initial-peers")
+    if "--initial-peers" not in words:
+        raise ConfigError("this is not a join line", why="it has no --initial-peers", do=do)
+    words = words[next(index for index, word in enumerate(words) if word.startswith("--")) :]
+    for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
+        if flag not in _LINE_OPTIONS:
+            raise ConfigError(
+                f"the line has the option {flag}", why="a line may only say which run to join",
+                do=f"remove it from the line, and pass {flag.lstrip('-').replace('-', '_')}=... if you want it",
+            )
+    return words
+
+
+def keyword_arguments(options: Mapping[str, Any]) -> list[str]:
+    """Keyword arguments as command-line options. None and False leave the default."""
+    words = []
+    for key, value in options.items():
+        flag = f"--{key.replace('_', '-')}"
+        if key in _COMMAND_ONLY:
+            raise ConfigError(f"{key} is not an option of the Python API", do=f"use the command: swarm peer {flag}")
+        if value is True:
+            words.append(flag)
+        elif value is not None and value is not False:
+            words += [f"{flag}={item}" for item in (value if isinstance(value, (list, tuple)) else [value])]
+    return words
+
+
+def _launch(words: list[str], options: dict[str, Any], data: PathLike | Rows | None, progress: bool) -> PeerHandle:
+    config = _peer_config(words, options, data)
+    if (warning := check_early(config)) and progress:
+        print(warning, file=sys.stderr)
+    check_trackers(config.report_to)
+    return PeerHandle(PeerProcess(config), progress=progress)
+
+
+def _peer_config(words: list[str], options: dict[str, Any], data: PathLike | Rows | None) -> PeerConfig:
+    def parse(path: PathLike | None) -> PeerConfig:
+        return parse_peer_config([*words, *keyword_arguments({**options, "data": path}), "--ui=json"], os.environ)
+
+    if data is None or isinstance(data, (str, os.PathLike)):
+        config = parse(data)
+    else:  # the options first: a mistake in them should not wait for a large data set
+        config = parse("rows")
+        config = dataclasses.replace(config, data=str(store_rows(data, config.home)))
+    if config.device == "all":
+        raise ConfigError(
+            'device="all" is not an option of the Python API', why="a handle controls one peer",
+            do='start one peer for each GPU, with device="cuda:N" and a home of its own',
+        )
+    return config

@@ -1,0 +1,136 @@
+"""A peer as a child process, and the events that it prints.
+
+A peer takes over signals and torch's thread settings, and replaces its process to free memory for a pause. None of that
+may happen to a user's script or notebook, so the API runs the same program as `swarm peer --ui json`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import collections
+import dataclasses
+import json
+import math
+import os
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import swarm
+from swarm import errors, events
+from swarm.config import PeerConfig
+from swarm.events import Event, Failed, Ready
+from swarm.session.peer_options import peer_command, without_settings
+from swarm.session.restart import PARENT_VARIABLE, describe_exit
+
+KEPT_EVENTS = 10_000
+KEPT_STDERR_LINES = 20
+FINISH_TIMEOUT_S = 300.0
+_EVENT_TYPES = {cls.kind: cls for cls in vars(events).values() if isinstance(cls, type) and issubclass(cls, Event)}
+
+
+class PeerProcess:
+    """Thread-safe. The peer finishes cleanly when this program ends, even if it is killed."""
+
+    def __init__(self, config: PeerConfig) -> None:
+        self.home = Path(config.home).expanduser().absolute()
+        self.ready: Ready | None = None
+        """The newest `Ready` event"""
+        self._events: collections.deque[Event] = collections.deque(maxlen=KEPT_EVENTS)
+        self._num_events, self._has_ended, self._changed = 0, False, threading.Condition()
+        self._failed: Failed | None = None
+        self._is_asked_to_finish = False
+        self._stderr: collections.deque[str] = collections.deque(maxlen=KEPT_STDERR_LINES)
+        # a session of its own keeps Ctrl+C and Jupyter's interrupt from reaching the peer
+        self._process = subprocess.Popen(
+            peer_command(config), env=_environment(), start_new_session=True, stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE, encoding="utf-8", errors="replace",
+        )
+        threading.Thread(target=self._read, name="swarm-events", daemon=True).start()
+        atexit.register(self.finish)
+
+    @property
+    def is_running(self) -> bool:
+        return not self._has_ended
+
+    def events(self, *, start: int = 0, timeout: float | None = None) -> Iterator[tuple[int, Event]]:
+        """Numbered events from `start` on, until the peer has ended or `timeout` seconds have passed."""
+        deadline = None if timeout is None else time.monotonic() + timeout
+        while True:
+            left_s = None if deadline is None else max(0.0, deadline - time.monotonic())
+            with self._changed:
+                if start == self._num_events and not self._has_ended:
+                    self._changed.wait(left_s)
+                oldest, has_ended = self._num_events - len(self._events), self._has_ended
+                numbers = range(max(start, oldest), self._num_events)
+                new = [(number, self._events[number - oldest]) for number in numbers]
+                start = self._num_events
+            yield from new
+            if has_ended or left_s == 0.0:
+                return
+
+    def finish(self) -> None:
+        """Ask the peer to leave, and wait until it has. A second call, such as after Ctrl+C, ends it at once."""
+        self._is_asked_to_finish = True
+        self._process.terminate()
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._has_ended, FINISH_TIMEOUT_S):
+                self._process.kill()
+
+    def raise_if_failed(self) -> None:
+        """Raise the error with which the peer has ended, if any."""
+        code = self._process.returncode
+        if not self._has_ended or code == 0:
+            return
+        if (failed := self._failed) is not None:
+            raise getattr(errors, failed.type, errors.SwarmError)(failed.what, why=failed.why, do=failed.do)
+        if not (self._is_asked_to_finish and self.ready is None):  # it had not yet set up its signal handlers
+            raise errors.SwarmError(
+                f"the peer has ended ({describe_exit(code)})", why="".join(self._stderr).strip(),
+                do=f"its log is in {self.home}; the same call resumes the run",
+            )
+
+    def _read(self) -> None:
+        assert self._process.stdout is not None and self._process.stderr is not None
+        stderr_reader = threading.Thread(target=self._stderr.extend, args=(self._process.stderr,), daemon=True)
+        stderr_reader.start()
+        with self._process:
+            for line in self._process.stdout:
+                if (event := _parse_event(line)) is not None:
+                    self._add(event)
+            stderr_reader.join()
+        atexit.unregister(self.finish)
+        with self._changed:
+            self._has_ended = True
+            self._changed.notify_all()
+
+    def _add(self, event: Event) -> None:
+        with self._changed:
+            if isinstance(event, Ready):
+                self.ready = event
+            elif isinstance(event, Failed):
+                self._failed = event
+            self._events.append(event)
+            self._num_events += 1
+            self._changed.notify_all()
+
+
+def _parse_event(line: str) -> Event | None:
+    """None for other output, such as a `print` in a reward function."""
+    try:
+        values = json.loads(line)
+        event_type = _EVENT_TYPES[values.pop("event")]
+        floats = {field.name for field in dataclasses.fields(event_type) if field.type == "float"}
+        return event_type(**values | {key: math.nan for key in floats if values[key] is None})  # JSON has no NaN
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+
+
+def _environment() -> dict[str, str]:
+    environment = without_settings(os.environ) | {PARENT_VARIABLE: str(os.getpid())}
+    root = Path(swarm.__file__).resolve().parent.parent
+    if root.name not in ("site-packages", "dist-packages"):  # a checkout may be on this program's sys.path only
+        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(root), environment.get("PYTHONPATH")]))
+    return environment

@@ -1,0 +1,46 @@
+"""The files in examples/ run as they are written, from an installed copy of swarm and in an empty folder."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+ANSWER = "After 512 comes 513."
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
+
+
+def pip(*arguments):
+    subprocess.run([sys.executable, "-m", "pip", *map(str, arguments), "--quiet", "--no-deps"], check=True)
+
+
+def run_installed(package, tmp_path, *arguments):
+    """Install `package`, and run Python with it in an empty folder. Returns stdout."""
+    site, folder = tmp_path / "site-packages", tmp_path / "empty"
+    pip("install", "--target", site, package)
+    folder.mkdir()
+    options = {"cwd": folder, "env": os.environ | {"PYTHONPATH": str(site)}, "text": True}
+    found = subprocess.check_output([sys.executable, "-c", "import swarm; print(swarm.__file__)"], **options)
+    assert Path(found.strip()).is_relative_to(site) and (site / "swarm" / "py.typed").is_file()
+    output = subprocess.check_output([sys.executable, *map(str, arguments)], **options)
+    [journal] = folder.glob("me/runs/*/events.jsonl")
+    assert any(json.loads(line).get("contributors") == 2 for line in journal.read_text().splitlines())
+    return output
+
+
+def test_the_script_runs_from_a_wheel(tmp_path):
+    pip("wheel", "--wheel-dir", tmp_path, f"git+file://{ROOT}")
+    [wheel] = tmp_path.glob("*.whl")
+    assert ANSWER in run_installed(wheel, tmp_path, ROOT / "examples" / "finetune.py")
+
+
+def test_the_notebook_runs_from_an_installation_with_git(tmp_path):
+    program = (
+        "import sys, nbclient, nbformat; notebook = nbformat.read(sys.argv[1], 4); nbclient.execute(notebook); "
+        "print([cell.get('outputs') for cell in notebook.cells])"
+    )
+    output = run_installed(f"git+file://{ROOT}", tmp_path, "-c", program, ROOT / "examples" / "finetune.ipynb")
+    assert ANSWER in output and (tmp_path / "empty" / "my-model" / "config.json").is_file()
