@@ -26,6 +26,7 @@ from swarm.session import every_gpu, peer_options, restart
 from swarm.session.peer_options import make_parser
 from swarm.session.peer_session import ECHO_S, POLL_S, PeerSession
 from swarm.session.peer_signals import STOPS, CalledOff, Stop
+from swarm.session.rendezvous_session import is_rendezvous_without_run, serve_as_rendezvous
 from swarm.ui.journal import json_line
 from swarm.ui.trackers import check_trackers
 
@@ -105,6 +106,8 @@ def run(config: PeerConfig, on_ready: Callable[[], object] = lambda: None) -> in
     """Run a peer until it is done or told to stop; returns the exit code. `on_ready` is called once it takes part in
     the swarm. The code is `restart.PAUSED` if it has left for a pause, whose end the next call waits for. Raises
     SwarmError."""
+    if is_rendezvous_without_run(config):
+        return serve_as_rendezvous(config, on_ready)
     with PeerSession(config) as session:
         return session.take_part(on_ready)
 

@@ -136,7 +136,7 @@ class PeerSession:
         while True:
             if reason := self._steering.pause_reason():
                 activity = Activity("paused", reason)
-            elif lacks_network(self._config.initial_peers):
+            elif lacks_network(self._config.initial_peers or self._config.rendezvous):
                 activity = Activity("waiting", "for a network: this machine is connected to none")
             else:
                 break
@@ -148,7 +148,7 @@ class PeerSession:
 
     def _join(self, stack: contextlib.ExitStack) -> Participant:
         config, bus = self._steering.config, self._bus
-        with warn_if_unreachable(config.initial_peers, bus.emit, timeout_s=config.join_timeout_s):
+        with warn_if_unreachable(config.initial_peers or config.rendezvous, bus.emit, timeout_s=config.join_timeout_s):
             load_libraries()
             from swarm.participant.participant import Participant
 
@@ -213,7 +213,7 @@ class PeerSession:
         assert peer.averager is not None
         tokens, is_whole = peer.swarm_tokens(), len(peer.averager.held()) == peer.run.fragments
         reason = peer.leave_reason() or TOLD_TO_STOP
-        maddrs = [] if is_whole else peer.network.maddrs[:1]
+        maddrs = [] if is_whole else [*peer.network.maddrs[:1], *peer.network.rendezvous.own_maddrs(located=True)]
         self._bus.emit(ending_of(peer.run, self._home, tokens=tokens, swarm=maddrs, stays=self._config.stay))
         if self._page is not None:
             self._page.wait_for_browsers()
