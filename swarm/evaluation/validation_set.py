@@ -65,7 +65,7 @@ class ValidationSet:
         else:
             batches = self._windows(run, sequences, files=files, cache=cache)
         self._rows = [
-            ValidationRow(_without_padding(row), [] if sources[name].format == "text" else list(_answers(row)))
+            ValidationRow(without_padding(row), [] if sources[name].format == "text" else list(_answers(row)))
             for name, batch in batches.items() for row in batch.split(1) if row.num_targets
         ]
         if not self._rows:
@@ -113,6 +113,9 @@ class ValidationSet:
                 break
         return found
 
+    def close(self) -> None:
+        """It holds nothing that needs closing."""
+
     def _sample(self, model: LocalModel, row: ValidationRow, between: Callable[[], None]) -> dict[str, str]:
         """What the model writes after the row's first question, or after its first words."""
         prompt = row.batch.tokens[0, :row.answers[0].start if row.answers else PROMPT_TOKENS].tolist()
@@ -137,7 +140,7 @@ def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: d
     return logits
 
 
-def _without_padding(row: Batch) -> Batch:
+def without_padding(row: Batch) -> Batch:
     if row.segments is None:
         return row
     *texts, (prefix, length) = row.segments[0]

@@ -21,7 +21,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
-from swarm.evaluation.validation_set import ValidationSet
+from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.memory import FP32_BYTES, MemoryPlan
 from swarm.model.fragments import fragments_of
@@ -84,6 +84,7 @@ class Validator:
         self._began = self._written_at = time.monotonic()
         self._busy_s = self._sampling_s = 0.0
         self._is_overfitting = False
+        self._held_out: HeldOutSet | None = None
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
         plan = participant.plan
         if participant.config.no_validation or plan is None or plan.fragment_span != (0, participant.run.fragments):
@@ -119,6 +120,7 @@ class Validator:
     def close(self) -> None:
         self._is_closed = True
         self._wake.set()
+        self._close_held_out()  # the thread may be waiting for a reward function
         if self._thread.is_alive():
             self._thread.join(ABANDON_S)
 
@@ -173,10 +175,17 @@ class Validator:
                 self._say_not_measured(reason)
         finally:
             self._waiting.clear()
+            self._close_held_out()
+
+    def _close_held_out(self) -> None:
+        if self._held_out is not None:
+            self._held_out.close()
 
     def _measure_forever(self) -> None:
         peer, entry = self._peer, self._peer.entry
-        held_out = ValidationSet(peer.run, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache")
+        held_out = self._held_out = validation_set_of(
+            peer.run, peer.reward, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache"
+        )
         self._measure_best_again(held_out)
         measured, pause_s, is_last = list[str](), SHORTEST_PAUSE_S, False
         while not is_last:
@@ -206,7 +215,7 @@ class Validator:
                 return self._snapshot(), finished_at is None, finished_at is not None
             self._wake.wait(deadline - now)
 
-    def _measure(self, held_out: ValidationSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
+    def _measure(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
         model = self._model(snapshot.states)
         result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._check_open)
         began = time.monotonic()
@@ -214,7 +223,7 @@ class Validator:
         self._sampling_s += time.monotonic() - began if with_samples else 0.0
         return dataclasses.replace(result, samples=samples, weights_time=snapshot.time)
 
-    def _measure_best_again(self, held_out: ValidationSet) -> None:
+    def _measure_best_again(self, held_out: HeldOutSet) -> None:
         """Results on different texts cannot be compared. So if the text has changed, the record begins anew with the
         best checkpoint, which stays until a later one does better on the new text."""
         folder, record = self._peer.entry.folder, read_validations(self._peer.entry.folder)
@@ -303,15 +312,15 @@ def is_overfitting(record: ValidationRecord) -> bool:
 
 def overfitting_warning(record: ValidationRecord) -> Warning:
     first, best, newest = record.first, record.best, record.newest
+    name, (start, peak, now) = newest.score[0], (f"{one.score[1]:.3f}" for one in (first, best, newest))
     if not first.swarm_tokens and is_clearly_better(first, best):
         return Warning(
-            f"the model is getting worse on held-out text (loss {first.loss:.3f} at the start, now {newest.loss:.3f})."
+            f"the model is getting worse on held-out text ({name} {start} at the start, now {now})."
             " The learning rate is probably too high, or the text too small",
             OVERFITTING,
         )
     return Warning(
-        f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens (loss"
-        f" {best.loss:.3f}, now {newest.loss:.3f}). That checkpoint is kept, so you can stop here and export it with"
-        " --best",
+        f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens ({name}"
+        f" {peak}, now {now}). That checkpoint is kept, so you can stop here and export it with --best",
         OVERFITTING,
     )

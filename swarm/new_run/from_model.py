@@ -105,7 +105,7 @@ def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
         text, options_of(config, text).model, lora=config.lora, chat=config.chat,
         expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
         epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
-        memory_bytes=config.max_memory,
+        memory_bytes=config.max_memory, reward=config.reward,
     )
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text), size

@@ -3,14 +3,19 @@ nothing is written outside the Hugging Face hub's own cache."""
 
 from __future__ import annotations
 
+import contextlib
 import tempfile
 import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import torch
+
 from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.data.sources.found_format import with_found_formats
 from swarm.data.sources.left_out import MAX_SHOWN
 from swarm.data.sources.shards import find_shards
@@ -26,10 +31,14 @@ from swarm.host.memory import MemoryPlan
 from swarm.host.presets import run_file
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
+from swarm.new_run.post_training import format_groups, format_pairs
 from swarm.new_run.start_notes import describe_access
+from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
 from swarm.train.holding.model_details import previewed_run
+from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.planner import HoldingPlan, plan_holding
+from swarm.train.optim.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable
 
 NUM_SAMPLES, MAX_FILES_NAMED = 3, 20
@@ -54,7 +63,9 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     adapters = "" if run.model.lora is None else "adapters of "
     yield from _item("run", f"{run.name}: trains {adapters}{run.model.source or 'a model from random weights'}")
     yield from _item("access", describe_access(run))
-    yield from _text(run, files)
+    if objective := describe_objective(run):
+        yield from _item("learns", objective)
+    yield from _text(run, files, config)
     events: list[Check | Warning] = []
     run = previewed_run(run, config, None if config.model else run_file(config.run), files=files, emit=events.append)
     for event in events:
@@ -62,8 +73,8 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
     yield from _needs(run, config)
 
 
-def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
-    tokenizer = load_tokenizer(run)
+def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Iterator[str]:
+    tokenizer, reward = load_tokenizer(run), find_reward(run, config.reward)
     size, total = measure_text(run, tokenizer, files), run.train.total_tokens
     if summary := files.summary():
         yield from _item("files", summary + ("; sent to everyone who joins" if run.share_text else ""))
@@ -83,6 +94,13 @@ def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
             batch = stream.next_batch(NUM_SAMPLES)
         finally:
             stream.close()
+    if reward is not None:
+        groups = _sample(run, config, RolloutSampler(run, tokenizer, reward, warn=warnings.append), batch)
+        warnings += [] if any(map(has_signal, groups)) else [f"in these samples {NO_SIGNAL_WARNING}"]
+        samples = format_groups(groups, tokenizer, width=PREVIEW_WIDTH)
+    else:
+        show = format_pairs if run.all_phases()[0].objective == "dpo" else format_samples
+        samples = show(batch, tokenizer, width=PREVIEW_WIDTH)
     for warning in dict.fromkeys(warnings):
         if not any(other.endswith(f": {warning}") for other in warnings):  # the stream repeats it with its source
             yield from _item("warning", printable(warning, max_chars=2000))
@@ -90,7 +108,19 @@ def _text(run: RunConfig, files: LocalFiles) -> Iterator[str]:
         names = ", ".join(map(printable, unreadable[:MAX_FILES_NAMED]))
         yield from _item("left out", names + (", ..." if len(unreadable) > MAX_FILES_NAMED else ""))
     yield ""
-    yield from format_samples(batch, tokenizer, width=PREVIEW_WIDTH)
+    yield from samples
+
+
+def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: Batch) -> list[list[Rollout]]:
+    """Answers of the untrained model. Raises SwarmError, before any download, if it does not fit into memory."""
+    device, _ = choose_device(config.device, config.threads)
+    plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
+    with contextlib.closing(sampler):
+        model = build_held_model(run, weights_from=config.base).model
+        torch.nn.Module.to(model, device)
+        plan.planner.memory_mode.prepare_model(model)
+        prompts, generator = sampler.read_prompts(batch.records or ()), torch.Generator(device).manual_seed(run.seed)
+        return sampler.sample(model, prompts, generator=generator, at_once=run.train.batch_sequences)
 
 
 def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) -> list[str]:
@@ -106,7 +136,7 @@ def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     device, reason = choose_device(config.device, config.threads)
     yield from _item("device", f"{device}: {reason}")
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
-    costs = costs_of(run)
+    costs = costs_of(replace(run, phases=[]))
     yield from _memory(run, plan)
     speed = forecast_stage(costs, plan, measure_hardware(device)).compute_tokens_per_s
     alone = "alone" if plan.fragment_span == (0, run.fragments) else "with others that hold the rest of the model"

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.reader import dataclass_from_dict
+from swarm.data.rewards.reward import RewardSource
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
@@ -48,6 +49,8 @@ class RunOptions:
     text_field: str | None = None
     prompt_field: str | None = None
     expected_upload: int | None = None
+    reward: str | None = None
+    """with the digest of its file, so that a changed file starts a new run"""
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""
@@ -81,6 +84,9 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(RunOptions)}
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
+    if config.reward is not None:
+        reward = RewardSource.read(config.reward)
+        values["reward"] = f"{reward.name} {reward.digest}".strip()
     return dataclasses.replace(RunOptions(**values), model=_normalised(model), data=_normalised(text.pattern))
 
 
@@ -153,6 +159,7 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
         and all(source.all_files == options.all_files for source in sources.values())
         and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
+        and options.reward is None
         and all(options.text_field in (None, source.text_field) for source in sources.values())
         and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())
     )

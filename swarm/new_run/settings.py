@@ -23,13 +23,22 @@ from swarm.config import (
     TrainConfig,
 )
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.found_format import with_found_formats
+from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.needs import costs_of
 from swarm.model.architecture import architecture, max_positions
+from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText
+from swarm.new_run.post_training import (
+    PAIRS_PER_STEP,
+    PROMPTS_PER_STEP,
+    RATE_FACTORS,
+    choose_passes,
+    with_objective,
+    with_prompt_rows,
+)
 
 DEFAULT_EPOCHS = 3.0
 """as in TRL; a model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
@@ -81,28 +90,36 @@ USUAL_SWARM = ExpectedSwarm(4, 1_250_000)
 def choose_settings(
     text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM,
     learning_rate: float | None = None, epochs: float | None = None, text_field: str | None = None,
-    prompt_field: str | None = None, memory_bytes: int | None = None,
+    prompt_field: str | None = None, memory_bytes: int | None = None, reward: str | None = None,
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
-    default all of its GPU, or else of its main memory. Raises ConfigError for a model or text that cannot be used."""
+    default all of its GPU, or else of its main memory. `reward`: the value of --reward. Raises SwarmError for a model,
+    text or reward that cannot be used."""
+    source = None if reward is None else RewardSource.read(reward)
+    may_use_pairs = lora and not chat and text_field is None
     chat, field = chat or prompt_field is not None, text_field or DataConfig.text_field
     data = DataConfig(
         files=[text.pattern], text_field=field, held_out_percent=HELD_OUT_PERCENT, all_files=text.all_files
     )
     chats = SourceConfig(format="chat", prompt_field=prompt_field, **asdict(data))
-    run = with_found_formats(RunConfig(
-        name=text.name, model=ModelConfig(source=model), tokenizer=model, format=3,
+    run = with_objective(RunConfig(
+        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model, format=3,
         data=None if chat else data, sources={"chats": chats} if chat else {},
-    ))
-    if any(source.format not in ("text", "chat") for source in run.sources.values()):
+    ), reward=source, may_use_pairs=may_use_pairs)
+    if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     config = architecture(run)
     text_config = config.get_text_config()
-    size = measure_text(run, load_tokenizer(run, rows=text_config.vocab_size), LocalFiles())
-    parameters = sum(parameter.numel() for parameter in build_skeleton(run).parameters())
+    tokenizer = load_tokenizer(run, rows=text_config.vocab_size)
+    skeleton = build_skeleton(replace(run, model=ModelConfig(source=model), phases=[]))
+    prepare_for_loss(skeleton, loss_of(run))
+    parameters = sum(parameter.numel() for parameter in skeleton.parameters())
     most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
-    train = choose_steps(size.tokens, most=most, longest_chat=size.longest if run.sources else 0, epochs=epochs)
+    run = run if source is None else with_prompt_rows(run, tokenizer, source, most=most)
+    size, objective = measure_text(run, tokenizer, LocalFiles()), run.all_phases()[0].objective
+    train = _steps_for(run, size, most=most, epochs=epochs)
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
+    rate = float(f"{rate * RATE_FACTORS.get(objective, 1):.2g}")
     base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())
     adapters = LoraConfig(base=base) if lora else None
     run = replace(
@@ -134,6 +151,16 @@ def choose_fragments(layers: int, parameters: int) -> int:
     return min(layers, max(FEWEST_FRAGMENTS, math.ceil(parameters / FRAGMENT_PARAMETERS)))
 
 
+def _steps_for(run: RunConfig, size: TextSize, *, most: int, epochs: float | None) -> TrainConfig:
+    objective = run.all_phases()[0].objective
+    if objective == "grpo":  # the length of its rows is chosen already
+        length, epochs = run.train.sequence_length, epochs or choose_passes(size.documents / PROMPTS_PER_STEP)
+        return _train_config(length, PROMPTS_PER_STEP, rounded(max(epochs * size.tokens, PROMPTS_PER_STEP * length)))
+    if objective == "dpo":
+        epochs = epochs or choose_passes(size.documents / PAIRS_PER_STEP)
+    return choose_steps(size.tokens, most=most, longest_chat=size.longest if run.sources else 0, epochs=epochs)
+
+
 def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float | None = None) -> TrainConfig:
     """Rows, steps and the length of a run on a text of `tokens`. `most`: the longest row that the model allows."""
     total, length = (epochs or DEFAULT_EPOCHS) * tokens, most
@@ -142,10 +169,14 @@ def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float
     ):
         length //= 2
     total = rounded(max(total, (1 if epochs else FEWEST_STEPS) * length))
+    return _train_config(length, max(1, min(total // USUAL_STEPS, LARGEST_STEP_TOKENS) // length), total)
+
+
+def _train_config(length: int, sequences: int, total: int) -> TrainConfig:
     return TrainConfig(
-        sequence_length=length, batch_sequences=max(1, min(total // USUAL_STEPS, LARGEST_STEP_TOKENS) // length),
-        total_tokens=total, warmup_tokens=rounded(total * WARMUP_SHARE), final_learning_rate=0.0, betas=PEER_BETAS,
-        weight_decay=0.0, ramp_steps=INNER_RAMP_STEPS,
+        sequence_length=length, batch_sequences=sequences, total_tokens=total,
+        warmup_tokens=rounded(total * WARMUP_SHARE), final_learning_rate=0.0, betas=PEER_BETAS, weight_decay=0.0,
+        ramp_steps=INNER_RAMP_STEPS,
     )
 
 
@@ -162,7 +193,7 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
             fine_embeddings=run.model.lora is not None,
         )
         # a peer sends its contribution, and about as much again in results
-        upload_s = 2 * sum(costs_of(replace(run, averaging=averaging)).round_bytes) / upload_bytes_per_s
+        upload_s = 2 * sum(costs_of(replace(run, averaging=averaging, phases=[])).round_bytes) / upload_bytes_per_s
         if upload_s <= LONGEST_UPLOAD_S:
             break
     return replace(averaging, max_round_s=float(min(3600, 60 * math.ceil(upload_s / UPLOAD_SHARE / 60))))

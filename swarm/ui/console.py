@@ -20,7 +20,7 @@ from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
 from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.journal import json_line
-from swarm.ui.status import UiState, activity_line, apply_event, round_line, status_line, validation_line
+from swarm.ui.status import UiState, activity_line, apply_event, round_line, sample_lines, status_line, validation_line
 from swarm.units import printable
 
 KINDS = ("auto", "plain", "live", "json")
@@ -155,6 +155,8 @@ class PlainView:
             self._write(activity_line(event))
         elif isinstance(event, Validation):
             self._write(f"held out, after {event.swarm_tokens:,} tokens: {validation_line(event)}")
+            for line in sample_lines(event):
+                self._write(line)
         elif isinstance(event, Complete):
             self._write_status()
             self._write(f"\n{ending_block(event)}")

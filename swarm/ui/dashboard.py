@@ -38,6 +38,9 @@ METRICS = {
     "download_bytes_sent": ("download_sent_bytes_total", "Bytes of those that others downloaded to join or catch up"),
     "bytes_received": ("received_bytes_total", "Bytes received from other peers"),
     "memory_bytes": ("memory_bytes", "Main memory of this peer"),
+    "reward": ("reward", "Mean reward of this peer's recent samples"),
+    "answer_tokens": ("answer_tokens", "Mean length of this peer's recent samples"),
+    "no_signal": ("no_signal_ratio", "Share of recent groups whose rewards were all equal"),
 }
 """field of `Progress` -> name and meaning"""
 
@@ -112,11 +115,12 @@ class Dashboard:
         if status.progress is not None:
             values += [(name, text, getattr(status.progress, key)) for key, (name, text) in METRICS.items()]
         values += [("held_out_loss", "Loss on held-out text", result.loss) for result in status.validations[-1:]]
+        values += [("held_out_reward", "Reward on held-out prompts", one.reward) for one in status.validations[-1:]]
         if status.counted_share is not None:
             values.append(("counted_ratio", "Share of this peer's recent work that counted", status.counted_share))
         return "".join(
             f"# HELP swarm_{name} {text}\n# TYPE swarm_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
-            f"swarm_{name} {value}\n" for name, text, value in values
+            f"swarm_{name} {value}\n" for name, text, value in values if value is not None
         )
 
 

@@ -18,9 +18,18 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from swarm.events import Check, Complete, Event, Progress, Ready, Round, Warning
+from swarm.events import Check, Complete, Event, Progress, Ready, Round, Validation, Warning
 from swarm.ui.blocks import ending_block, join_block
-from swarm.ui.status import LOSS_EXPLAINED, UiState, apply_event, detail_lines, fold_fields, headline, round_line
+from swarm.ui.status import (
+    UiState,
+    apply_event,
+    detail_lines,
+    fold_fields,
+    headline,
+    loss_explained,
+    round_line,
+    sample_lines,
+)
 from swarm.units import printable
 
 REFRESH_S = 0.25
@@ -58,7 +67,9 @@ class LiveView:
             # the terminal wraps it, so that a command in it can be copied
             self._console.print(Text(f"{time.strftime('%H:%M')} {printable(event.text)}", "yellow"), soft_wrap=True)
         elif isinstance(event, Progress) and before.progress is None:
-            self._console.print(Text(LOSS_EXPLAINED, "dim"))
+            self._console.print(Text(loss_explained(event), "dim"))
+        elif isinstance(event, Validation) and (lines := sample_lines(event)):
+            self._console.print(Text("\n".join([f"held-out answers after {event.swarm_tokens:,} tokens:", *lines])))
         elif isinstance(event, Round) and self._verbose:
             self._console.print(Text(round_line(event), "dim"))
         if time.monotonic() - self._drawn_at >= REFRESH_S or self._status.activity != before.activity:

@@ -20,6 +20,7 @@ COUNTED_ROUNDS = 20
 WARNING_SHOWN_S = 600.0
 """for a warning without a topic, which tells of something that has happened"""
 LOSS_EXPLAINED = "The loss says how badly the model guesses the next token. Lower is better."
+REWARD_EXPLAINED = "The reward should rise. No signal: prompts whose answers all got the same one."
 
 
 @dataclass(frozen=True)
@@ -103,8 +104,35 @@ def outlook_fields(status: UiState) -> list[str]:
 
 
 def validation_line(result: Validation) -> str:
-    right = f", {result.right} of {result.questions} answers right" if result.questions else ""
-    return f"loss {result.loss:.3f}{right}"
+    name, value = result.score
+    return f"{name} {value:.3f}" + (f", {right_line(result)}" if result.questions else "")
+
+
+def right_line(result: Validation) -> str:
+    counted = "pairs ranked" if result.ranks_pairs else "answers"
+    return f"{result.right} of {result.questions} {counted} right" if result.questions else ""
+
+
+def sample_lines(result: Validation) -> list[str]:
+    """One line for each sample answer that has a reward."""
+    def short(text: str, chars: int) -> str:
+        return printable(" ".join(text.split()), max_chars=chars)
+
+    return [
+        f"  reward {printable(one['reward'])}  {short(one['prompt'], 30)} -> {short(one['text'], 24)}"
+        for one in result.samples if "reward" in one
+    ]
+
+
+def reward_fields(now: Progress) -> list[str]:
+    if now.answer_tokens is None or now.no_signal is None:
+        return []
+    reward = "none" if now.reward is None else f"{now.reward:.3f}"
+    return [f"reward {reward}", f"answer length {now.answer_tokens:.1f}", f"no signal {100 * now.no_signal:.0f} %"]
+
+
+def loss_explained(now: Progress) -> str:
+    return REWARD_EXPLAINED if reward_fields(now) else LOSS_EXPLAINED
 
 
 def age_of(result: Validation, wall_time: float | None = None) -> str:
@@ -138,6 +166,7 @@ def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
     """The figures of a panel, as fields with two spaces between them. `wall_time`: as in `age_of`."""
     now, lines = status.progress, []
     if now is not None:
+        lines += filter(None, ["  ".join(reward_fields(now))])
         lines += [
             f"loss {now.loss:.3f}  {format_count(now.tokens_per_s)} tok/s  peers {now.peers}  round {status.version}",
             f"tokens {format_count(max(now.trained_tokens, now.swarm_tokens))}  "
@@ -167,7 +196,7 @@ def status_line(status: UiState, wall_time: float | None = None) -> str:
     now = status.progress
     if now is None:
         return ""
-    held_out = [f"held out {one.loss:.3f} {age_of(one, wall_time)}".rstrip() for one in status.validations[-1:]]
+    held_out = [f"held out {one.score[1]:.3f} {age_of(one, wall_time)}".rstrip() for one in status.validations[-1:]]
     return "  ".join(
         [
             f"round {status.version}",
@@ -179,6 +208,7 @@ def status_line(status: UiState, wall_time: float | None = None) -> str:
             f"down {format_bytes(now.bytes_received)}",
             *outlook_fields(status),
             *counted_fields(status),
+            *reward_fields(now),
             *held_out,
         ]
     )

@@ -102,13 +102,14 @@ def held_out_questions(
 
 
 def held_out_chats(
-    run: RunConfig, *, most: int = 200, files: LocalFiles | None = None
+    run: RunConfig, *, most: int = 200, files: LocalFiles | None = None, cache: Path | None = None
 ) -> dict[str, list[dict[str, Any]]]:
     """Source of chats -> the first `most` of its held-out ones, as in chat_rows.py. Errors are those above."""
-    found = {
-        name: [json.loads(sample.text) for sample in islice(_held(SampleSource(name, source, files=files)), most)]
+    sources = (
+        SampleSource(name, source, files=files, cache=cache if source.hub is not None else None)
         for name, source in run.named_sources().items() if source.format in CHAT_FORMATS
-    }
+    )
+    found = {one.name: [json.loads(sample.text) for sample in islice(_held(one), most)] for one in sources}
     return {name: chats for name, chats in found.items() if chats}
 
 

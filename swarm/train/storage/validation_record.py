@@ -38,27 +38,32 @@ class ValidationRecord:
         return self.best.swarm_tokens > 0 and is_clearly_better(self.best, self.newest)
 
 
-def is_better(earlier: Validation, later: Validation, *, loss_margin: float = 0.0) -> bool:
+def is_better(earlier: Validation, later: Validation, *, margin: float = 0.0) -> bool:
     """Whether the earlier of two results on the same text is the better one.
 
-    The loss decides, because a count of right answers is noisy. The count decides if it differs by more than two
-    standard errors. It also protects a later model that gives more right answers in a task that is mostly solved: a
-    classifier's loss rises with its confidence while its accuracy still improves."""
+    In a run with rewards, the reward decides. Otherwise the loss does, because a count of right answers is noisy. The
+    count decides if it differs by more than two standard errors. It also protects a later model that gives more right
+    answers in a task that is mostly solved: a classifier's loss rises with its confidence while its accuracy improves.
+    """
     if not math.isfinite(later.loss):
         return True
+    if earlier.reward is not None and later.reward is not None:
+        return earlier.reward > later.reward + margin
     lead, rate = earlier.right - later.right, (earlier.right + later.right) / max(1, 2 * later.questions)
     if abs(lead) > 2 * math.sqrt(2 * later.questions * max(0.0, rate * (1 - rate))):
         return lead > 0
     if lead < 0 and 2 * later.right >= later.questions:
         return False
-    return earlier.loss + loss_margin < later.loss
+    return earlier.loss + margin < later.loss
 
 
 def is_clearly_better(earlier: Validation, later: Validation) -> bool:
     """`is_better` by more than the noise of a small text. The margin is the standard error of a difference of two
-    losses that varies by one nat from token to token."""
+    losses that varies by one nat from token to token, or that of the later reward."""
+    if later.reward is not None:
+        return is_better(earlier, later, margin=later.reward_error)
     noise = 1 / math.sqrt(later.targets) if later.targets else 0.0
-    return is_better(earlier, later, loss_margin=max(noise, CLEAR_LOSS_SHARE * earlier.loss))
+    return is_better(earlier, later, margin=max(noise, CLEAR_LOSS_SHARE * earlier.loss))
 
 
 def extend_curve(curve: Sequence[Validation], result: Validation) -> tuple[Validation, ...]:

@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from transformers import LlamaConfig, LlamaForCausalLM
 
 from swarm.config import LoraConfig, ModelConfig, PhaseConfig, RunConfig, SourceConfig, TrainConfig
 from swarm.config.data import POST_TRAINING_FORMATS
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.train.holding.held_model import HeldModel, build_held_model
 
 END = 256
@@ -48,3 +50,14 @@ def gradients_of(held: HeldModel) -> dict[str, torch.Tensor]:
 def write_rows(file: Path, rows: Iterable[dict[str, Any]]) -> Path:
     file.write_text("".join(json.dumps(row) + "\n" for row in rows))
     return file
+
+
+def save_model(folder: Path) -> Path:
+    """A folder that `--model` takes."""
+    torch.manual_seed(3)
+    config = {**LLAMA, "hidden_size": 32, "num_hidden_layers": 2, "initializer_range": 0.02}
+    model = LlamaForCausalLM(LlamaConfig(**{**config, "max_position_embeddings": 64}))
+    model.lm_head.weight.data *= 10  # it stays frozen, and as it is drawn it cannot make any token likely
+    model.save_pretrained(folder)
+    byte_tokenizer().save_pretrained(folder)
+    return folder

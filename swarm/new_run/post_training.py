@@ -1,0 +1,104 @@
+"""Settings for a new run that learns from preferences (DPO) or rewards (GRPO), and the samples that `--check` shows."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import statistics
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
+from typing import Any
+
+import torch
+
+from swarm.config import PhaseConfig, RunConfig, TrainConfig
+from swarm.data.base.batch import Batch
+from swarm.data.examples.answer_rows import Continuation
+from swarm.data.examples.post_training import AnswerEncoder
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.rewards.reward import Completion, Reward, RewardSource
+from swarm.data.rewards.rollouts import Rollout
+from swarm.data.sources.found_format import holds_pairs, with_found_formats
+from swarm.data.sources.shards import find_shards
+from swarm.data.stream.readable_samples import format_answers
+from swarm.errors import ConfigError
+from swarm.model.compute.segment_attention import IGNORED, targets_of
+
+RATE_FACTORS = {"dpo": 0.1, "grpo": 0.25}
+"""on the learning rate of supervised training"""
+WANTED_STEPS, MOST_PASSES = 200, 3.0
+"""one pass over the data, or more until the run has this many steps"""
+PAIRS_PER_STEP, PROMPTS_PER_STEP, PROMPTS_MEASURED = 3, 4, 2_000
+ANSWER_ROOM, SHORTEST_PROMPT_ROW, ROW_MULTIPLE = 1.25, 128, 64
+COPYING_REWARDS = ("exact", "json")
+"""they reward nothing that is much longer than the given answer"""
+
+
+def with_objective(run: RunConfig, *, reward: RewardSource | None, may_use_pairs: bool) -> RunConfig:
+    """The run with the format of its files. It learns from `reward`, or from pairs if the files hold them."""
+    run = with_found_formats(run) if reward is None else run
+    (source,) = run.named_sources().values()
+    if reward is not None:
+        phase = PhaseConfig(objective="grpo", reward=reward.name, reward_digest=reward.digest, max_answer_tokens=1)
+        return replace(run, data=None, sources={"prompts": replace(source, format="prompts")}, phases=[phase])
+    if may_use_pairs and source.format == "chat" and holds_pairs(source):
+        return replace(run, sources={"pairs": replace(source, format="pairs")}, phases=[PhaseConfig(objective="dpo")])
+    return run
+
+
+def choose_passes(steps_per_pass: float) -> float:
+    return min(MOST_PASSES, max(1.0, WANTED_STEPS / max(1.0, steps_per_pass)))
+
+
+def with_prompt_rows(run: RunConfig, tokenizer: Any, reward: RewardSource, *, most: int) -> RunConfig:
+    """A GRPO run with the lengths of its answers and rows. A row has room for about one prompt with all its answers.
+
+    `most`: the longest row that the model allows. Raises SwarmError if the prompts or the reward cannot be used."""
+    (source,), (phase,), encoder = run.sources.values(), run.phases, AnswerEncoder(tokenizer)
+    samples = (sample for shard in find_shards(source, files=LocalFiles()) for sample in shard.samples() if sample.text)
+    records = [json.loads(sample.text) for sample in islice(samples, PROMPTS_MEASURED)]
+    records = [record for record in records if record["answer"] or reward.path is not None]
+    encoded: list[Continuation] = list(filter(None, map(encoder.prompt, records)))
+    if not encoded:
+        wanted = "a prompt" if reward.path is not None else "a prompt and an answer"
+        raise ConfigError(
+            f"no row has {wanted}", why=f"--reward {reward.name} needs them",
+            do="name their columns with --prompt-field and --text-field",
+        )
+    with contextlib.closing(Reward(reward)) as scorer:
+        scorer.start()
+        if reward.path is None:  # an answer that does not suit the reward would stop the run later
+            scorer.score([Completion(record, "", ()) for record in records])
+    prompts, answers = ([len(part) for part in parts] for parts in zip(*encoded, strict=True))
+    is_copied = phase.reward in COPYING_REWARDS
+    longest = min(most // 2, math.ceil(ANSWER_ROOM * max(answers)) if is_copied else PhaseConfig.max_answer_tokens)
+    group = statistics.fmean(prompts) + phase.group_size * (statistics.fmean(answers) if is_copied else longest / 4)
+    length = max(SHORTEST_PROMPT_ROW, ANSWER_ROOM * max(prompts) + longest, group)
+    train = TrainConfig(sequence_length=min(most, ROW_MULTIPLE * math.ceil(length / ROW_MULTIPLE)))
+    return replace(run, train=train, phases=[replace(phase, max_answer_tokens=longest)])
+
+
+def format_pairs(batch: Batch, tokenizer: Any, *, width: int) -> Iterator[str]:
+    """Lines with the first pair of each row."""
+    targets = targets_of(batch.tokens, batch.segments)
+    for row, (chosen, rejected, *_) in enumerate(batch.answer_lengths):
+        places = (targets[row] != IGNORED).nonzero()[:, 0]
+        spans = torch.arange(int(places[0])), places[:chosen], places[chosen : chosen + rejected]
+        prompt, *answers = (str(tokenizer.decode(batch.tokens[row, span].tolist())) for span in spans)
+        yield f"pair {row + 1}"
+        yield from format_answers(prompt, zip(("chosen", "rejected"), answers, strict=True), width=width)
+
+
+def format_groups(groups: list[list[Rollout]], tokenizer: Any, *, width: int) -> Iterator[str]:
+    """Lines with each prompt and its different answers, the best first."""
+    for number, group in enumerate(groups, 1):
+        prompt, texts = group[0].prompt, [rollout.text for rollout in group]
+        rewards = {rollout.text: rollout.reward for rollout in sorted(group, key=lambda one: -(one.reward or 0.0))}
+        answers = [("wanted", prompt.record["answer"])] if prompt.record["answer"] else []
+        for text, reward in rewards.items():
+            times = f"  ({texts.count(text)} times)" if texts.count(text) > 1 else ""
+            answers.append(("no reward" if reward is None else f"reward {reward:.2g}", text + times))
+        yield f"prompt {number}"
+        yield from format_answers(str(tokenizer.decode(list(prompt.ids))), answers, width=width)
