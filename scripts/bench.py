@@ -29,6 +29,7 @@
     scripts/bench.py recipe     GPT-JT's recipe in small, in a swarm of four, against causal only (about 20 minutes)
     scripts/bench.py finetune   right answers after a chat fine-tune, by three peers and by one process (half an hour)
     scripts/bench.py first-tune DATA   README's fine-tune with one and three real peers, beside PEFT (an hour)
+    scripts/bench.py post-training DATA grpo|dpo   held-out scores after rewards or preferences, beside TRL (hours)
     scripts/bench.py first-minutes   seconds from a fresh clone to an exported model, with a recording
 """
 
@@ -61,6 +62,7 @@ from benches import (
     pipeline,
     placement,
     poison,
+    post_training,
     recipe,
     shared_text,
     speed_up,
@@ -81,6 +83,7 @@ BENCHES = {
     bench.NAME: bench
     for bench in (
         count,
+        post_training,
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
         throughput,

@@ -27,6 +27,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.train.holding.held_model import HeldModel, load_states
+from swarm.train.optim.inner import InnerOptimizer
 
 ROUND_TRIPS = 2
 """a round has four one-way trips (averaging/round/protocol.py)"""
@@ -57,7 +58,11 @@ class _Member:
 
 
 class ClockedSwarm:
-    def __init__(self, start: HeldModel, rows: TextRows, plans: Sequence[PeerPlan], line: Line) -> None:
+    def __init__(
+        self, start: HeldModel, rows: TextRows, plans: Sequence[PeerPlan], line: Line, *,
+        make_inner: Callable[[HeldModel], InnerOptimizer] | None = None,
+    ) -> None:
+        self._make_inner = make_inner or partial(inner_optimizer, run=rows.run, compiled=False)
         self.now_s, self.trained_tokens, self.run = 0.0, 0, rows.run
         self.states: dict[int, GlobalState] = dict(start.states)
         self.members: dict[str, _Member] = {}
@@ -108,7 +113,7 @@ class ClockedSwarm:
             self._rows, reader=name, clock=lambda: self.now_s,
             others=lambda: {other: reports for other, reports in self._reports.items() if other != name},
         )
-        peer = Peer(name, held, inner_optimizer(held, self.run, compiled=False), ledgers, {})
+        peer = Peer(name, held, self._make_inner(held), ledgers, {})
         self.members[name] = _Member(plan, peer, stream)
         self._after(plan.step_s, partial(self._step, self.members[name]))
 
