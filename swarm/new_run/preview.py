@@ -35,8 +35,8 @@ from swarm.new_run.post_training import format_groups, format_pairs
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
-from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.planner import HoldingPlan, plan_holding
 from swarm.train.optim.grpo import NO_SIGNAL_WARNING
 from swarm.units import format_bytes, format_count, format_ratio, format_time_left, printable

@@ -32,6 +32,16 @@ GPTJ = {
     "model_type": "gptj", "n_layer": 3, "n_embd": 16, "n_head": 2, "vocab_size": 257, "initializer_range": 0.3,
     "rotary_dim": 4, "resid_pdrop": 0.5, "attn_pdrop": 0.5,
 }
+OTHER_KINDS = [
+    pytest.param({**LLAMA, "num_key_value_heads": 2, **config}, marks=pytest.mark.slow) for config in (
+        {"model_type": "lfm2", "layer_types": ["conv", "full_attention", "conv"], "block_auto_adjust_ff_dim": False},
+        {"model_type": "mistral", "sliding_window": 4},
+    )
+]
+
+
+def family(config):
+    return config["model_type"]
 
 
 def log_probs_alone(model, prompt, answer) -> torch.Tensor:
@@ -39,7 +49,7 @@ def log_probs_alone(model, prompt, answer) -> torch.Tensor:
     return logits.log_softmax(1)[range(len(answer)), list(answer)]
 
 
-@pytest.mark.parametrize("config", [LLAMA, GPTJ, {**LLAMA, "vocab_size": 1024}], ids=["llama", "gptj", "chunked"])
+@pytest.mark.parametrize("config", [LLAMA, GPTJ, {**LLAMA, "vocab_size": 1024}, *OTHER_KINDS], ids=family)
 def test_forked_answers_have_the_log_probabilities_and_gradients_of_separate_ones(config, monkeypatch):
     monkeypatch.setattr(chunked_loss, "CHUNK_TARGETS", 8)
     held = trained_model(run_of("dpo", model=config))
@@ -117,13 +127,14 @@ def test_a_stage_refuses_to_train_on_plain_text_and_still_measures_it(objective,
 
 
 def test_a_model_without_positions_is_refused():
-    run = run_of("dpo", model={"model_type": "mpt", "n_layers": 3, "d_model": 16, "n_heads": 2, "vocab_size": 257})
+    config = {"model_type": "mpt", "n_layers": 3, "d_model": 16, "n_heads": 2, "vocab_size": 257}
+    run = run_of("grpo", model=config, reward="exact", max_answer_tokens=4)
     held = trained_model(run)
     with pytest.raises(ConfigError, match="cannot learn from preferences"):
         InnerOptimizer(held.model, held.fragments, run)
 
 
-@pytest.mark.parametrize("config", [LLAMA, GPTJ], ids=["llama", "gptj"])
+@pytest.mark.parametrize("config", [LLAMA, GPTJ, *OTHER_KINDS], ids=family)
 @pytest.mark.parametrize("prompts", [PROMPTS, PROMPTS[:3], PROMPTS[:1]], ids=["different", "shared", "one"])
 def test_cached_sampling_has_the_probabilities_of_the_plain_model(config, prompts):
     model = trained_model(run_of("dpo", model=config)).model.eval()

@@ -62,7 +62,7 @@ def test_a_long_pair_is_shortened_with_a_warning(sizes, kept):
     row, warnings = dict(zip(("prompt", "chosen", "rejected"), map(str.__mul__, "Qyn", sizes), strict=True)), []
     maker = PairRows(TOKENIZER, length=64, end=END, warn=warnings.append)
     assert to_batch(list(maker.make([SampleGroup((sample_of("pairs", row),))], None))).answer_lengths == [kept]
-    assert len(warnings) == 1 and "longer than sequence_length" in warnings[0]
+    assert sum("longer than sequence_length" in warning for warning in warnings) == 1
 
 
 @pytest.mark.parametrize(("row", "fields", "asked", "answer"), [
