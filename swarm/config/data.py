@@ -90,7 +90,7 @@ class SourceConfig:
     """What the rows or files hold: `text`; `p3` (tasks with `inputs` and `targets`); `natural-instructions` (the folder
     of its repository, or rows with `definition`, `inputs` and `targets`); `cot` (chains of thought: rows with
     `inputs` and `targets`, or a JSON file of subject and text); `chat` (chats, instructions, or prompts with their
-    completions); `pairs` or `prompts` (for `dpo` and `grpo`). Default: found from the columns
+    completions); `pairs` or `prompts` (for [`dpo` and `grpo`](post-training.md)). Default: found from the columns
     when the run is started"""
     stdlib: bool = False
     """Train on the Python standard library and its documentation; only with `format: text`"""
