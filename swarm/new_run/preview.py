@@ -136,7 +136,7 @@ def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     device, reason = choose_device(config.device, config.threads)
     yield from _item("device", f"{device}: {reason}")
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
-    costs = costs_of(replace(run, phases=[]))
+    costs = costs_of(run)
     yield from _memory(run, plan)
     speed = forecast_stage(costs, plan, measure_hardware(device)).compute_tokens_per_s
     alone = "alone" if plan.fragment_span == (0, run.fragments) else "with others that hold the rest of the model"

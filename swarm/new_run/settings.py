@@ -193,7 +193,7 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
             fine_embeddings=run.model.lora is not None,
         )
         # a peer sends its contribution, and about as much again in results
-        upload_s = 2 * sum(costs_of(replace(run, averaging=averaging, phases=[])).round_bytes) / upload_bytes_per_s
+        upload_s = 2 * sum(costs_of(replace(run, averaging=averaging)).round_bytes) / upload_bytes_per_s
         if upload_s <= LONGEST_UPLOAD_S:
             break
     return replace(averaging, max_round_s=float(min(3600, 60 * math.ceil(upload_s / UPLOAD_SHARE / 60))))

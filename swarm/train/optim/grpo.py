@@ -18,7 +18,6 @@ from swarm.data.examples.answer_rows import Continuation, weighted_batch
 from swarm.data.rewards.reward import RewardError
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.errors import ConfigError
-from swarm.model.compute.autocast import bf16_autocast
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
 from swarm.train.optim.inner import InnerOptimizer
@@ -97,7 +96,7 @@ class GrpoOptimizer(InnerOptimizer):
         if self._unusable >= MAX_UNUSABLE_PROMPTS:
             raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
         try:
-            with bf16_autocast(self._model.device, self._autocast):
+            with self._precision.autocast():
                 return self._oom_splitter.run(max(1, len(prompts)), lambda at_once: self._sampler.sample(
                     self._model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
                 ))

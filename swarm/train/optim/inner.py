@@ -52,10 +52,6 @@ class InnerOptimizer(OptimizerSet):
         """See `OomSplitter.next_mode`."""
         self._oom_splitter.next_mode = next_mode
 
-    @property
-    def _autocast(self) -> bool:
-        return self._precision.is_enabled
-
     def close(self) -> None:
         """Abort work that may take long, and release what it needs. Any thread may call it."""
 

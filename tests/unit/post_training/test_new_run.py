@@ -49,6 +49,7 @@ def test_check_shows_pairs(asked):
     assert "trains on preferences" in text and "chosen      |  yes<eos>" in text and "rejected    |  no<eos>" in text
 
 
+@pytest.mark.slow
 def test_check_shows_rewards_and_warns_if_all_are_equal(asked, tmp_path):
     text = " ".join(" ".join(preview.preview_run(dataclasses.replace(asked, reward="exact"))).split())
     assert "of up to 7 tokens" in text and "wanted | yes reward 0 |" in text and "get the same reward" in text
@@ -57,6 +58,7 @@ def test_check_shows_rewards_and_warns_if_all_are_equal(asked, tmp_path):
     assert "mine.py:score" in text and "same reward" not in " ".join(text.split())
 
 
+@pytest.mark.slow
 def test_a_changed_reward_file_starts_a_new_run(asked, tmp_path):
     config, files = dataclasses.replace(asked, reward=f"{tmp_path}/mine.py:score"), []
     for code in ("def score(): pass", "def score(): pass", "def score(): return"):

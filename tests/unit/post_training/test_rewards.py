@@ -13,7 +13,7 @@ from swarm.config import PeerConfig
 from swarm.config.data import BUILTIN_REWARDS
 from swarm.data.rewards.reward import Completion, Reward, RewardError, RewardSource
 from swarm.data.rewards.worker import BUILTIN_FUNCTIONS
-from swarm.errors import ConfigError
+from swarm.errors import ConfigError, SwarmError
 from swarm.participant.post_training import prepare_reward
 from swarm.participant.run_choice import what_friends_add
 from tests.unit.post_training.support import run_of
@@ -90,8 +90,8 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
     run = run_of("grpo", reward=source.name, reward_digest=source.digest, max_answer_tokens=4)
     assert "--reward mine.py:score" in what_friends_add(run)
 
-    def prepare(option, of=run):
-        return prepare_reward(of, PeerConfig(reward=option), tmp_path, torch.device("cpu"))
+    def prepare(option, of=run, **config):
+        return prepare_reward(of, PeerConfig(reward=option, **config), tmp_path, torch.device("cpu"))
 
     (tmp_path / "other.py").write_text(code + "# changed")
     for option, message in (
@@ -102,6 +102,10 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
             prepare(option)
     with pytest.raises(ConfigError, match="not for this run"):
         prepare("mine.py:score", run_of("dpo"))
+    with pytest.raises(ConfigError, match="whole model"):
+        prepare("mine.py:score", fragments="0:1")
+    with pytest.raises(SwarmError, match="needs the whole model"):
+        prepare("mine.py:score", max_memory=10**6)
     assert not (tmp_path / "ran").exists()
     assert prepare("mine.py:score") == source == prepare(None) and (tmp_path / "ran").exists()
 
