@@ -34,6 +34,11 @@ def has_chunked_loss(model: Any) -> bool:
     return model.config.model_type in LINEAR_HEADS and model.config.vocab_size >= LARGE_VOCABULARY
 
 
+def set_chunk_targets(model: Any, targets: int) -> None:
+    """Use chunks of this size for the model's cross-entropy; 0: `CHUNK_TARGETS`. Each chunk reads the whole head."""
+    vars(model)["chunk_targets"] = targets
+
+
 def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tensor:
     """Mean loss of predicting each next token, in nats; 0 without targets. `targets`: token ids or IGNORED [batch,
     length], on the model's device. `inputs` are for its forward."""
@@ -58,8 +63,9 @@ def head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tens
     if has_sliced_head(head, hidden):
         return sliced_log_probs(head, hidden, ids).sum() / -max(1, len(ids))
     columns, shift = logit_shift(head, hidden)
+    chunk = vars(model).get("chunk_targets") or CHUNK_TARGETS
     loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
-        hidden, head.weight, head.bias, shift, columns, ids, torch.is_grad_enabled()
+        hidden, head.weight, head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk
     )
     return loss / max(1, len(ids))
 
@@ -112,12 +118,12 @@ class _HeadLoss(torch.autograd.Function):
     @staticmethod
     def forward(
         ctx: Any, hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, shift: torch.Tensor | None,
-        columns: torch.Tensor | None, ids: torch.Tensor, learns: bool,
+        columns: torch.Tensor | None, ids: torch.Tensor, learns: bool, chunk: int,
     ) -> torch.Tensor:
         dtype, needed = product_dtype(hidden), [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
         # The head's gradient from a single chunk is computed in the backward pass, from scaled inputs. That saves
         # clearing it and scaling it, which take half as long as the product. Scaled inputs could overflow in 16 bits.
-        is_deferred = needed[1] and 0 < len(ids) <= CHUNK_TARGETS and dtype == weight.dtype == torch.float32
+        is_deferred = needed[1] and 0 < len(ids) <= chunk and dtype == weight.dtype == torch.float32
         needed[1], ctx.deferred = needed[1] and not is_deferred, None
         ctx.gradients = of_hidden, of_weight, of_bias, of_shift = [
             torch.zeros_like(tensor) if is_needed and tensor is not None else None
@@ -125,8 +131,8 @@ class _HeadLoss(torch.autograd.Function):
         ]
         hidden, total = hidden.to(dtype), torch.zeros((), device=hidden.device)
         head = plain_matrix(weight.to(dtype) if weight.requires_grad else weight)  # a frozen one is converted in slices
-        for start in range(0, len(ids), CHUNK_TARGETS):
-            span = slice(start, start + CHUNK_TARGETS)
+        for start in range(0, len(ids), chunk):
+            span = slice(start, start + chunk)
             logits = product(hidden[span], head, bias)
             if shift is not None and columns is not None:
                 logits.index_add_(1, columns, shift[span].to(logits.dtype))
@@ -155,7 +161,7 @@ class _HeadLoss(torch.autograd.Function):
             of_logits, hidden = ctx.deferred
             found[1] = of_logits.T @ (hidden * gradients[0])
         ctx.gradients = ctx.deferred = None
-        return *found, None, None, None
+        return *found, None, None, None, None
 
 
 def _add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor) -> None:

@@ -41,8 +41,9 @@ class _Product(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         (inputs, low, a, b), gradient = ctx.saved_tensors, gradients[0]
-        of_low, of_inputs = (gradient @ b).mul_(ctx.scale), None
-        of_b = (gradient.T @ low).mul_(ctx.scale)
+        # with beta 0 the first operand gives only the shape, and scaling needs no kernel of its own
+        of_low, of_inputs = torch.empty_like(low).addmm_(gradient, b, beta=0, alpha=ctx.scale), None
+        of_b = torch.empty_like(b).addmm_(gradient.T, low, beta=0, alpha=ctx.scale)
         if ctx.needs_input_grad[0]:
             of_inputs = frozen_matrix.input_gradient(gradient, ctx.matrix).addmm_(of_low, a)
         return of_inputs, of_low.T @ inputs, of_b, None, None, None
