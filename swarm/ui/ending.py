@@ -40,7 +40,8 @@ def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] =
 def held_out_summary(record: ValidationRecord) -> list[str]:
     """The first result, the last one, and the best one if it is clearly better."""
     first, chosen = record.first, record.best if record.prefers_best else record.newest
-    size = f" ({chosen.targets:,} tokens)" if chosen.targets else ""
+    is_supervised = chosen.reward is None and not chosen.ranks_pairs
+    size = f" ({chosen.targets:,} tokens)" if chosen.targets and is_supervised else ""
     lines = [f"On text that was held out{size}:"]
     for at, result in {one.swarm_tokens: one for one in (first, chosen, record.newest)}.items():
         mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""

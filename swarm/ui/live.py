@@ -67,7 +67,7 @@ class LiveView:
             # the terminal wraps it, so that a command in it can be copied
             self._console.print(Text(f"{time.strftime('%H:%M')} {printable(event.text)}", "yellow"), soft_wrap=True)
         elif isinstance(event, Progress) and before.progress is None:
-            self._console.print(Text(loss_explained(event), "dim"))
+            self._console.print(Text(loss_explained(self._status), "dim"))
         elif isinstance(event, Validation) and (lines := sample_lines(event)):
             self._console.print(Text("\n".join([f"held-out answers after {event.swarm_tokens:,} tokens:", *lines])))
         elif isinstance(event, Round) and self._verbose:

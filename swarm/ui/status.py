@@ -20,6 +20,7 @@ COUNTED_ROUNDS = 20
 WARNING_SHOWN_S = 600.0
 """for a warning without a topic, which tells of something that has happened"""
 LOSS_EXPLAINED = "The loss says how badly the model guesses the next token. Lower is better."
+DPO_EXPLAINED = "The loss starts at 0.693, and falls as the model prefers the chosen answers."
 REWARD_EXPLAINED = "The reward should rise. No signal: prompts whose answers all got the same one."
 
 
@@ -131,8 +132,10 @@ def reward_fields(now: Progress) -> list[str]:
     return [f"reward {reward}", f"answer length {now.answer_tokens:.1f}", f"no signal {100 * now.no_signal:.0f} %"]
 
 
-def loss_explained(now: Progress) -> str:
-    return REWARD_EXPLAINED if reward_fields(now) else LOSS_EXPLAINED
+def loss_explained(status: UiState) -> str:
+    if status.progress is not None and reward_fields(status.progress):
+        return REWARD_EXPLAINED
+    return DPO_EXPLAINED if any("(DPO)" in check.text for check in status.checks) else LOSS_EXPLAINED
 
 
 def age_of(result: Validation, wall_time: float | None = None) -> str:
