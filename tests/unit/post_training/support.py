@@ -52,11 +52,11 @@ def write_rows(file: Path, rows: Iterable[dict[str, Any]]) -> Path:
     return file
 
 
-def save_model(folder: Path) -> Path:
+def save_model(folder: Path, *, positions: int = 64) -> Path:
     """A folder that `--model` takes."""
     torch.manual_seed(3)
     config = {**LLAMA, "hidden_size": 32, "num_hidden_layers": 2, "initializer_range": 0.02}
-    model = LlamaForCausalLM(LlamaConfig(**{**config, "max_position_embeddings": 64}))
+    model = LlamaForCausalLM(LlamaConfig(**{**config, "max_position_embeddings": positions}))
     model.lm_head.weight.data *= 10  # it stays frozen, and as it is drawn it cannot make any token likely
     model.save_pretrained(folder)
     byte_tokenizer().save_pretrained(folder)
