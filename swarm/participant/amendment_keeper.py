@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from pathlib import Path
 
 from swarm.averaging.averager import Averager
@@ -12,6 +13,8 @@ from swarm.events import Check, Warning
 from swarm.train.storage import checkpoint
 from swarm.train.storage.amendment_file import kept_versions, load_amendment, save_amendment
 
+LOAD_AGAIN_S = 10.0
+
 
 class AmendmentKeeper:
     """On the network's event loop. `folder`: of the run."""
@@ -20,6 +23,7 @@ class AmendmentKeeper:
         self._folder, self._averager, self._context = folder, averager, averager.context
         self._announced = NO_CHANGES
         self._problem = ""
+        self._load_at = -math.inf
 
     async def refresh(self) -> None:
         """Take what `swarm run` has written, and write what other peers have told. Call it about once a second."""
@@ -31,21 +35,25 @@ class AmendmentKeeper:
             newest = known.newest
             if newest is not None and newest.changes != self._announced:
                 self._context.emit(Check("owner", f"changed the run: {newest.changes.describe(self._announced)}", 0.0))
-                self._announced = newest.changes
-                await self._load_earlier_states(newest)
+                self._announced, self._load_at = newest.changes, -math.inf
             if newest is not None and (stored is None or stored.changes.number < newest.changes.number):
                 await asyncio.to_thread(save_amendment, self._folder, newest)
+            if newest is not None:
+                await self._load_earlier_states(newest)
         except SwarmError as error:
             if str(error) != self._problem:
                 self._problem = str(error)
                 self._context.emit(Warning(f"a change of the run cannot be used or kept: {error}"))
 
     async def _load_earlier_states(self, amendment: Amendment) -> None:
-        """From this peer's checkpoints, if it has them. Raises StateError if it is the owner's and does not."""
+        """From this peer's checkpoints, if it has them. Raises StateError if it is the owner's and does not.
+
+        They are needed again if this peer moves to a history that was not rolled back, as after a partition."""
         run, known = self._context.run, self._context.amendments
         wanted = [state for state in self._averager.states() if known.missing_digest(state)]
-        if not wanted:
+        if not wanted or (now := asyncio.get_running_loop().time()) < self._load_at:
             return
+        self._load_at = now + LOAD_AGAIN_S
         for kept in await asyncio.to_thread(kept_versions, self._folder, run):
             if [head.digest for head in kept.heads] == amendment.rollback_digests:
                 saved = await asyncio.to_thread(

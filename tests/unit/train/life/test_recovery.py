@@ -6,11 +6,11 @@ import math
 import pytest
 import torch
 
-from swarm.participant.amendment_keeper import AmendmentKeeper
+from swarm.participant.amendment_keeper import LOAD_AGAIN_S, AmendmentKeeper
 from swarm.participant.recovery import LOSS_WINDOW_STEPS, RECOVERED_STEPS, Recovery
-from swarm.train.storage.amendment_file import load_amendment
+from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
-from tests.unit.averaging.live_swarm import applier_of, play_live, state_of, warnings_of
+from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_of, warnings_of
 
 
 def show(peer, recovery, loss, steps=LOSS_WINDOW_STEPS):
@@ -65,5 +65,22 @@ def test_single_bad_steps_are_no_divergence_and_the_rate_returns_after_one(tmp_p
         assert peer.averager.rate_factor < 1
         show(peer, recovery, 3.0, steps=RECOVERED_STEPS)
         assert peer.averager.rate_factor == 1 and warnings_of(peer)[-1] == "training has recovered"
+
+    play_live(story)
+
+
+def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lacks_it(tmp_path):
+    """It frees them some versions after the rollback, and may then move to the other side of a partition."""
+    async def story(swarm):
+        [owner] = await swarm.begin(1, seconds=6)
+        known, good = owner.averager.context.amendments, state_of(owner)
+        owner.rest()
+        write_checkpoint(tmp_path / "checkpoints", Checkpoint([good]), num_fragments=1)
+        save_amendment(tmp_path, next_amendment(OWNER, swarm.run, None, rollback=kept_versions(tmp_path, swarm.run)[0]))
+        keeper = AmendmentKeeper(tmp_path, owner.averager)
+        for _ in range(2):
+            await keeper.refresh()
+            assert known.earlier_states.pop(0).digest == good.digest
+            await asyncio.sleep(LOAD_AGAIN_S)
 
     play_live(story)
