@@ -7,6 +7,7 @@ living peers on each side.
 - The history with more tokens wins, unless the other one has more than twice as many peers.
 - Token counts are claims, so a peer only follows a side on which it knows at least half as many peers as its own side
   has. Keys that have never trained with it do not count, however many there are.
+- From format 3 on, keys that have trained next to nothing count on neither side.
 
 The two sides never both decide to move. Both stay if the winning side consists mostly of peers that joined after the
 fork; the user is then told (sync/departure.py).
@@ -14,8 +15,14 @@ fork; the user is then told (sync/departure.py).
 
 from __future__ import annotations
 
-from collections.abc import Set
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence, Set
+from dataclasses import dataclass, replace
+
+from swarm.averaging.commits.messages import Commit
+from swarm.averaging.state import standing
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.rules import rules_of
+from swarm.config import RunConfig
 
 SHORT_FORK_VERSIONS = 8
 """a fork is long once either side has made more versions than this"""
@@ -36,6 +43,40 @@ class Sides:
     """those of `there` that have trained with this peer, or that it has another reason to trust"""
     abstaining: Set[str]
     """peers on either side that have just woken up, and may be about to change sides"""
+
+    def without(self, peers: Set[str]) -> Sides:
+        return replace(self, here=self.here - peers, worked_here=self.worked_here - peers, there=self.there - peers)
+
+
+def trained_with(run: RunConfig, state: GlobalState, commits: Sequence[Commit], me: str) -> set[str]:
+    """The peers whose training this one has witnessed: in its own `state`, or in those `commits` of the other history
+    that it has signed. After a crash its state may lack rounds that it took part in."""
+    found = standing.substantial(run, {entry.peer_id: entry.tokens for entry in state.contributor_history})
+    least = max(state.credit.values(), default=0) / standing.NEGLIGIBLE_RATIO if rules_of(run).requires_standing else 0
+    found |= {peer_id for peer_id, tokens in state.credit.items() if tokens >= least}
+    for commit in commits:
+        if me in commit.signers and me in commit.contributions:
+            found |= standing.substantial(run, _used_tokens([commit]))
+    return found
+
+
+def idle_keys(run: RunConfig, state: GlobalState, commits: Sequence[Commit], peers: Set[str]) -> set[str]:
+    """Those of `peers` that have lately trained next to nothing, in this peer's history and in the other one."""
+    if not rules_of(run).requires_standing:
+        return set()
+    tokens = _used_tokens(commits)
+    for entry in state.contributor_history:
+        tokens[entry.peer_id] = max(entry.tokens, tokens.get(entry.peer_id, 0))
+    return {peer_id for peer_id in peers - standing.substantial(run, tokens) if not run.trusts(peer_id)}
+
+
+def _used_tokens(commits: Iterable[Commit]) -> dict[str, int]:
+    """Peer id -> its largest contribution that reducers have used."""
+    tokens: dict[str, int] = {}
+    for commit in commits:
+        for peer_id in commit.used:
+            tokens[peer_id] = max(commit.contributions[peer_id].tokens, tokens.get(peer_id, 0))
+    return tokens
 
 
 def yields(sides: Sides, *, is_shorter: bool) -> bool:

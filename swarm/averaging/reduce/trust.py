@@ -109,7 +109,7 @@ class Trust:
             if peer_id in weighting.too_large and version > 1 and self._is_news(f"left out {peer_id}"):
                 self._emit(Warning(
                     f"what {peer_id[-6:]} contributes to fragment {self._fragment} is out of all proportion and is left"
-                    " out; if it is yours, look at its loss and restart it"
+                    " out; if it is yours, look at its loss. It can also happen for a while after a crash"
                 ))
             elif kept < LOG_IF_KEPT_BELOW and peer_id not in weighting.too_large and self._is_news(f"limit {peer_id}"):
                 log.info(

@@ -5,6 +5,7 @@ Everything here follows from the run config, the state and the commit, so all pe
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Collection, Mapping
 
@@ -24,6 +25,12 @@ def negligible(tokens: Mapping[str, int], tokens_per_round: int) -> set[str]:
     """The peers that have trained next to nothing. A large claim cannot make a usual contribution negligible."""
     reference = min(max(tokens.values(), default=0), tokens_per_round)
     return {peer_id for peer_id, count in tokens.items() if count * NEGLIGIBLE_RATIO < reference}
+
+
+def substantial(run: RunConfig, tokens: Mapping[str, int]) -> set[str]:
+    """Those of these contributors that are not negligible or that the run trusts. In older formats these are all."""
+    minor = negligible(tokens, run.averaging.tokens_per_round) if rules_of(run).requires_standing else set()
+    return {peer_id for peer_id in tokens if peer_id not in minor or run.trusts(peer_id)}
 
 
 def proven(run: RunConfig, state: GlobalState, peers: list[str]) -> list[str]:
@@ -55,12 +62,16 @@ def counted_tokens(
     `state`. `used`: the peers whose contributions are in the result, at least in part.
 
     A contribution that was left out does not count. One that was used in part counts in full, since the rest follows in
-    later rounds. If none was used, as when the learning rate has fallen to 0, the run must still reach its end."""
+    later rounds. If none was used, as when the learning rate has fallen to 0, the run must still reach its end:
+    then proven contributors count, and in the last round others too, for no more than the run lacks."""
     if not rules_of(run).requires_standing:
         return dict(claimed)
     known = proven(run, state, list(claimed))
     counting = [peer_id for peer_id in claimed if peer_id in used]
-    counting = counting or (list(claimed) if is_last_round(run, state.tokens) else known)
+    counting = counting or [peer_id for peer_id in known if state.contributor_history or run.trusts(peer_id)]
+    if not counting and is_last_round(run, state.tokens):
+        each = max(1, math.ceil((run.train.total_tokens - state.tokens) / len(claimed)))
+        return {peer_id: min(tokens, each) for peer_id, tokens in claimed.items()}
 
     def believed(peer_id: str) -> int:
         others = [claimed[other] for other in known if other != peer_id]

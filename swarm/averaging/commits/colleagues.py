@@ -1,0 +1,36 @@
+"""The peers that have trained together with this one.
+
+After a long split a peer follows only a side on which it knows somebody (long_forks.py). Its checkpoint can be hours
+old, or the run's start, so the list is kept apart from it and saved as soon as it grows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+
+from swarm.averaging.state import standing
+from swarm.averaging.state.global_state import GlobalState
+from swarm.config import RunConfig
+
+MAX_COLLEAGUES = 256
+
+
+class Colleagues:
+    def __init__(self) -> None:
+        self._peers: dict[str, None] = {}
+        """the most recent contributor last"""
+        self.on_new: Callable[[], None] = lambda: None
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._peers)
+
+    def add(self, peers: Iterable[str]) -> None:
+        added = dict.fromkeys(peers)
+        is_new = not added.keys() <= self._peers.keys()
+        self._peers = dict.fromkeys([*(p for p in self._peers if p not in added), *added][-MAX_COLLEAGUES:])
+        if is_new:
+            self.on_new()
+
+    def on_commit(self, run: RunConfig, state: GlobalState) -> None:
+        """`state` is what the commit has made."""
+        self.add(sorted(standing.substantial(run, {one.peer_id: one.tokens for one in state.contributor_history})))

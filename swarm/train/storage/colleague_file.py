@@ -1,0 +1,33 @@
+"""Keeps the peers that have trained with this one (averaging/commits/colleagues.py) in a run's folder."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+from swarm.averaging.commits.colleagues import Colleagues
+from swarm.errors import HomeError
+from swarm.host.home import atomic_write
+
+COLLEAGUE_FILE = "colleagues.txt"
+WRITE_PAUSE_S = 10.0
+"""in a large swarm every commit has new contributors"""
+
+
+def load_colleagues(folder: Path) -> list[str]:
+    try:
+        return (folder / COLLEAGUE_FILE).read_text(encoding="ascii", errors="replace").split()
+    except OSError:
+        return []
+
+
+async def save_colleagues_forever(folder: Path, colleagues: Colleagues) -> None:
+    has_grown = asyncio.Event()
+    colleagues.on_new = has_grown.set
+    while True:
+        await has_grown.wait()
+        has_grown.clear()
+        with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
+            await asyncio.to_thread(atomic_write, folder / COLLEAGUE_FILE, "\n".join(colleagues).encode())
+        await asyncio.sleep(WRITE_PAUSE_S)

@@ -1,0 +1,26 @@
+"""A peer knows after a crash who has trained with it."""
+
+import asyncio
+import random
+
+from swarm.averaging.commits.colleagues import MAX_COLLEAGUES, Colleagues
+from swarm.testing.faults.loop import play
+from swarm.train.storage.colleague_file import WRITE_PAUSE_S, load_colleagues, save_colleagues_forever
+
+
+def test_the_first_one_is_saved_at_once_and_the_most_recent_ones_are_kept(tmp_path):
+    async def story(loop):
+        colleagues, crowd = Colleagues(), [f"peer{number}" for number in range(MAX_COLLEAGUES)]
+        saving = loop.create_task(save_colleagues_forever(tmp_path, colleagues))
+        await asyncio.sleep(1)
+        assert load_colleagues(tmp_path) == []
+        colleagues.add(["a", "b"])
+        await asyncio.sleep(1)
+        assert load_colleagues(tmp_path) == ["a", "b"]
+        colleagues.add(crowd[2:])
+        colleagues.add(["a", crowd[0]])
+        await asyncio.sleep(WRITE_PAUSE_S)
+        assert load_colleagues(tmp_path) == [*crowd[2:], "a", crowd[0]]
+        saving.cancel()
+
+    play(story, random.Random(0))
