@@ -18,7 +18,7 @@ import math
 import statistics
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,8 +36,6 @@ from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes
 from swarm.host.home import Home
-from swarm.model.block_compiler import BlockCompiler
-from swarm.model.received_base import is_received
 from swarm.network.discovery import join
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair, friendly_name
@@ -46,31 +44,28 @@ from swarm.participant import leave, post_training
 from swarm.participant.access_file import save_news
 from swarm.participant.amendment_keeper import AmendmentKeeper
 from swarm.participant.arrive import Meeting, SwarmEntry, enter_swarm
-from swarm.participant.assemble import set_up_training
+from swarm.participant.assemble import PartBuilder, set_up_training
 from swarm.participant.contributor_book import ContributorBook
-from swarm.participant.first_part import first_part, plan_part
 from swarm.participant.join_line import JoinLine
 from swarm.participant.own_status import OwnStatus, PeerPhase
 from swarm.participant.peer_text import PeerText
 from swarm.participant.recovery import Recovery
-from swarm.participant.report import ProgressReporter, no_work_warning
+from swarm.participant.report import ProgressReporter
 from swarm.participant.restore import restore_state
-from swarm.participant.run_choice import RunChoice, choose_run, noted_folder
+from swarm.participant.run_choice import choose_run, noted_folder
 from swarm.participant.text.lazy_text import LazyText
-from swarm.participant.text.text_found import check_text_found
 from swarm.participant.text.text_origin import sharing_checks
-from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.device_choice import choose_checked_device
 from swarm.train.holding.extras_sharing import serve_extras
-from swarm.train.holding.held_model import HeldModel, build_held_model, slow_base_note
-from swarm.train.holding.model_sharing import HeldTensors, ModelReceiver, ModelSender, tensors_of
+from swarm.train.holding.held_model import HeldModel
+from swarm.train.holding.model_sharing import HeldTensors, ModelSender, tensors_of
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.trainer import Trainer
 from swarm.train.optim.optimizers import OptimizerSet
 from swarm.train.storage.autosave import Autosave
 from swarm.train.storage.paused import PausedState
-from swarm.units import format_bytes, format_layers
+from swarm.units import format_bytes
 
 PROGRESS_S = 1.0
 REACHABILITY_CHECK_S = 15.0
@@ -104,11 +99,10 @@ class Participant:
         """[first, end) of each fragment of the run; none at a rendezvous peer"""
         self._join_line: JoinLine | None = None
         self._all_threads = torch.get_num_threads()
-        self._receiver: ModelReceiver | None = None
-        self._base_cache = BaseCache(home.path, say=lambda text: bus.emit(Check("model", text, 0.0)))
+        self._builder: PartBuilder | None = None
         self._peer_text: PeerText | None = None
         self._text: LazyText | None = None
-        self._on_step, self._was_idle = on_step, False
+        self._on_step = on_step
         self._moving: concurrent.futures.Future[None] | None = None
         self._boundary = Boundary()
         self._amendments: AmendmentKeeper | None = None
@@ -173,17 +167,19 @@ class Participant:
             if text.shared is not None:
                 self._status.shared_text = text.shared
                 text.shared.join()
-            plan, self._held = self._build_part(choice, device)
+            self._builder = PartBuilder(config, entry, network, self._status, self.home, self.bus.emit)
+            plan, self._held = self._builder.build(choice, device)
             self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
             ModelSender(
                 entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder,
-                cache=self._base_cache,
+                cache=self._builder.base_cache,
             )
             serve_extras(entry.run, network.endpoint, entry.folder)
             self._restore_state(plan, self._held, text)
             if config.new_swarm:
                 self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
-        self._reporter = ProgressReporter(entry.run, self.blocks, was_idle=self._was_idle)
+        was_idle = self._builder is not None and self._builder.is_idle
+        self._reporter = ProgressReporter(entry.run, self.blocks, was_idle=was_idle)
         network.submit(self._background())
 
     def _check_network(self, meeting: Meeting, began: float) -> None:
@@ -192,47 +188,6 @@ class Participant:
         text = f"run {self.run.run_id}, {others} other peer{'' if others == 1 else 's'}{limit}"
         self._check("network", text, began)
         self._check("reachable", meeting.reachability.text, time.monotonic() - meeting.reachability_s)
-
-    def _build_part(self, choice: RunChoice, device: torch.device) -> tuple[HoldingPlan, HeldModel]:
-        """Decide which part of the model this peer will hold, and build it, or the first fragment of it."""
-        began, entry, peer_id = time.monotonic(), self.entry, self.network.peer_id
-        plan, held = choice.plan, choice.held
-        if entry.base_folder is not None and is_received(entry.base_folder):
-            self._receiver = ModelReceiver(
-                entry.run, self.network, Path(entry.base_folder),
-                say=lambda text: self.bus.emit(Check("model", text, 0.0))
-            )
-        if plan is None or held is None:
-            statuses = self.network.directory.alive()
-            config = dataclasses.replace(self.config, base=entry.base_folder)
-            plan = plan_part(entry.run, config, device, statuses=statuses, peer_id=peer_id)
-            if plan.fragment_span[0] == 0:
-                check_text_found(entry.run, entry.files)
-            elif warning := no_work_warning(plan.fragment_span, statuses.values(), entry.run.fragments):
-                self.bus.emit(warning)  # now, before this peer downloads what it may never use
-                self._was_idle = True
-            self._status.plan = plan  # before the model is built, which can take minutes: other peers plan with it
-            part = first_part(entry.run, plan, entry.folder, statuses=statuses, peer_id=peer_id)
-            self.network.run(self._fetch_base(range(*part)))
-            held = build_held_model(
-                entry.run, part=part, weights_from=entry.base_folder, device=device, cache=self._base_cache
-            )
-        if note := slow_base_note(entry.run, device):
-            self.bus.emit(Check("model", note, 0.0))
-        held_blocks = [block for one in held.all_fragments[slice(*plan.fragment_span)] for block in range(*one.blocks)]
-        most = f"{format_layers(held_blocks)}, {plan.memory_summary}"
-        self._check("memory", f"{plan.description}; {most}\n{plan.memory_plan.table()}", began)
-        if self.config.compile:
-            cache = self.home.path / "cache" / "compiled"
-            plan = plan.computed_by(BlockCompiler(cache=cache, warn=lambda text: self.bus.emit(Warning(text))))
-            self._check("compile", "blocks are compiled in the first step, which can take minutes", time.monotonic())
-        held.model.to(device)  # type: ignore[arg-type]
-        plan.planner.memory_mode.prepare_model(held.model)
-        return plan, held
-
-    async def _fetch_base(self, fragments: Iterable[int]) -> None:
-        if self._receiver is not None:
-            await self._receiver.fetch(fragments)
 
     def _restore_state(self, plan: HoldingPlan, held: HeldModel, text: PeerText) -> None:
         """Bring the part of the model to the swarm's newest state, and the text to where this peer was."""
@@ -281,12 +236,13 @@ class Participant:
     def start_training(self) -> None:
         began, status = time.monotonic(), self._status
         if status.averager is not None:
-            assert self._held is not None and status.plan is not None and self._text is not None
+            assert self._held is not None and status.plan is not None and self._text is not None and self._builder
             setup = set_up_training(
                 self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
                 may_move=self.config.fragment_span is None and self.run.averaging.mode != "sync", emit=self.bus.emit,
-                may_read_text=self.entry.files.problem() is None, on_step=self._stepped, fetch_base=self._fetch_base,
                 sampler=post_training.sampler_of(self.run, self.reward, self.entry.base_folder, self.bus.emit),
+                may_read_text=self.entry.files.problem() is None, on_step=self._stepped,
+                fetch_base=self._builder.fetch_base,
             )
             status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
             self._optimizers = setup.optimizers
