@@ -27,14 +27,14 @@ INVALID = (
     RuntimeError,
     ZeroDivisionError,
 )
-"""what transformers raises for impossible sizes"""
+"""The errors that transformers raises for invalid sizes."""
 
 
 def architecture(run: RunConfig) -> PreTrainedConfig:
     """The config of the run's model, with the defaults of `transformers`.
 
     Raises ConfigError for a folder or hub id that does not exist, an unknown model_type, impossible sizes, and models
-    that are quantised, not causal language models, or need code from the hub; NetworkError if the hub cannot be asked.
+    that are quantised, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
     """
     values, source = run.model.config, str(run.model.source)
     try:
@@ -77,13 +77,13 @@ def max_positions(config: PreTrainedConfig) -> int | None:
 
 
 def check_positions(config: PreTrainedConfig, sequence_length: int) -> None:
-    """Raises ConfigError where sequences are longer than the model's table of positions. Rotary positions that are
-    computed have no end."""
+    """Raises ConfigError if sequences are longer than the model's position table. Computed rotary positions have no
+    limit."""
     limit = max_positions(config)
     if limit is not None and 0 < limit < sequence_length and not hasattr(config.get_text_config(), "rope_parameters"):
         raise ConfigError(
             f"the model has {limit} positions, and sequences have {sequence_length} tokens",
-            why="it cannot tell where the later tokens stand", do=f"set train.sequence_length to {limit} or less",
+            why="later tokens have no position", do=f"set train.sequence_length to {limit} or less",
         )
 
 
@@ -164,7 +164,7 @@ def invalid_config_error(error: Exception) -> ConfigError:
 
 
 def hub_error(source: str, error: Exception) -> SwarmError:
-    """A NetworkError where the same may work later, else a ConfigError."""
+    """A NetworkError if a retry may succeed, otherwise a ConfigError."""
     do = "check the id and revision, and that huggingface.co can be reached; or set model.source to a local folder"
     answer = find_hub_answer(error) or HubAnswer(one_line(error, whole=True), do, may_pass=False)
     return answer.error(f"cannot load the model {source!r}")

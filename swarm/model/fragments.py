@@ -20,30 +20,30 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
 AFTER_BLOCKS = ("final", "out")
-"""words in the names of modules that run after the blocks though made before (OPT: final_layer_norm, project_out)"""
+"""Words in the names of modules that are created before the blocks but run after them (OPT: final_layer_norm)."""
 
 
 @dataclass(frozen=True)
 class TensorSpec:
     name: str
-    """as in `model.named_parameters()`"""
+    """The name in `model.named_parameters()`."""
     shape: tuple[int, ...]
     needs_more_bits: bool
-    """sent with more bits than other tensors: norms and biases (fewer than 2 dimensions), and embeddings unless the run
-    says otherwise, but not the head"""
+    """Whether it is sent with more bits: true for norms and biases (fewer than 2 dimensions), and for embeddings unless
+    the run turns that off, but not for the LM head."""
     is_hidden_matrix: bool = False
-    """a matrix in a block, which Muon can train"""
+    """Whether it is a matrix in a block, which Muon can train."""
     is_by_token: bool = False
-    """has a row or a value for each token of the vocabulary: the embedding, the head and its bias"""
+    """Whether it has a row or a value for each token: the embedding, the LM head and its bias."""
 
 
 @dataclass(frozen=True)
 class FragmentSpec:
     index: int
     blocks: tuple[int, int]
-    """first, one past the last"""
+    """The half-open range of its blocks."""
     tensors: tuple[TensorSpec, ...]
-    """sorted by name"""
+    """Sorted by name."""
 
 
 def fragments_of(run: RunConfig, model: PreTrainedModel) -> tuple[FragmentSpec, ...]:
@@ -204,8 +204,8 @@ def _by_token_names(model: PreTrainedModel) -> set[str]:
 
 
 def _embedding_names(model: PreTrainedModel) -> set[str]:
-    """Parameters of embedding tables. Few tokens train a row of them, so its change is small beside that of its
-    neighbours, with which it shares a scale: 4 bits would lose it."""
+    """Parameters of embedding tables. A row is trained by few tokens, so its update is small compared with the rows
+    that share its quantisation scale, and 4 bits would lose it."""
     head = model.get_output_embeddings()  # type: ignore[no-untyped-call]
     return {
         f"{prefix}.{name}"

@@ -23,11 +23,11 @@ from swarm.errors import one_line
 _http: Any = huggingface_hub.utils  # it exports its functions in a way that type checkers do not see
 
 WHOLE_BYTES = 500_000_000
-"""smaller files are downloaded whole, into the cache that all programs share"""
+"""Smaller files are downloaded whole, into the cache that all programs share."""
 REQUEST_BYTES = 64_000_000
-"""so that a lost connection costs little"""
+"""Size of one request, which bounds the cost of a lost connection."""
 MAX_TENSOR_TABLE_BYTES = 100_000_000
-"""the limit of the format"""
+"""The limit of the safetensors format."""
 TIMEOUT_S = 60.0
 HEADER, TENSOR = "header.json", "tensor"
 

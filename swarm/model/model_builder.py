@@ -2,8 +2,8 @@
 
 If a run config names a folder of this machine, `embed_local_config` first copies the folder's config.json into it, so
 that every peer can build the model. The others then download the weights from peers, and check them by
-`initial_digests`. The head is always untied from the embedding, since they can be in different fragments, at different
-peers.
+`initial_digests`. The LM head is always untied from the embedding, since they can be in different fragments at
+different peers.
 """
 
 from __future__ import annotations
@@ -41,11 +41,11 @@ _auto: Any = AutoModelForCausalLM  # its methods have no types
 NOISE = frozenset(
     {"transformers_version", "_name_or_path", "torch_dtype", "dtype", "use_cache", "_attn_implementation"}
 )
-"""keys of config.json that do not describe the model, but where it came from or how it was run"""
+"""Keys of config.json that describe where the model came from or how it was run, not its architecture."""
 
 
 CausalModel: TypeAlias = PreTrainedModel
-"""the name that other packages use, since only swarm.model, swarm.data and swarm.inference import transformers"""
+"""An alias for the packages that must not import transformers."""
 
 
 def embed_local_config(run: RunConfig) -> RunConfig:
@@ -70,7 +70,7 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
     Weights: from `weights_from` (a folder in Hugging Face layout with the run's architecture), else from
     `model.source`, else random from `run.seed` (torch's own random state does not change).
     Raises ConfigError for a folder or hub id that cannot be read, an unknown model_type, a model that is not causal,
-    quantised weights, and weights that are missing or of another shape; NetworkError if the hub cannot be asked.
+    quantised weights, and weights that are missing or of another shape; NetworkError if the hub is unreachable.
     """
     source = weights_from or run.model.source
     config = architecture(run)

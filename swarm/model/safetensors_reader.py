@@ -47,7 +47,7 @@ def check_has_safetensors(source: str, *, revision: str | None) -> None:
             return
         except EntryNotFoundError:
             continue
-        except (OSError, ValueError):  # the hub cannot be asked, which reading the weights will say
+        except (OSError, ValueError):  # the hub is unreachable, which reading the weights reports
             return
     raise ConfigError(
         f"the weights of {source} are not in safetensors",
@@ -61,12 +61,12 @@ class SafetensorsCheckpoint:
 
     def __init__(self, source: str, *, revision: str | None = None) -> None:
         """`source`: a folder or a hub id. Raises ConfigError if there are no safetensors, or if they are damaged;
-        NetworkError if the hub cannot be asked."""
+        NetworkError if the hub is unreachable."""
         self.source = source
         self._folder = Path(source).expanduser() if is_folder(source) else None
         self._revision = revision
         self.file_of: dict[str, str] = {}
-        """name of the tensor in the file -> name of the file"""
+        """Maps the name of a stored tensor to the name of its file."""
         self._unreachable: Exception | None = None
         if (one := self._opened(ONE)) is not None:  # the library's order
             with one as file:
@@ -108,7 +108,7 @@ class SafetensorsCheckpoint:
         try:
             return Path(hf_hub_download(self.source, name, revision=self._revision))
         except EntryNotFoundError as error:
-            if isinstance(error, LocalEntryNotFoundError):  # not in the cache, and the hub cannot be asked
+            if isinstance(error, LocalEntryNotFoundError):  # not in the cache, and the hub is unreachable
                 self._unreachable = error
             return None
         except (OSError, ValueError) as error:
@@ -124,9 +124,9 @@ class _Part(NamedTuple):
     """The stored tensors from which one or several tensors of the model are made."""
 
     converter: Any
-    """the library's converter; None if the tensor is stored as it is"""
+    """The converter of transformers, or None if the tensor is stored as it is."""
     keys: list[tuple[str, str]]
-    """(name in the file, the converter's pattern that it matched)"""
+    """Pairs of (stored name, the converter's pattern that it matches)."""
 
 
 def read_tensors(
@@ -206,7 +206,7 @@ def _values(
         made = converter.convert(name, model=whole, config=whole.config)
     except (OSError, SafetensorError) as error:
         raise _broken(checkpoint.source, error) from None
-    except Exception as error:  # the library's conversions raise whatever comes up
+    except Exception as error:  # the library's conversions raise errors of any type
         raise ConfigError(
             f"a {whole.config.model_type} checkpoint cannot be read in parts",
             why=f"{name} is made of several tensors in a way that needs more than those: {one_line(error, whole=True)}",

@@ -17,9 +17,9 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError
 
 FAMILIES = Path(__file__).with_name("families.json")
-"""written by scripts/families.py, which tries every family"""
+"""Written by scripts/families.py, which tries every family."""
 ATTENTION = {"full_attention", "sliding_attention", "chunked_attention"}
-"""kinds of layers that obey a mask; others (convolutions, state-space layers) carry on what came before"""
+"""Layer types that obey a mask. Others (convolutions, state-space layers) carry a state along the row."""
 PREFIX_OBJECTIVES = ("prefix", "ul2", "ul2r")
 
 

@@ -26,8 +26,8 @@ _auto: Any = AutoModelForCausalLM  # its methods have no types
 class Skeleton(NamedTuple):
     model: PreTrainedModel
     tied: tuple[str, str] | None
-    """names of the weights of the head and the embedding if the architecture has one tensor for both: they have the
-    same initial values, and a file may hold either"""
+    """The weight names of the LM head and the embedding if the architecture ties them. They then have the same initial
+    values, and a checkpoint may store either."""
 
 
 def build_skeleton(run: RunConfig) -> PreTrainedModel:
@@ -62,7 +62,7 @@ def ready_to_train(model: PreTrainedModel) -> None:
 
 
 def untie(model: PreTrainedModel) -> tuple[str, str] | None:
-    """Give the head its own copy of the weights that it shares with the embedding.
+    """Give the LM head its own copy of the weights that it shares with the embedding.
 
     Returns the names of the weights of the head and the embedding if they were one tensor.
     """
@@ -81,7 +81,7 @@ def untie(model: PreTrainedModel) -> tuple[str, str] | None:
 
 
 def has_equal_head(model: PreTrainedModel) -> bool:
-    """Whether the head has the values of the embedding, and the family can have one tensor for both."""
+    """Whether the LM head has the values of the embedding, and the family can have one tensor for both."""
     head: Any = model.get_output_embeddings()  # type: ignore[no-untyped-call]
     embedding: Any = model.get_input_embeddings()
     return head is not None and bool(model._tied_weights_keys) and torch.equal(head.weight, embedding.weight)

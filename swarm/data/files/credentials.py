@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 MAX_SCANNED_BYTES = 2**20
-"""Larger files are data sets rather than configuration, and are judged by their names only."""
+"""Larger files are data sets rather than configuration, so only their names are checked."""
 CREDENTIAL_FOLDERS = frozenset({".ssh", ".gnupg", ".aws", ".azure", ".kube", ".docker", ".git", ".secrets", "secrets"})
 _NAMES = (
     "id_rsa*", "id_dsa*", "id_ecdsa*", "id_ed25519*", "*.pem", "*.key", "*.ppk", "*.p8", "*.p12", "*.pfx", "*.jks",

@@ -1,4 +1,4 @@
-"""Rows of tables as spreadsheets write them. A header names the columns."""
+"""Reads the rows of CSV and TSV files. A header names the columns."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from swarm.errors import ConfigError
 
 TSV = ".tsv"
 DELIMITERS = (",", ";", "\t", "|")
-"""programs write a semicolon where the comma is the decimal point"""
+"""Spreadsheets write a semicolon in locales where the comma is the decimal point."""
 CODE_FENCE = "```"
-"""ends a table that was copied from Markdown"""
+"""Ends a table that was copied from Markdown."""
 MAX_HEADER_CHARS = 2**16
 csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
 
 
 def read_csv(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
-    """Always from the beginning. Raises ConfigError for a header without the columns that `pick` wants, and the errors
-    of `open_utf8`."""
+    """Read the rows, always from the start of the file. Raises ConfigError if the header lacks the columns that `pick`
+    selects, and the errors of `open_utf8`."""
     with io.TextIOWrapper(open_utf8(path), "utf-8", errors="surrogateescape", newline="") as text:
         lines = _bounded_lines(text, path)
         first = list(islice(lines, HEADER_LINES))

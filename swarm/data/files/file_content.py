@@ -1,4 +1,4 @@
-"""The content of files as programs leave them: packed, or as text in an encoding that the first bytes name."""
+"""Opens files: decompresses them, and decodes text by its byte-order mark."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ LFS_POINTER = b"version https://git-lfs.github.com/spec/"
 
 
 def ending(path: Path) -> str:
-    """The type of a file by its name, in lower case, whether it is packed or not: "a.B.jsonl.ZST" -> ".jsonl"."""
+    """The lower-case extension without that of the compression: "a.B.jsonl.ZST" -> ".jsonl"."""
     return Path(path.stem if path.suffix.lower() in PACKED else path.name).suffix.lower()
 
 
 def open_unpacked(path: Path) -> io.BufferedReader:
-    """The content of a file. Raises OSError, and ConfigError for one that git has not fetched."""
+    """Open a file and decompress it. Raises OSError, and ConfigError for a Git LFS pointer."""
     stream = io.BufferedReader(_open_raw(path), BLOCK)
     if stream.peek().startswith(LFS_POINTER):
         stream.close()
@@ -43,7 +43,7 @@ def _open_raw(path: Path) -> Any:
 
 
 class _Blocks(io.RawIOBase):
-    """A stream of the blocks that `_next_block` makes of another one."""
+    """A stream whose content `_next_block` produces from another stream."""
 
     def __init__(self, source: Any) -> None:
         self._source, self._held = source, b""
@@ -114,13 +114,13 @@ def open_utf8(path: Path) -> io.BufferedReader:
 
 
 def begins_with(path: Path, start: bytes) -> bool:
-    """Whether the text of a file does, after white space. Raises the errors of `open_utf8`."""
+    """Whether the text starts with `start`, ignoring leading white space. Raises the errors of `open_utf8`."""
     with open_utf8(path) as stream:
         return stream.peek().lstrip().startswith(start)
 
 
 def explain(path: Path, error: Exception) -> ConfigError:
-    """What to tell the user about an error that reading this file has raised."""
+    """Convert an error from reading this file into a message for the user."""
     if isinstance(error, UnicodeDecodeError):
         return not_utf8(str(path), error)
     if isinstance(error, OSError) and error.errno is not None:

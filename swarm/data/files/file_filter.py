@@ -33,12 +33,12 @@ class Exclusion(enum.Enum):
 
 
 class FileFilter:
-    """Decides on the files and folders below `top`, and records those that it excludes."""
+    """Filters the files and folders below `top`, and records those that it excludes."""
 
     def __init__(self, top: Path, *, waived: Collection[Exclusion] = ()) -> None:
         self._top, self._real_top, self._waived = top.absolute(), top.resolve(), waived
         self.excluded: dict[str, Exclusion] = {}
-        """path relative to `top`, with a trailing slash for a folder -> reason"""
+        """Maps a path relative to `top`, with a trailing slash for a folder, to the reason for its exclusion."""
         self._folders: dict[Path, bool] = {self._top: True}
         self._rules: dict[Path, GitIgnoreSpec | None] = {}
         self._rules_above = [] if Exclusion.IGNORED_ABOVE in waived else _rules_above(self._real_top)
@@ -104,7 +104,7 @@ class FileFilter:
 
 
 def describe_excluded(excluded: Mapping[str, Exclusion]) -> str:
-    """Such as "keys or credentials: id_rsa; dependencies or lock files: node_modules/, yarn.lock"."""
+    """A summary such as "keys or credentials: id_rsa; dependencies or lock files: node_modules/, yarn.lock"."""
     parts = []
     for reason in Exclusion:
         names = sorted(name for name, why in excluded.items() if why is reason)

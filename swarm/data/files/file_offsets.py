@@ -1,8 +1,7 @@
-"""Where in its files the samples of a streamed source are, so that a restart reads on from there.
+"""File offsets of the samples of a streamed source, so that a restart can resume there.
 
-A position counts samples, and which rows are samples only reading tells. So each place that was passed is noted in a
-file: "SHARD SAMPLES ROW OFFSET" on a line. Without it, the shard is read from its beginning.
-"""
+A position counts samples, and only reading shows which rows are samples. So offsets are recorded in a file, one "SHARD
+SAMPLES ROW OFFSET" per line. Without that file, the shard is read from its start."""
 
 from __future__ import annotations
 
@@ -18,36 +17,36 @@ from swarm.data.files.text_cache import TextCache
 from swarm.errors import DiskFull
 
 SAMPLES_APART, BYTES_APART = 1_000, 2**24
-"""a place is noted after so many samples or bytes"""
+"""An offset is recorded after this many samples or bytes."""
 _ENDING = ".places"
 
 
 @dataclass
 class FilePlace:
-    """Where the reader of a file begins. It moves this on before it gives a row, if it can begin there as well."""
+    """The position at which a reader starts. A reader that can resume advances it before it yields each row."""
 
     row: int = 0
     offset: int = 0
-    """bytes of text before this row"""
+    """Number of bytes before this row."""
 
     def skip_to(self, text: io.BufferedReader) -> None:
-        """Move a text that was just opened to `offset`."""
+        """Advance a newly opened stream to `offset`."""
         if text.seekable():
             text.seek(self.offset, io.SEEK_CUR)
-        else:  # packed
+        else:  # compressed
             left = self.offset
             while left and (block := text.read(min(left, 2**20))):
                 left -= len(block)
 
 
 class KnownPlaces:
-    """The places of one source. Safe from any thread."""
+    """The recorded offsets of one source. Thread-safe."""
 
     def __init__(self, store: TextCache | None) -> None:
-        """`store`: None: nothing is noted."""
+        """Without a `store`, nothing is recorded."""
         self._path = None if store is None else store.path(_ENDING)
         self._found: defaultdict[int, list[tuple[int, int, int]]] = defaultdict(list)
-        """shard -> (samples before, row, offset), sorted"""
+        """Maps a shard to its sorted entries (preceding samples, row, offset)."""
         if store is None or self._path is None:
             return
         if not self._path.exists():
@@ -60,14 +59,14 @@ class KnownPlaces:
                     insort(self._found[shard], (samples, row, offset))
 
     def last_before(self, shard: int, samples: int) -> tuple[int, FilePlace]:
-        """(number of samples before it, the place)"""
+        """Return the nearest recorded position that is not later, as (number of preceding samples, position)."""
         known = self._found[shard]
         index = bisect_right(known, (samples, 2**62, 0))
         passed, row, offset = known[index - 1] if index else (0, 0, 0)
         return passed, FilePlace(row, offset)
 
     def watch(self, shard: int, samples: Iterator[Sample], place: FilePlace, passed: int) -> Iterator[Sample]:
-        """The same samples, which a reader gives that moves `place`, while places are noted."""
+        """Yield `samples` and record offsets. Their reader must advance `place`."""
         if self._path is None:
             yield from samples
             return

@@ -1,4 +1,4 @@
-"""The files that a glob pattern matches, however links lead through their folders."""
+"""Expands glob patterns, following symbolic links without looping."""
 
 from __future__ import annotations
 
@@ -20,9 +20,10 @@ def split_pattern(pattern: str) -> tuple[Path, str]:
 
 
 def match_paths(top: Path, pattern: str, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
-    """Files and folders below `top` that match; some more than once. Hidden ones need a pattern that begins with a dot.
+    """Matching files and folders below `top`, possibly with duplicates. Hidden ones need a pattern that starts with a
+    dot.
 
-    `may_enter`: whether `**` may lead into this folder."""
+    `may_enter`: whether `**` may descend into a folder."""
     parts = Path(pattern).parts
     if ANY_FOLDERS not in parts:
         yield from (top / name for name in glob.glob(pattern, root_dir=top))
@@ -36,7 +37,7 @@ def match_paths(top: Path, pattern: str, may_enter: Callable[[Path], bool]) -> I
 
 
 def _folders_from(top: Path, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
-    """`top` and the folders below it, each once, since links can lead in a circle. Links come last."""
+    """`top` and the folders below it, each once, since links can form cycles. Links come last."""
     starts, seen = [str(top)], set()
     for start in starts:  # grows by the links that are found
         for folder, names, _ in os.walk(start):

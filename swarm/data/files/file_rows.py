@@ -1,4 +1,4 @@
-"""Rows of Arrow tables on disk: parquet, and what `datasets` saves. A batch of rows is in memory at a time."""
+"""Reads the rows of parquet files and of tables saved by `datasets`. One batch of rows is in memory at a time."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ BATCH_BYTES = 2**25
 """Fewer rows of parquet are decoded at a time if they could be larger than this together."""
 SPLIT_ROW = "split its text into several rows"
 Row = tuple[str, int, dict[str, Any] | ConfigError]
-"""(where, number, what the wanted columns hold, or what is wrong); `where` names the row in errors"""
+"""(location for error messages, row number, values of the selected columns or an error)."""
 Pick = Callable[[Sequence[str], str], Sequence[str]]
-"""(the columns there are, where) -> the columns to read; raises ConfigError if one is missing"""
+"""Maps (available columns, location) to the columns to read. Raises ConfigError if one is missing."""
 
 
 def read_tables(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
-    """Raises ConfigError for a table that is damaged, or lacks the columns that `pick` wants, and OSError."""
+    """Raises OSError, and ConfigError if the table is damaged or lacks the columns that `pick` selects."""
     require("pyarrow", path.name)
     from pyarrow import ArrowException
 
@@ -76,7 +76,7 @@ def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
 
 
 def _batches(path: Path, pick: Pick, first: int) -> Iterator[tuple[int, pyarrow.RecordBatch]]:
-    """(number of its first row, batch), from a batch on in which or before which row `first` is."""
+    """Yield (number of the first row, batch), starting no later than the batch that contains row `first`."""
     import pyarrow.parquet
 
     start = 0

@@ -1,5 +1,5 @@
-"""Rows of JSON files: one object a line, or a list of objects, whatever the file's name says. One row is in memory at a
-time."""
+"""Reads the rows of JSON files: one object per line or a list of objects, regardless of the extension. One row is in
+memory at a time."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from swarm.data.files.limits import MAX_ROW_BYTES, too_large
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
-DO = "a file has one JSON object a line, or one list of objects"
+DO = "a file has one JSON object per line, or one list of objects"
 CHARS_AT_ONCE = 2**20
 _GAP = re.compile(r"[\s,]*(```\w*[\s,]*)?")
 _NO_ROW = re.compile(rb"\s*(\Z|#|//|```)")
-"""an empty line, a comment, or the code fence around rows that were copied from Markdown"""
+"""Matches an empty line, a comment, or the code fence around rows that were copied from Markdown."""
 _SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
-"""the beginning of a file whose values take several lines"""
+"""Matches the start of a file whose values span several lines."""
 _Values = Iterator[tuple[str, int, Any]]
 
 
 def read_json(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
-    """Empty lines are numbered and left out. Raises ConfigError for a list that is damaged from some row on, and the
-    errors of `open_utf8`."""
+    """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
+    and the errors of `open_utf8`."""
     picked: tuple[Sequence[str], Sequence[str]] | None = None
 
     def pick_if_new(fields: Sequence[str], where: str) -> Sequence[str]:
@@ -70,7 +70,7 @@ def _unwrap(values: _Values, path: Path, pick: Pick, place: FilePlace) -> _Value
 
 
 def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
-    """Of {"data": [row, ..]}, of {id: row}, and of pandas' default, {column: {index: value}}."""
+    """The rows of {"data": [row, ..]}, {id: row}, or pandas' default {column: {index: value}}; otherwise None."""
     columns = list(table.values())
     are_objects = bool(columns) and all(isinstance(column, dict) and column for column in columns)
     if are_objects and all(key.isdigit() for column in columns for key in column):
@@ -110,7 +110,7 @@ def _read_lines(path: Path, lines: io.BufferedReader, place: FilePlace) -> _Valu
 
 def _parse_line(line: bytes, where: str) -> Any:
     try:
-        return json.loads(line.decode().removeprefix("\ufeff").rstrip(",\r\n"))  # joined files keep their marks
+        return json.loads(line.decode().removeprefix("\ufeff").rstrip(",\r\n"))  # concatenated files have BOMs
     except UnicodeDecodeError as error:
         return not_utf8(where, error)
     except (ValueError, RecursionError) as error:
@@ -118,7 +118,7 @@ def _parse_line(line: bytes, where: str) -> Any:
 
 
 def _read_list(path: Path, stream: io.BufferedReader) -> _Values:
-    """Objects in brackets, or one after the other over several lines. Those before a damage are read."""
+    """Read a list of objects, or consecutive objects that span several lines. Rows before any damage are yielded."""
     text, number = _JsonText(stream), 0
     has_brackets = text.take("[")
     while text.next_character() not in ("", "]"):
@@ -126,7 +126,7 @@ def _read_list(path: Path, stream: io.BufferedReader) -> _Values:
         yield where, number, text.next_value(where)
         number += 1
     if has_brackets != text.take("]") or text.next_character():
-        raise ConfigError(f"{path} does not end with its list", why=f"after row {number} comes more, or nothing", do=DO)
+        raise ConfigError(f"{path} does not end with its list", why=f"it is damaged after row {number}", do=DO)
 
 
 class _JsonText:
@@ -137,7 +137,7 @@ class _JsonText:
         self._text, self._at, self._decoder = "", 0, json.JSONDecoder()
 
     def next_character(self) -> str:
-        """The next one after white space, commas and a code fence; empty at the end."""
+        """The next character after white space, commas and a code fence; empty at the end."""
         while True:
             gap = _GAP.match(self._text, self._at)
             assert gap is not None
@@ -151,7 +151,7 @@ class _JsonText:
         return is_next
 
     def next_value(self, where: str) -> Any:
-        """The value, or a ConfigError for one that is not UTF-8. Raises ConfigError if reading cannot go on."""
+        """The next value, or a ConfigError if it is not UTF-8. Raises ConfigError if reading cannot continue."""
         while True:
             try:
                 value, end = self._decoder.raw_decode(self._text, self._at)
@@ -164,7 +164,7 @@ class _JsonText:
                 if not (is_cut and self._read_more()):
                     raise ConfigError(f"{where} is not JSON", why=getattr(error, "msg", str(error)), do=DO) from None
                 continue
-            if end == len(self._text) and self._read_more():  # a number may go on
+            if end == len(self._text) and self._read_more():  # a number may continue
                 continue
             source, self._at = self._text[self._at : end], end
             try:

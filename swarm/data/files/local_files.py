@@ -1,9 +1,8 @@
-"""The files of this machine that a run reads, with names that do not depend on where they are kept.
+"""Finds the local files that a run reads, and names them independently of their location.
 
-Whoever starts a run has chosen its patterns, and they may lead anywhere. To everybody else the run comes from the
-network, and its text travels to other peers. There only files count that lie below a folder which the machine's owner
-has named, or the one file that he or she has named. Credentials and the like are left out (files/file_filter.py).
-"""
+The user who starts a run has chosen its patterns, so they may point anywhere. Other peers receive the run from the
+network, and their text reaches other peers. They read only the folder or the single file that their user has named.
+Credentials and similar files are excluded (file_filter.py)."""
 
 from __future__ import annotations
 
@@ -21,24 +20,24 @@ from swarm.units import format_bytes, printable
 FROM_NETWORK = "the run comes from the network"
 MAX_PATTERNS_SHOWN = 3
 MAX_FILES = 1_000_000
-"""files and folders that one pattern may match"""
+"""Limit on the files and folders that one pattern may match."""
 
 
 class LocalFiles:
     """Finds the files that the patterns of a run match, wherever they are."""
 
     may_replace_hub = True
-    """whether `hub` may name a folder of this machine"""
+    """Whether `hub` may name a local folder."""
     _if_none = "check `files` in the run config"
     _to_include = "to read them, use --all-files, or all_files: true in the run config"
     _waived_if_empty = frozenset({Exclusion.IGNORED, Exclusion.IGNORED_ABOVE, Exclusion.OUTSIDE})
-    """A folder in which every file is ignored by git, or is a link, was named for those files."""
+    """If git ignores every file of a folder, or all are links, the user must have meant those files."""
 
     def __init__(self) -> None:
         self._sizes: dict[Path, int] = {}
 
     def problem(self) -> ConfigError | None:
-        """Why the text of the run may not be read; None: it may."""
+        """The reason why the run's text may not be read, or None if it may."""
         return None
 
     def find(
@@ -49,7 +48,7 @@ class LocalFiles:
         `patterns`: files, folders with all files in them and below, or glob patterns (`**` matches subfolders, `~` is
         the user's folder). A file's name is its path from the folder, or from the fixed part of its pattern, so that
         peers who keep the same files in different folders agree on it.
-        Credentials, dependencies, what .gitignore names and links that lead outside are left out, and `warn` is told,
+        Credentials, dependencies, what .gitignore names and links that lead outside are left out with a warning,
         unless the file itself is named or the run has `all_files`.
         Raises ConfigError for a pattern that matches nothing."""
         found: dict[Path, tuple[str, Path]] = {}
@@ -70,7 +69,7 @@ class LocalFiles:
                 )
             real_top = top.resolve()
             names = {path: path.relative_to(top) for path in readable}
-            # a file that links lead to as well has its own name, and not the one of a link
+            # a file that is also the target of a link keeps its own name
             for path in sorted(readable, key=lambda path: (readable[path] != real_top / names[path], path)):
                 found.setdefault(readable[path], (names[path].as_posix(), path.absolute()))
         files = sorted(found.values())
@@ -78,7 +77,7 @@ class LocalFiles:
         return files
 
     def find_folder(self, name: str) -> Path | None:
-        """The folder of this name; None where there is none."""
+        """The folder with this name, or None if it does not exist."""
         path = Path(*self._locate(name))
         return path if path.is_dir() else None
 
@@ -87,7 +86,7 @@ class LocalFiles:
         return os.path.isfile(path)
 
     def may_enter(self, folder: Path) -> bool:
-        """Whether files may be sought in this folder."""
+        """Whether this folder may be searched."""
         return True
 
     def count(self, paths: Iterable[Path]) -> None:
@@ -99,7 +98,7 @@ class LocalFiles:
         return dict(self._sizes)
 
     def summary(self) -> str:
-        """How many files were found, where, and their size; empty where there were none."""
+        """The number, location and size of the files that were found; empty if there were none."""
         if not self._sizes:
             return ""
         count, home = len(self._sizes), Path.home().resolve()
@@ -109,7 +108,7 @@ class LocalFiles:
         return f"{count:,} file{'' if count == 1 else 's'} in {printable(str(where))}, {size}"
 
     def _select(self, pattern: str, *, all_files: bool) -> tuple[Path, list[Path], dict[str, Exclusion]]:
-        """(the folder from which names count, the files to read, what is left out)"""
+        """Return (the folder that names are relative to, the files to read, the excluded files)."""
         folder = self._filtered_folder(pattern, all_files=all_files)
         if folder is None:
             return *self._match_files(pattern, self.may_enter), {}
@@ -141,7 +140,7 @@ class LocalFiles:
         return top, list(filter(self.may_read, paths))
 
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
-        """(the folder from which names count, all that matches)"""
+        """Return (the folder that names are relative to, all matches)."""
         root, inner = self._locate(pattern)
         path = Path(root, inner)
         if self.may_read(path):  # checked first: names of files may have brackets and stars
@@ -152,7 +151,7 @@ class LocalFiles:
         return Path(root, fixed), match_paths(Path(root, fixed), rest, may_enter) if rest else []
 
     def _locate(self, pattern: str) -> tuple[str, str]:
-        """(folder, the pattern from there on)"""
+        """Return (folder, pattern relative to it)."""
         return "", os.path.expanduser(pattern)
 
 
@@ -161,7 +160,7 @@ class FilesBelow(LocalFiles):
 
     A pattern that leads into the folder is taken as it is. Otherwise the folder takes the place of the one that all
     patterns of the run share: with ~/notes, `~/letters/**/*.txt` means ~/notes/**/*.txt. If the run names a single
-    file, such as chats.jsonl, and the folder has none of this name, its files with the same ending are taken."""
+    file, such as chats.jsonl, and the folder has none of this name, its files with the same extension are used."""
 
     may_replace_hub = False
     _if_none = "put the text there, or name another folder: --data FOLDER"
@@ -171,8 +170,8 @@ class FilesBelow(LocalFiles):
     def __init__(
         self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK, all_files: bool = False
     ) -> None:
-        """`folder`: or the only file; None: the owner has not named any, and no file may be read. `origin`: why the
-        owner is asked. `all_files`: nothing below the folder is left out."""
+        """`folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it.
+        `all_files`: nothing below the folder is excluded."""
         super().__init__()
         named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
         self._only = named if named is not None and named.is_file() else None
@@ -210,7 +209,7 @@ class FilesBelow(LocalFiles):
         return path if path is not None and self._is_inside(path) else None
 
     def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
-        """Only the owner can turn the filter off. The run cannot, neither by `all_files` nor by naming a file."""
+        """Only the user can turn the filter off. The run cannot, neither with `all_files` nor by naming a file."""
         return None if self._all_files or self._only is not None else self._folder
 
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
@@ -248,13 +247,13 @@ def no_such_folder(folder: Path) -> ConfigError:
 
 
 def _names(pattern: str) -> tuple[str, ...]:
-    """The names in a pattern's path below ~, / or the current folder, which `..` does not leave."""
+    """The components of a pattern below ~, / or the current folder; `..` cannot leave that folder."""
     return Path(os.path.normpath("/" + pattern.removeprefix("~"))).parts[1:]
 
 
 def _folder_names(pattern: str) -> tuple[str, ...]:
-    """Those of the folder that a pattern begins with. Its last name is a file's if it has an ending, and not a version,
-    as in "tasks-2.8"."""
+    """The components of the folder that a pattern starts with. The last one is a file if it has an extension other than
+    a version number, as in "tasks-2.8"."""
     fixed, rest = split_pattern(str(Path(*_names(pattern))))
     is_file = not rest and fixed.suffix[1:2].isalpha()
     return (fixed.parent if is_file else fixed).parts

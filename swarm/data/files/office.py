@@ -27,7 +27,7 @@ from swarm.errors import ConfigError
 from swarm.host.installation import require
 
 MAX_DOCX_XML_BYTES = 2**25
-"""thousands of pages; the parser holds all of it in memory as a tree"""
+"""Enough for thousands of pages. The parser holds the whole document in memory as a tree."""
 CACHED_DOCUMENTS = 256
 
 

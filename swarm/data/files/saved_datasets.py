@@ -4,7 +4,7 @@
     letters/train/state.json              {"_data_files": [{"filename": "data-00000-of-00001.arrow"}]}
     letters/train/dataset_info.json
     letters/train/data-00000-of-00001.arrow
-    letters/train/cache-0123456789.arrow  what a program has made of the rows since then
+    letters/train/cache-0123456789.arrow  results of later processing
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ SPLITS, STATE = "dataset_dict.json", "state.json"
 
 
 def keep_data_files(found: Sequence[tuple[str, Path]], split: str) -> list[tuple[str, Path]]:
-    """`found`, (name, path) of files, without those of a saved data set that do not hold rows of `split`.
+    """Filter (name, path) pairs: of a saved data set, keep only the files with rows of `split`.
 
-    Raises ConfigError for a data set that has no such split."""
+    Raises ConfigError if a data set has no such split."""
     with_splits = {path.parent for _, path in found if path.name == SPLITS and _has_split(path, split)}
     listed = {path.parent: _data_files(path) for _, path in found if path.name == STATE}
 
@@ -46,7 +46,7 @@ def _has_split(path: Path, split: str) -> bool:
 
 
 def _data_files(path: Path) -> set[str] | None:
-    """The names that a state.json lists; None for one of another program."""
+    """The file names that a state.json lists, or None if another program wrote it."""
     files = _load(path).get("_data_files")
     is_ours = isinstance(files, list) and all(isinstance(file, dict) and "filename" in file for file in files)
     return {str(file["filename"]) for file in files or ()} if is_ours else None

@@ -9,7 +9,7 @@ from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError
 
 HEADER_LINES = 20
-"""The header is sought among this many first lines."""
+"""Number of leading lines that are searched for the header."""
 
 
 def find_header(candidates: Sequence[Sequence[str]], pick: Pick, where: str) -> int:

@@ -1,6 +1,6 @@
 """JSON files of task data sets that are not rows: those of the Natural-Instructions repository, and chains of thought.
 
-    natural-instructions/splits/default/train_tasks.txt     names of tasks, one a line
+    natural-instructions/splits/default/train_tasks.txt     task names, one per line
     natural-instructions/tasks/task001_x.json               {Definition: [..], Instances: [{id, input, output: [..]}]}
     mmlu-cot.json                                           {subject: few-shot text with chains of thought}
 """
@@ -22,7 +22,7 @@ TRAIN_TASKS = "splits/default/train_tasks.txt"
 
 def task_paths(folder: Path, may_read: Callable[[Path], bool] = os.path.isfile) -> list[Path]:
     """The files of the training tasks in a Natural-Instructions folder, sorted; all tasks if it has no list of them.
-    Files that may not be read do not count.
+    Files that may not be read are ignored.
 
     Raises ConfigError if there are no tasks, or if one on the list is missing.
     """
@@ -83,7 +83,7 @@ JSON_READERS: dict[str, Callable[[Path], Iterator[Sample]]] = {
     "natural-instructions": read_task,
     "cot": read_subjects,
 }
-"""Format (config_data.py: `FORMATS`) -> how its .json files are read. A reader raises ConfigError and OSError."""
+"""Format (config/data.py: `FORMATS`) -> how its .json files are read. A reader raises ConfigError and OSError."""
 
 
 def _load(path: Path) -> dict[str, Any]:

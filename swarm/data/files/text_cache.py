@@ -1,8 +1,6 @@
-"""Files made of a run's text, so that it need not be in memory, and is not prepared again at the next start.
+"""Caches files derived from a run's text, so that it need not stay in memory or be prepared again at the next start.
 
-A file's name says what it was made of. One that was made of files as they no longer are is removed when its successor
-is written.
-"""
+A file's name is a hash of its inputs. A stale file is removed when its replacement is written."""
 
 from __future__ import annotations
 
@@ -19,7 +17,7 @@ from typing import IO
 from swarm.errors import DiskFull
 
 CACHE_VERSION = 2
-"""of the files, and of how long texts are cut"""
+"""Version of the file format and of the way long texts are split."""
 _PARTIAL = ".partial"
 
 
@@ -27,19 +25,18 @@ class TextCache:
     """The files of one run or source in a cache folder."""
 
     def __init__(self, folder: Path, *, settings: Sequence[object], content: Sequence[str]) -> None:
-        """`settings`: how the text is read; `content`: the stamp of each file that is read. An empty one never equals
-        another."""
+        """`settings`: how the text is read. `content`: the stamp of each input file; an empty stamp never matches."""
         self._folder = folder / "text"
         content = [stamp or secrets.token_hex() for stamp in content]
         self._name, self._content = _digest([CACHE_VERSION, *settings]), _digest(content)
 
     def path(self, ending: str) -> Path:
-        """Where the file of this type is, or will be."""
+        """The path of the file with this extension, which may not exist yet."""
         return self._folder / f"{self._name}-{self._content}{ending}"
 
     @contextlib.contextmanager
     def write(self, ending: str) -> Iterator[IO[bytes]]:
-        """The file to write. It is there after the block has ended without an error. Raises DiskFull."""
+        """Open the file for writing. It appears only if the context exits without an error. Raises DiskFull."""
         path = self.path(ending)
         mine = f".{os.getpid()}{_PARTIAL}"
         partial = path.with_suffix(f".{secrets.token_hex(4)}{mine}")
@@ -62,9 +59,9 @@ class TextCache:
 
 
 class CachedFile:
-    """Reads only the bytes that are asked for. It is closed when nobody has it any more.
+    """Reads byte ranges of a file, which is closed when the object is garbage-collected.
 
-    It is not mapped: pages that were read would count as memory of the peer, until most of the file did."""
+    It is not memory-mapped, since every page that was read would count towards the peer's memory."""
 
     def __init__(self, path: Path) -> None:
         self._number = os.open(path, os.O_RDONLY)
@@ -76,7 +73,7 @@ class CachedFile:
 
 
 def stamp_of(path: Path) -> str:
-    """Changes when a program writes the file."""
+    """A string that changes when the file is modified."""
     found = path.stat()
     return f"{path} {found.st_size} {found.st_mtime_ns}"
 

@@ -17,21 +17,21 @@ from swarm.errors import ConfigError
 TXT = ".txt"
 SEPARATOR = b"<|endoftext|>"
 ONLY = -1
-"""the row of a place in a file that is one document"""
+"""The `row` of a position in a file that is a single document."""
 BYTES_AT_ONCE = 2**20
 SEPARATOR_SOUGHT_BYTES = 2**28
 LONGEST, LONGEST_PART = 2**25, 2**22
-"""a document of more bytes comes in parts of so many characters, longer than any novel. Of a stream, in which several
-are in memory, one that is longer than a part does"""
+"""Larger documents are split into parts of this many characters, which is more than any novel has. A streamed source
+holds several documents in memory, so it splits those that are longer than one part."""
 CONVERTERS = {
     ".odt": "pandoc", ".epub": "pandoc", ".rtf": "pandoc", ".zip": "unzip", ".doc": "libreoffice --convert-to txt",
     ".xls": "libreoffice --convert-to csv", ".ods": "libreoffice --convert-to csv",
 }  # fmt: skip
-"""what makes text of a file of this type"""
+"""Maps an extension to a program that converts such files to text."""
 
 
 def read_documents(path: Path, name: str, place: FilePlace, *, is_streamed: bool) -> Iterator[Sample | ConfigError]:
-    """The documents of a file, or what is wrong with one. The only one has the name of the file, several are numbered.
+    """The documents of a file, or what is wrong with one. A single one has the file's name; several are numbered.
     The parts of a long one have the same name.
 
     Line ends stay as they are, so that all systems see the same text.
@@ -40,7 +40,7 @@ def read_documents(path: Path, name: str, place: FilePlace, *, is_streamed: bool
     if converter is not None:
         raise ConfigError(f"{path} is not plain text", do=f"convert it, for example with {converter}")
     with open_utf8(path) as text:
-        if b"\0" in text.peek():  # before a film is read into memory
+        if b"\0" in text.peek():  # before a large binary file is read into memory
             raise _has_zeros(str(path))
         place.skip_to(text)
         held, may_separate, is_numbered = bytearray(), ending(path) == TXT, place.row > 0
@@ -72,24 +72,24 @@ def read_documents(path: Path, name: str, place: FilePlace, *, is_streamed: bool
 
 
 def is_long_document(path: Path) -> bool:
-    """Whether a text file begins with a document that a stream gets in parts."""
+    """Whether a text file starts with a document that streaming splits into parts."""
     try:
         if path.stat().st_size < LONGEST:
             return False
         with open_utf8(path) as text:
             return SEPARATOR not in text.read(LONGEST_PART)
-    except (OSError, UnicodeError, ConfigError):  # reading it will say so
+    except (OSError, UnicodeError, ConfigError):  # the reader reports it
         return False
 
 
 def _lines(text: IO[bytes], *, may_separate: bool) -> Iterator[bytes]:
-    """Lines, but many at a time where none of them separates documents."""
+    """Yield lines, joined into larger blocks if none of them separates documents."""
     while block := text.read(BYTES_AT_ONCE) + text.readline(BYTES_AT_ONCE):
         yield from io.BytesIO(block) if may_separate and SEPARATOR in block else [block]
 
 
 def _has_separator(path: Path) -> bool:
-    """Near its beginning, so that training need not wait until a very long file is read to its end."""
+    """Checks only the start, so that training need not wait until a very long file has been read."""
     with open_utf8(path) as text:
         read = 0
         for line in _lines(text, may_separate=True):

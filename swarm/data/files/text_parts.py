@@ -1,4 +1,4 @@
-"""Long texts in parts, so that no more than one part of a text needs memory."""
+"""Splits long texts, so that only one part needs to be in memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The samples of one file of this machine, read by its type: rows of tables and JSON, documents of text, or tasks."""
+"""Reads the samples of one local file by its type: rows of tables and JSON, text documents, or tasks."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ ROW_READERS: dict[str, Callable[[Path, Pick, FilePlace], Iterator[Row]]] = {
     JSON_LINES: read_json, ".ndjson": read_json, JSON: read_json, ".csv": read_csv, ".tsv": read_csv,
     ".parquet": read_tables, ".arrow": read_tables, ".xlsx": read_workbook,
 }  # fmt: skip
-"""type of file -> how its rows are read; each may be packed. Any other file is text"""
+"""Maps an extension to its row reader. Any file may be compressed. Other files are read as text."""
 
 
 def read_samples(
     path: Path, name: str, source: SourceConfig, place: FilePlace | None = None, note: Note = ignore_note
 ) -> Iterator[Sample | ConfigError]:
-    """Each sample of a file from `place` on, or what is wrong with it. `name`: the file's, from which its samples are
-    named. `note` is told of each part of a row that is not learnt.
+    """Yield each sample of a file from `place` on, or an error for a bad one. Samples are named after `name`. `note`
+    receives a remark for each part of a row that is not learnt.
 
-    Raises ConfigError for a file that cannot be read, or not to its end."""
+    Raises ConfigError if the file cannot be read to its end."""
     place = place or FilePlace()
     try:
         kind = ending(path)

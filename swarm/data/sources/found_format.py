@@ -1,7 +1,6 @@
-"""The format of sources whose run file does not say it, found from the columns of their rows.
+"""Detects the format of a source from the columns of its rows, if the run file does not name one.
 
-It is written into the run config before the run starts, so that all peers agree on it.
-"""
+It is written into the run config before the run starts, so that all peers agree on it."""
 
 from __future__ import annotations
 
@@ -29,8 +28,8 @@ _Reading = tuple[str, str]
 
 
 def with_found_formats(run: RunConfig) -> RunConfig:
-    """The run with the format of each source, and with the column of its text if only one can hold it. `data` that
-    holds no text becomes a source. Files that are missing or wrong are no error here: who reads them will say it."""
+    """The run with the format of each source, and with its text column if there is only one candidate. `data` that is
+    not plain text becomes a source. Missing or bad files are ignored here, since their reader reports them."""
     found = {name: _with_found_format(source) for name, source in run.named_sources().items()}
     if found == run.named_sources():
         return run
@@ -68,7 +67,7 @@ def _with_found_format(source: SourceConfig) -> SourceConfig:
 
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:
-    """The reading that suits the most bytes of the largest files. Files that describe a data set have no say."""
+    """The format that fits the most bytes of the largest files. Files that describe a data set are ignored."""
     sizes = {path: path.stat().st_size for path in paths if not _ABOUT_THE_DATA.fullmatch(path.name)}
     votes: Counter[_Reading | None] = Counter()
     tables = [path for path in sizes if ending(path) in ("", *ROW_READERS)]
@@ -83,13 +82,13 @@ def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None
 
 
 def _is_text(path: Path) -> bool:
-    """Pictures beside a table have no say either."""
+    """Images next to a table are ignored too."""
     with path.open("rb") as file:
         return b"\0" not in file.read(1024)
 
 
 def _reading_of(read: Callable[[], Iterator[Sample | ConfigError]], source: SourceConfig) -> _Reading | None:
-    """By the first row that can be read in some way; None if there is none."""
+    """The format of the first row that can be read in any format; None if there is none."""
     problems = []
     try:
         for item in islice(read(), ROWS_PROBED):

@@ -1,8 +1,7 @@
-"""Which text is held out: never trained on, by any peer, so that a loss measured on it is honest.
+"""Splits text into a training set and a held-out set, on which no peer trains.
 
-It depends on nothing but a document's name (SHA-256), so all peers agree without asking each other, in whatever order
-and number they have the files.
-"""
+The split depends only on the SHA-256 of a document's name, so all peers agree on it without communication, regardless
+of which files they have and in which order."""
 
 from __future__ import annotations
 
@@ -26,20 +25,20 @@ if TYPE_CHECKING:
     from datasets import Dataset
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
-"""of a document that is split"""
+"""The most pieces that are held out of a split document, and their minimum length."""
 LONG_DOCUMENT_CHARS = 2**26
-"""a longer document has pieces of the same size as this one, and more of them"""
+"""Longer documents have more pieces instead of larger ones."""
 
 
 class SplitSample(NamedTuple):
     sample: Sample
     is_held_out: bool
     is_first: bool
-    """whether it begins a document, or what is held out of one. The parts of a long document follow each other"""
+    """Whether it starts a document or a document's held-out part. The parts of a long document are consecutive."""
 
 
 class HeldOutShard(Shard):
-    """Its samples are all held out."""
+    """A shard whose samples are all held out."""
 
 
 def load_documents(
@@ -71,10 +70,10 @@ def find_documents(
     data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None,
     warn: Callable[[str], None] = lambda text: None,
 ) -> list[Shard]:
-    """The text of a run with `data`, of which nothing is read yet. Of a shared text, only the held-out part.
+    """The shards of a run with `data`, without reading them. For a shared text, only the held-out part.
 
-    `cache`: folder for what `hub` downloads (default: Hugging Face's own). `files`: those of this machine that may be
-    read (default: all). `warn` gets a message about what is left out. Raises ConfigError if there is no such text."""
+    `cache`: folder for hub downloads (default: Hugging Face's own). `files`: the local files that may be read (default:
+    all). `warn` receives a message about what is skipped. Raises ConfigError if the text does not exist."""
     if data is None:
         raise ConfigError(
             "this run has several sources, and no one text", why="it has `sources` instead of `data`",
@@ -117,10 +116,10 @@ def is_held_out(name: str, *, held_out_percent: float) -> bool:
 def split_samples(
     shards: Sequence[Callable[[], Iterable[Sample]]], *, held_out_percent: float
 ) -> Iterator[SplitSample]:
-    """The samples that are not empty, each on the side of its name. `shards`: each gives its samples when it is called.
+    """Assign each non-empty sample to a side by its name. Each of `shards` yields its samples when called.
 
-    Plain text of which that leaves either side empty (one long file, a handful of rows) is split within each document.
-    Pieces from all over it are held out under the same name, since its end alone may be a licence or an index."""
+    If that leaves a side of plain text empty (one long file, a handful of rows), each document is split instead. Pieces
+    from all over it are held out under the same name, since its end alone may be a licence or an index."""
     lengths = _document_chars(shards, held_out_percent)
     done: Counter[tuple[int, str]] = Counter()
     last = None
@@ -158,8 +157,8 @@ def _cut_pieces(text: str, *, start: int, length: int, percent: float) -> Iterat
 def _document_chars(
     shards: Sequence[Callable[[], Iterable[Sample]]], held_out_percent: float
 ) -> Counter[tuple[int, str]] | None:
-    """The length of each document, (shard, name), if each is split; None if whole ones are held out. Then this reads no
-    more than the first samples. It stops at a very long document, so that training need not wait for its end."""
+    """The length of each document by (shard, name) if documents must be split; None if whole ones are held out, which
+    the first samples show. Reading stops at a very long document, so that training need not wait for its end."""
     chars: Counter[tuple[int, str]] = Counter()
     sides = set()
     for number, read in enumerate(shards):

@@ -4,7 +4,7 @@
 hub makes of them (revision refs/convert/parquet). `REPLACED` has advice for the data sets that GPT-JT was trained on.
 
 The library also loads folders, addresses and formats by name ("json", with any files). A data set's card may name any
-files, too. A stranger could so read what is on this machine, and what only this machine can reach.
+files, too. A malicious run could thus read local files, or hosts that only this machine can reach.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ REPLACED = {
     "open-orca/flan": "its chains of thought: files: [cot_fsopt_data/*, cot_zsopt_data/*], format: cot",
     "ought/raft": f"revision: {PARQUET} and a subset",
 }
-"""hub id in lower case -> what to write in the run file"""
+"""Maps a lower-case hub id to advice for the run file."""
 
 
 def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[str, Any]] | Any]:
@@ -92,7 +92,7 @@ def converted_files(subset: str, split: str) -> dict[str, str]:
 
 
 def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
-    """Leave out the other columns, which may differ from file to file, as in P3. The library would end the stream."""
+    """Leave out the other columns, which may differ from file to file, as in P3. The library would abort the stream."""
     if source.format == "p3":
         for files in builder.config.data_files.values():
             files[:] = [name for name in files if not is_scored_task(name)] or files
@@ -103,7 +103,7 @@ def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
 
 
 def check_leads_to_hub(source: SourceConfig) -> None:
-    """Raises ConfigError if a source with `hub` would read something else than a data set of the hub."""
+    """Raises ConfigError if a source with `hub` would read anything but a data set of the hub."""
     outside = [name for name in source.files if name.startswith(("/", "~")) or "::" in name or "://" in name]
     if _is_local(str(source.hub)) or outside:
         raise ConfigError(

@@ -21,9 +21,9 @@ from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub_answer import find_hub_answer
 
 MAX_TRIED = 4
-"""bad parts before a data set counts as bad, since all its parts have the same columns, and each takes a download"""
+"""Number of bad parts after which a data set counts as bad. All parts have the same columns, and each is a download."""
 DAMAGE = (ValueError, BadGzipFile, zlib.error, FileNotFoundError)
-"""what parsers and archives raise for a file that is damaged. Other errors may pass, such as those of sockets"""
+"""The errors of parsers and archives for a damaged file. Other errors, such as those of sockets, may be temporary."""
 
 
 def find_parts(
@@ -39,13 +39,13 @@ def find_parts(
 
 
 def _stamp(part: Any) -> str:
-    """Changes with the content; empty for a part that is not on disk."""
+    """A string that changes with the content; empty for a part that is not on disk."""
     files = part.cache_files if isinstance(part, Dataset) else []
     return "/".join(stamp_of(Path(file["filename"])) for file in files)
 
 
 def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterator[Sample | ConfigError]:
-    """Raises ConfigError for a part that is damaged, or has other columns; NetworkError if it breaks off."""
+    """Raises ConfigError if a part is damaged or has other columns, and NetworkError if the download is interrupted."""
     columns: Columns | None = None
 
     def pick(fields: list[str]) -> Columns:
@@ -74,5 +74,5 @@ def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterat
             raise answer.error(what) from None
         if isinstance(error, DAMAGE):
             why = one_line(error)
-            raise ConfigError(f"{name} is damaged", why=why, do="tell the authors of the data set") from None
+            raise ConfigError(f"{name} is damaged", why=why, do="report it to the data set's authors") from None
         raise NetworkError(what, why=one_line(error)) from None

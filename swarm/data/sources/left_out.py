@@ -1,9 +1,8 @@
-"""What a source leaves out: bad rows, such as a line that was cut short, and files that cannot be read.
+"""Skips and counts the bad rows of a source, such as truncated lines, and the files that cannot be read.
 
-One among millions must not end the training. Which rows are bad follows from the files alone, so positions in them
-(sample_reader.py) stay exact. A source that is not streamed is read whole at the start, when the user can correct it:
-there it is an error if many rows are bad.
-"""
+One bad row among millions must not stop training. Which rows are bad depends only on the files, so positions in them
+(sample_reader.py) stay exact. A source that is not streamed is read completely at the start, when the user can correct
+it, so there many bad rows are an error."""
 
 from __future__ import annotations
 
@@ -18,13 +17,13 @@ from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 
 MAX_BAD_FRACTION = 0.1
-"""of the rows of a source that is not streamed"""
+"""The largest allowed share of bad rows in a source that is not streamed."""
 ROWS_TRIED = 100
-"""a file that begins with so many bad rows is the wrong file"""
+"""A file that starts with this many bad rows is rejected."""
 MAX_SHOWN = 3
-"""names of files, and different reasons, in a warning"""
+"""Limit on the file names, and on the distinct reasons, in a warning."""
 MAX_REMARKS = 10
-"""different remarks on the rows of one source"""
+"""Limit on the distinct remarks about the rows of one source."""
 
 
 class Tally(NamedTuple):
@@ -33,9 +32,9 @@ class Tally(NamedTuple):
     good: int
     bad: int
     error: ConfigError | None
-    """what is wrong with the first bad row, or with the file"""
+    """The error of the first bad row, or of the file."""
     is_cut: bool = False
-    """the file cannot be read to its end"""
+    """Whether reading failed before the end of the file."""
 
     @property
     def is_left_out(self) -> bool:
@@ -47,20 +46,20 @@ class Tally(NamedTuple):
 
 
 class LeftOut:
-    """Leaves out what is bad in the files of one source, and counts it. Safe from any thread."""
+    """Skips and counts the bad rows and files of one source. Thread-safe."""
 
     def __init__(
         self, names: Sequence[str], *, is_streamed: bool, warn: Callable[[str], None], max_tried: int | None = None
     ) -> None:
-        """`names`: of all files. `warn` gets one message when all are read, but of a streamed source one at the first
-        problem, and then seldom. `max_tried`: if so many files are bad and none is good, the others are not tried."""
+        """`names`: of all files. `warn` is called once after all are read; for a streamed source, at the first problem
+        and rarely afterwards. `max_tried`: give up if this many files are bad and none is good."""
         self._names, self._is_streamed, self._warn = names, is_streamed, warn
         self._max_tried = len(names) if max_tried is None else min(max_tried, len(names))
         self._lock = threading.Lock()
         self._tallies: dict[int, Tally] = {}
         self._ended: set[int] = set()
         self._failed: set[int] = set()
-        """the files that were left out when they were last read"""
+        """The files that were skipped when they were last read."""
         self._has_good = False
         self._num_problems = 0
         self._warn_at = 1
@@ -70,8 +69,8 @@ class LeftOut:
     def keep_good(
         self, file: int, read: Callable[[Note], Iterable[Sample | ConfigError]], *, passed: int = 0
     ) -> Iterator[Sample]:
-        """The samples that `read(note)` finds in the file with this index in `names`. It gives or raises a ConfigError
-        for what is bad. `passed`: number of good samples before the place from which it reads.
+        """Yield the good samples of the file with this index in `names`. `read(note)` yields or raises a ConfigError
+        for bad ones. `passed`: number of good samples before the position at which it starts.
 
         Raises ConfigError if no file is good, or if too many rows of a source that is not streamed are bad."""
         good, bad = passed, 0
@@ -125,7 +124,7 @@ class LeftOut:
         })  # fmt: skip
 
     def _report(self, texts: dict[str, str]) -> None:
-        """`texts`: remark -> warning. Each is given once."""
+        """`texts` maps remarks to warnings. Each is reported once."""
         with self._lock:
             new = [remark for remark in texts if remark not in self._reported][: MAX_REMARKS - len(self._reported)]
             self._reported.update(new)

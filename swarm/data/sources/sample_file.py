@@ -1,4 +1,4 @@
-"""Documents in a file, of which only the one that is asked for is in memory.
+"""Random access to documents in a file, without loading the others.
 
     texts      NAME 0 TEXT of each, one after the other
     ends       uint64 for each: bytes up to its end
@@ -21,7 +21,7 @@ _NUMBER = 8
 
 
 class SampleFile:
-    """What `write_samples` has written."""
+    """Reads a file of `write_samples`."""
 
     def __init__(self, path: Path) -> None:
         self._file = CachedFile(path)
@@ -39,7 +39,7 @@ class SampleFile:
 
 
 def write_samples(file: IO[bytes], samples: Iterable[Sample]) -> None:
-    """Their names and texts; plain text has no more."""
+    """Write the names and texts of the samples, which is all that plain text has."""
     ends, end = array("Q"), 0
     for sample in samples:
         end += file.write(f"{sample.name}\0{sample.text}".encode())

@@ -31,21 +31,21 @@ from swarm.errors import ConfigError
 from swarm.host.installation import require
 
 FIRST_ROWS, FIRST_PARTS = 4_096, 16
-"""the row at which reading of a streamed shard begins is drawn below this, so that peers that begin with the same shard
-read different parts of it. The second is for one long document, whose rows have megabytes"""
+"""A streamed shard is read from a random row below the first limit, so that peers that start with the same shard read
+different parts. The second limit is for one long document, whose rows have megabytes."""
 _TEST_SPLIT = re.compile(r"(^|[/_.-])(test|valid|validation|dev|eval)[/_.-]")
 
 
 class Shard(NamedTuple):
     name: str
     samples: Callable[[], Iterator[Sample]]
-    """reads from the first sample on, each time it is called, and leaves out what is bad. Raises ConfigError if nothing
-    in the whole source is good, and NetworkError for content that cannot be reached"""
+    """Each call reads from the first sample and skips bad ones. Raises ConfigError if the whole source has no good
+    sample, and NetworkError if content is unreachable."""
     stamp: str = ""
-    """changes with the content; empty: nobody knows"""
+    """Changes with the content; empty if unknown."""
     samples_near: Callable[[int], tuple[int, Iterator[Sample]]] | None = None
-    """`samples_near(n)` gives (number, the samples after so many): at most n, and as near as one can begin to read.
-    None: from the first sample only"""
+    """`samples_near(n)` returns (k, the samples after the first k), with the largest k <= n at which reading can start.
+    None if reading can only start at the first sample."""
     first_rows: int = FIRST_ROWS
 
 
@@ -62,7 +62,7 @@ def find_shards(
     source: SourceConfig, *, cache: Path | None = None, warn: Callable[[str], None] = lambda text: None,
     patterns_together: bool = False, files: LocalFiles | None = None,
 ) -> list[Shard]:
-    """`cache`: folder for what is downloaded from the hub; `warn` gets a message about what is left out; `files`: those
+    """`cache`: folder for what is downloaded from the hub; `warn` receives warnings about skipped data; `files`: those
     of this machine that may be read (default: all).
 
     Files are sorted within each pattern of `source.files`, or with `patterns_together` over all patterns. One that

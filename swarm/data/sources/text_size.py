@@ -1,4 +1,4 @@
-"""How much text a run has on this machine."""
+"""Estimates the size of a run's local text."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.tokenizer import tokenise_texts
 
 SAMPLE_CHARS = 1_000_000
-"""characters that are tokenised; the other text is taken to have as many tokens for each character"""
+"""Number of characters that are tokenised. Their ratio of tokens to characters is applied to the rest."""
 
 
 class TextSize(NamedTuple):
     documents: int
-    """or examples of tasks"""
+    """Number of documents or task examples."""
     tokens: int
     longest: int
-    """tokens of the longest text"""
+    """Length of the longest text in tokens."""
 
 
 def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> TextSize:
-    """Of all sources of the run that are on this machine. Raises ConfigError for text that cannot be read."""
+    """The size of all local sources of the run. Raises ConfigError for text that cannot be read."""
     documents = chars = longest = sample_chars = sample_tokens = 0
     template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
     for source in run.named_sources().values():
@@ -53,7 +53,7 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
 
 
 def _written_chat(text: str, template: ChatTemplate | None) -> str:
-    """The chat as the model sees it; as it is, where it is empty or the template refuses it."""
+    """The rendered chat, or the input unchanged if it is empty or the template refuses it."""
     try:
         chat = json.loads(text)
         rejected = chat.get("rejected")  # it shares the prompt

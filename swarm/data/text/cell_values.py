@@ -15,7 +15,7 @@ from swarm.errors import ConfigError
 
 MAX_ROW_DEPTH = 64
 MAX_LITERAL_CHARS = 2**20
-"""of a Python literal in a cell, whose syntax tree takes a hundred times as much memory"""
+"""Limit on a Python literal in a cell, whose syntax tree takes a hundred times as much memory."""
 Note = Callable[[str], None]
 """Receives a remark on a part of a row that is not learnt. Equal remarks are counted and reported once."""
 _FALSE = frozenset({"false", "0", "0.0", "-1", "no", "bad", "wrong", "incorrect", "rejected", "undesirable"})

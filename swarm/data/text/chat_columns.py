@@ -12,7 +12,7 @@ CHATGPT_TREE, CHATGPT_LEAF, CLAUDE_MESSAGES = "mapping", "current_node", "chat_m
 CHATS = ("messages", "conversations", "conversation", CLAUDE_MESSAGES)
 QUESTIONS = ("instruction", "question", "prompt", "query", "problem", "input", "user", "human", "questions")
 CONTEXTS = ("input", "context", "passage", "question", "query")
-"""all of these follow the question"""
+"""All of these columns are appended to the question."""
 CHOSEN = ("chosen", "preferred_output", "chosen_response")
 ANSWERS = (
     "corrected", "output", "response", "answer", "completion", "deepseek_solution", "generated_solution", "solution",
@@ -22,7 +22,7 @@ PAIRS = (
     ("source", "target"), ("article", "summary"), ("document", "summary"), ("dialogue", "summary"),
     ("message_1", "message_2"), ("q", "a"),
 )  # fmt: skip
-"""names that mean question and answer only together"""
+"""Column names that mean question and answer only as a pair."""
 REASONINGS = (
     "reasoning", "reasoning_content", "thinking", "thought", "rationale", "chain_of_thought", "cot", "complex_cot",
     "deepseek_reasoning", "explanation", "solution",
@@ -45,9 +45,9 @@ class ChatColumns:
     history: str = ""
     tools: str = ""
     verdict: str = ""
-    """says whether the answer is good"""
+    """The column that says whether the answer is good."""
     leaf: str = ""
-    """the last message, where `messages` is a tree"""
+    """The column with the id of the last message, if `messages` is a tree."""
 
     def names(self) -> list[str]:
         parts = (self.answer, self.prompt, self.messages, *self.contexts, self.choices, self.reasoning, self.system)

@@ -60,4 +60,4 @@ def _join_turns(said: Iterable[tuple[str, str]]) -> list[Message]:
 
 
 def _damaged(service: str, error: Exception) -> ConfigError:
-    return ConfigError(f"this is no conversation of a {service} export", why=repr(error)[:100], do="export it again")
+    return ConfigError(f"this is not a conversation of a {service} export", why=repr(error)[:100], do="export it again")

@@ -27,7 +27,7 @@ PLAIN = (
     "{{ eos_token if message.role == 'assistant' else '\\n' }}{% endfor %}"
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
-"""for tokenizers without a chat template"""
+"""The template for tokenizers that have none."""
 NO_TEMPLATE = "the tokenizer has no chat template: chats are written with User: and Assistant:, also by the export"
 TURNS_AT_ONCE = 32
 """Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
@@ -39,14 +39,14 @@ _HEADER_CHARS = 20
 
 class ChatText(NamedTuple):
     text: str
-    """to be tokenised by `ChatTemplate.tokens`, since control tokens inside messages are escaped"""
+    """Must be tokenised by `ChatTemplate.tokens`, since control tokens inside messages are escaped."""
     answers: Spans
-    """the parts [first, last) of it, in characters, that the assistant says, with what ends its turn"""
+    """The character spans [first, last) of the assistant's turns, including their stop tokens."""
 
 
 class ChatTemplate:
     def __init__(self, tokenizer: PreTrainedTokenizerBase, *, note: Note = ignore_note) -> None:
-        """`tokenizer`: with a chat template. `note` is told of each change that the user should know of."""
+        """`tokenizer`: with a chat template. `note` receives each change that the user should know about."""
         self._tokenizer, self._note, self._traits = tokenizer, note, TemplateTraits(tokenizer)
         self.tokens = ChatTokens(tokenizer, lambda: self._traits.two_turns)
 
@@ -95,7 +95,7 @@ class ChatTemplate:
     def _write(self, messages: list[Message], tools: Any) -> list[ChatText]:
         found: list[ChatText] = []
         for index, message in enumerate(messages):
-            if index == 0 or not is_learnt(message):  # nobody has asked for a greeting
+            if index == 0 or not is_learnt(message):  # an initial greeting has no prompt
                 continue
             asked, answer = self._prompt_and_answer(messages[:index], message, tools)
             text = asked + answer

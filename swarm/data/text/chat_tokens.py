@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 BREAK = "\ufdd0"
 """A Unicode noncharacter. Inside the name of a token it keeps the tokenizer from matching it, and is then removed."""
 _CONTENT_TAGS = re.compile(r"</?(think|tools|tool_call|tool_response)>")
-"""data sets write these into content on purpose"""
+"""Data sets write these tokens into content on purpose."""
 _ANCHORS = ("\n", ".", "0")
 Spans = tuple[tuple[int, int], ...]
 
@@ -49,7 +49,7 @@ class ChatTokens:
         return EncodedText(found["input_ids"], found["offset_mapping"])
 
     def encode_answers(self, text: str, answers: Spans) -> tuple[list[int], Spans]:
-        """(token ids, `answers` in tokens instead of characters). No token reaches from a prompt into its answer."""
+        """(token ids, `answers` in tokens instead of characters). No token spans a prompt and its answer."""
         ids, offsets = self.encode(text)
         starts = [start for start, _ in offsets]
         cuts = [first for first, _ in answers if _may_join(text, first, offsets[bisect_left(starts, first) - 1][1])]
@@ -95,6 +95,6 @@ def encode_continuation(text: str, encode: Callable[[str], EncodedText]) -> Enco
 
 
 def _may_join(text: str, at: int, previous_end: int) -> bool:
-    """Whether a token may span this position. Offsets alone do not tell, since some tokenizers trim spaces off them."""
+    """Whether a token may span this position. Offsets are not enough, since some tokenizers trim spaces from them."""
     pair = text[at - 1 : at + 1]
     return len(pair) == 2 and (previous_end > at or pair[0] == " " or (pair[0].isspace() and pair[1].isspace()))

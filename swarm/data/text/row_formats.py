@@ -1,5 +1,5 @@
-"""Rows of data sets as samples, by the columns that their format names: `FORMATS` in swarm/config/data.py, which is
-also the place to add a format."""
+"""Converts rows of data sets to samples. `FORMATS` in swarm/config/data.py defines the columns of each format; add new
+formats there."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from swarm.data.text.post_training_rows import (
 from swarm.errors import ConfigError
 
 TASK_NAME_COLUMNS = ("task_name", "_task_name", "task", "dataset")
-"""the first that a row has says which task the row belongs to"""
+"""The first of these columns that a row has names its task."""
 UNRANKED_PAIRS = (("response_a", "response_b"), ("response_0", "response_1"))
 MAX_FIELDS_SHOWN = 20
 _METADATA = re.compile(
     r"(.*_)?(id|idx|index|uuid|url|date|time|timestamp|at|meta|metadata)|n|no|nr|#|unnamed:.*|none,.*|__.*|"
 )
-"""names of columns that hold neither a text nor an answer"""
+"""Names of columns that hold neither a text nor an answer."""
 SCORED = "_score_eval"
 
 
@@ -53,16 +53,16 @@ class Columns:
     definition: str = ""
     row_id: str = ""
     is_correct: str = ""
-    """false in rows of P3 that hold a wrong answer"""
+    """The column that is false in rows of P3 with a wrong answer."""
     chat: ChatColumns | None = None
     is_task: bool = False
-    """the question and answer of `chat` are read as a task"""
+    """Whether the question and answer of `chat` are read as a task."""
     rejected: str = ""
-    """of a preference pair, whose chosen answer is in `chat`"""
+    """The rejected answer of a preference pair. The chosen one is in `chat`."""
     kept: tuple[str, ...] = ()
-    """all columns of a prompt, which a reward function may read"""
+    """All columns of a prompt, which a reward function may read."""
     remark: str = field(default="", compare=False)
-    """names the columns that are ignored"""
+    """A warning that names the ignored columns."""
 
     def names(self) -> list[str]:
         if self.chat is not None:
@@ -72,7 +72,7 @@ class Columns:
 
 
 class OtherFormat(ConfigError):
-    """The rows are of another format than the run says: `format_name`."""
+    """The rows have the format `format_name` instead of the one in the run config."""
 
     def __init__(self, what: str, format_name: str, *, why: str) -> None:
         super().__init__(what, why=why, do=f"use `sources` in the run config, with format: {format_name}")
@@ -87,7 +87,7 @@ class MissingColumn(ConfigError):
         candidates = _without_metadata(fields)
         is_name = len(candidates) == 1 and re.fullmatch(r"\w{1,40}", candidates[0]) is not None
         self.only_candidate = candidates[0] if is_name else ""
-        """the only column that can hold text, if there is one"""
+        """The only column that can hold text, if there is exactly one."""
 
 
 def find_columns(
@@ -197,7 +197,7 @@ def _no_columns(
         )
     if format_name == "chat" and prompt_field is None and text_field == "text":
         why = f"they need messages, or a prompt and an answer; {found}"
-        return ConfigError(f"{where}: these are no chats", why=why, do=f"name the columns of {pair}")
+        return ConfigError(f"{where}: these are not chats", why=why, do=f"name the columns of {pair}")
     missing = prompt_field if prompt_field is not None and find_field(text_field, fields) else text_field
     do = f"name the column of the text with --text-field, or those of {pair}"
     return MissingColumn(f"{where}: no field {missing!r}", fields, why=found, do=do)
@@ -206,8 +206,8 @@ def _no_columns(
 def to_sample(
     columns: Columns, row: dict[str, Any], where: str, *, name: str, task: str, note: Note = ignore_note
 ) -> Sample:
-    """`name` and `task` are used if no column says them. Without a right answer the sample's text is empty. `note` is
-    told what is not learnt. Raises ConfigError for a value that is not text."""
+    """`name` and `task` are defaults for rows without such columns. The text is empty if the row has no correct answer.
+    `note` receives remarks on what is not learnt. Raises ConfigError for a value that is not text."""
     if columns.remark:
         note(columns.remark)
     if columns.chat is not None and columns.kept:

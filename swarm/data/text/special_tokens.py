@@ -1,4 +1,4 @@
-"""Token ids that stand for no text: the end of a document, UL2's modes, and the sentinels in place of hidden spans.
+"""Token ids that stand for no text: the end of a document, UL2's modes, and the sentinels in place of masked spans.
 
 They use rows of the model's embedding that no text needs, so nothing is added to the model. GPT-J has 50,400 rows for
 50,257 tokens, and its tokenizer calls the other 143 <|extratoken_1..143|>; "bytes" with 320 rows has 63 to spare. If a
@@ -13,19 +13,19 @@ from dataclasses import dataclass
 from transformers import PreTrainedTokenizerBase
 
 S2S, NLU, NLG = MODES = ("[S2S]", "[NLU]", "[NLG]")
-"""UL2's modes (https://arxiv.org/abs/2205.05131): continue a text; short hidden spans; long or many hidden spans"""
+"""UL2's modes (https://arxiv.org/abs/2205.05131): continue a text; short masked spans; long or many masked spans"""
 UNUSED_TOKEN_PATTERN = re.compile(r"<\|?(extratoken|extra_id|sentinel)_\d+\|?>")
-"""names of tokens that no text uses: those that tokenizers keep in reserve, and those that `names` gives"""
+"""Matches tokens that no text uses: reserved ones, and those that `names` creates."""
 
 
 @dataclass(frozen=True)
 class SpecialTokens:
     end: int
-    """end of a text, and padding"""
+    """The end-of-text token, also used for padding."""
     modes: tuple[int, ...] = ()
-    """of [S2S], [NLU] and [NLG]; empty if the vocabulary has no room"""
+    """The ids of [S2S], [NLU] and [NLG]; empty if the vocabulary has no spare rows."""
     sentinels: tuple[int, ...] = ()
-    """the first stands for the first hidden span of an example, and so on"""
+    """The n-th id replaces the n-th masked span of an example."""
 
     @classmethod
     def of(cls, tokenizer: PreTrainedTokenizerBase, vocabulary: int) -> SpecialTokens:

@@ -115,7 +115,7 @@ def _calls_as_text(message: Message) -> Message:
 
 
 def _fit_system(messages: list[Message], traits: TemplateTraits) -> list[Message]:
-    """System messages that the template would refuse or drop go before the user's next words."""
+    """System messages that the template would refuse or drop are prepended to the next user message."""
     fitted, before = [], ""
     for index, message in enumerate(messages):
         if message["role"] == "system" and not (traits.has_later_system if index else traits.has_system):

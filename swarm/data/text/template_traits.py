@@ -15,7 +15,7 @@ from swarm.data.text.messages import REASONING, Message
 from swarm.errors import ConfigError, one_line
 
 TEMPLATE_DATE = datetime.datetime(2025, 1, 1, 12)
-"""what templates get as the current time, so that all peers have the same tokens on every day"""
+"""The current time as templates see it, so that all peers get the same tokens on every day."""
 THINKING_OPTIONS = {"enable_thinking": True, "thinking": True}
 PROBE_QUESTION, PROBE_ANSWER = "probe-question", "probe-answer"
 _EXTRA = "probe-extra"
@@ -52,7 +52,7 @@ class TemplateTraits:
 
     @cached_property
     def two_turns(self) -> str:
-        """A chat of two questions and answers, or of one if the template takes no more."""
+        """A chat of two questions and answers, or of one if the template accepts no more."""
         return self._try([_ASKED, _SAID] * 2) or self.render([_ASKED, _SAID])
 
     @cached_property

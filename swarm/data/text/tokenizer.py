@@ -32,15 +32,13 @@ PROBE = "Hello, world 12"
 
 
 def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None = None) -> PreTrainedTokenizerBase:
-    """The tokenizer of `run.tokenizer`: "bytes", a folder, or a hub id (its newest revision).
+    """Load `run.tokenizer`: "bytes", a folder, or a hub id (its newest revision). It always has an end-of-text token.
 
-    It always has an end-of-text token. `rows`: rows of the embedding of the model that it is for.
-    `base`: the folder where this machine has the run's frozen model. Its tokenizer is taken where the run names a
-    folder that only the machine has on which the run was started.
+    `rows`: size of the model's embedding. `base`: the local folder of the run's frozen model, whose tokenizer is used
+    if the run names a folder that exists only on the starter's machine.
 
-    Raises ConfigError if there is no such folder or hub id, if it has no tokenizer or the tokenizer no end-of-text
-    token, or if there are more tokens than rows; NetworkError if the hub cannot be asked.
-    """
+    Raises ConfigError if the folder or hub id does not exist, has no tokenizer, has no end-of-text token, or has more
+    tokens than `rows`; NetworkError if the hub is unreachable."""
     tokenizer = byte_tokenizer() if run.tokenizer == BYTES else _load(run, base)
     has_chats = any(source.format in CHAT_FORMATS for source in run.sources.values())
     if has_chats and not tokenizer.chat_template:
@@ -59,7 +57,7 @@ def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None 
 
 
 def _spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template: str) -> None:
-    """Take out the added tokens that have none of the `rows` of the embedding, so that a text with their names is text.
+    """Remove the added tokens beyond the `rows` of the embedding, so that their names are tokenised as ordinary text.
     Raises ConfigError if the chat `template` needs one."""
     core = json.loads(tokenizer.backend_tokenizer.to_str())
     beyond = [token["content"] for token in core["added_tokens"] if token["id"] >= rows]
@@ -92,7 +90,7 @@ def tokenizer_source(run: RunConfig, base: str | None) -> str:
 def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
     source = tokenizer_source(run, base)
     try:
-        # trust_remote_code=False also keeps transformers from asking on the terminal whether to run somebody's code
+        # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
         tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         do = 'check `tokenizer` in the run config: "bytes", a folder with tokenizer.json, or a hub id (internet)'
@@ -107,7 +105,7 @@ def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
     words = tokenizer.get_vocab().keys() - {*tokenizer.all_special_tokens}
     if not words or not tokenizer.encode(PROBE, add_special_tokens=False):
         raise ConfigError(
-            f"the tokenizer {run.tokenizer!r} makes nothing of a text",
+            f"the tokenizer {run.tokenizer!r} returns no tokens",
             why="its files are missing, or the hub did not send them",
             do="check that the folder has a tokenizer.json; with a hub id, try again later",
         )
@@ -147,7 +145,7 @@ def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
 def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True) -> list[Ids]:
     """Token ids of each text, int32, without an end-of-text token. `starts`: each is the beginning of a text, so that
     it gets the start token."""
-    if is_byte_tokenizer(tokenizer):  # 100 times faster than asking it
+    if is_byte_tokenizer(tokenizer):  # 100 times faster than calling it
         return [np.frombuffer(text.encode("utf-8"), dtype=np.uint8).astype(np.int32) for text in texts]
     if not texts:
         return []
@@ -178,8 +176,8 @@ def _adds_space(tokenizer: PreTrainedTokenizerBase) -> bool:
 
 
 def start_ids(tokenizer: PreTrainedTokenizerBase) -> list[int]:
-    """The start token, if the tokenizer puts one before each text by itself, as those of Llama and Gemma do. Texts
-    begin with it in training, too, since whoever uses the model gets it."""
+    """The start token, if the tokenizer prepends one to each text, as those of Llama and Gemma do. Training texts start
+    with it too, to match inference."""
     return [token for token in tokenizer.encode("")[:1] if token == tokenizer.bos_token_id]
 
 

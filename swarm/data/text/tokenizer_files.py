@@ -20,12 +20,12 @@ TOKENIZER_FILES = (
     "tokenizer.json", *VOCABULARY_FILES, "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json",
     "chat_template.jinja", "generation_config.json", "config.json",
 )
-"""The last two belong to the model, but name the stop tokens and the tokenizer's class"""
+"""The last two belong to the model, but name the stop tokens and the tokenizer's class."""
 
 
 def read_tokenizer_files(source: str) -> dict[str, bytes]:
-    """Name -> content, of a folder or of a hub id whose tokenizer has been loaded. Of a hub id only the vocabulary
-    counts, so that a run outlives changes to the settings there."""
+    """Map file names to their content, for a folder or for a hub id whose tokenizer is cached. For a hub id only the
+    vocabulary is included, so that a run survives changes to the settings there."""
     folder = Path(source).expanduser()
     if folder.is_dir():
         return {name: (folder / name).read_bytes() for name in TOKENIZER_FILES if (folder / name).is_file()}

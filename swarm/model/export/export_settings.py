@@ -16,7 +16,7 @@ from transformers import PreTrainedTokenizerBase
 TOKENIZER_FILE = "tokenizer_config.json"
 GENERATION_FILE = "generation_config.json"
 OF_THIS_MACHINE = ("backend", "is_local", "local_files_only", "vocab_file")
-"""what the library notes about how it loaded a tokenizer"""
+"""Keys in which transformers records how it loaded a tokenizer."""
 
 
 def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mapping[str, Any]) -> None:

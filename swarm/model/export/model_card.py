@@ -37,7 +37,7 @@ TOKEN_ROWS = (
     " a base with a tied head, use the merged model that `swarm export` writes."
 )
 Phases = Sequence[tuple[int | None, str, Mapping[str, float]]]
-"""(length in swarm tokens, None: to the end; objective; share of each source) of each phase"""
+"""For each phase: (length in swarm tokens or None for the rest of the run, objective, share of each source)."""
 
 
 @dataclass(frozen=True)
@@ -45,14 +45,14 @@ class ModelCardFacts:
     run: RunConfig
     parameters: int
     tokens: int
-    """tokens that the swarm has trained, in the fragment with the fewest"""
+    """Tokens that the swarm has trained, in the fragment with the fewest."""
     phases: Phases
     heads: Sequence[tuple[int, int, str]]
     """(version, tokens, digest) of each fragment"""
     names: Sequence[str] = ()
     """names of peers that took part, as far as they are known"""
     contributors: Sequence[tuple[str | None, int]] = ()
-    """(name, tokens) of those who trained it, the most first; None: all others"""
+    """The (name, tokens) of each contributor, in descending order. The name None stands for all others."""
     has_bidirectional_prompt: bool = False
     """the tokens of a prompt see each other, as in the last phase"""
     leading_ids: Sequence[int] = ()

@@ -56,7 +56,7 @@ def trial_step(run: RunConfig) -> TrialResult:
             return _try(run, is_shallow=False)
         except ConfigError:
             raise
-        except Exception as error:  # the families raise whatever comes up
+        except Exception as error:  # the families raise errors of any type
             how = " with adapters" if run.model.lora else ""
             raise ConfigError(
                 f"this {architecture(run).model_type} model cannot be trained{how}",

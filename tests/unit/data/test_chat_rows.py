@@ -93,7 +93,7 @@ def test_what_is_no_chat_is_refused_with_what_to_do() -> None:
         chat_of({"messages": [{"role": "narrator", "content": "x"}]})
     with pytest.raises(ConfigError, match="row 3: a part of the chat is not text"):
         chat_of({"messages": [{"role": "user", "content": [{"type": "image_url", "image_url": "a.png"}]}]})
-    with pytest.raises(ConfigError, match="these are no chats") as caught:
+    with pytest.raises(ConfigError, match="these are not chats") as caught:
         chat_of({"title": "x", "body": "y"})
     assert "title, body" in caught.value.why
 

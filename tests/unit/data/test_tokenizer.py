@@ -120,7 +120,7 @@ def test_text_is_measured_in_bytes() -> None:
 def test_a_tokenizer_whose_files_did_not_come_is_refused(model_type: str, tmp_path: Path) -> None:
     """The library makes one without words of the model's type alone."""
     (tmp_path / "config.json").write_text(json.dumps({"model_type": model_type}))
-    with pytest.raises(ConfigError, match="makes nothing of a text") as caught:
+    with pytest.raises(ConfigError, match="returns no tokens") as caught:
         load_tokenizer(run_with(str(tmp_path)))
     assert "tokenizer.json" in caught.value.do
 
