@@ -32,7 +32,7 @@ from swarm.inference.generation import generate_tokens, ids_to_text, make_token_
 from swarm.inference.local_model import LocalModel
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.model.architecture import architecture
-from swarm.model.chunked_loss import has_chunked_loss
+from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 
 FEWEST_TOKENS, MOST_TOKENS, RUN_SHARE = 2_048, 16_384, 0.025
@@ -94,9 +94,13 @@ class ValidationSet:
             tokens = batch.tokens.to(model.device)
             targets = targets_of(tokens, batch.segments)[0]
             places = (targets[1:] != IGNORED).nonzero()[:, 0] + 1
-            logits = _logits_at(model, tokens, places - 1, model_inputs(model, batch.segments)).float()
-            nats += functional.cross_entropy(logits, targets[places], reduction="sum").item()
-            misses = places[logits.argmax(-1) != targets[places]].tolist()
+            chunks, misses = _logits_at(model, tokens, places - 1, model_inputs(model, batch.segments)), []
+            for chunk in places.split(CHUNK_TARGETS):
+                logits = next(chunks).float()
+                nats += functional.cross_entropy(logits, targets[chunk], reduction="sum").item()
+                misses += chunk[logits.argmax(-1) != targets[chunk]].tolist()
+                del logits
+            del chunks  # it may hold the logits of the whole row
             right += sum(not any(answer.start <= miss < answer.stop for miss in misses) for answer in answers)
         count, questions = sum(row.batch.num_targets for row in self._rows), sum(len(row.answers) for row in self._rows)
         return Validation(swarm_tokens, round(nats / count, 4), right, questions, targets=count, held_out=self.digest)
@@ -130,14 +134,13 @@ class ValidationSet:
         }
 
 
-def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: dict[str, Any]) -> torch.Tensor:
-    """[places, vocabulary] for one row. A linear head is applied at these places only."""
+def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: dict[str, Any]) -> Iterator[Any]:
+    """[places, vocabulary] for one row, `CHUNK_TARGETS` places at a time. A linear head is applied only at these."""
     if has_chunked_loss(model):
-        logits = model.get_output_embeddings()(model.base_model(input_ids=tokens, **inputs)[0][0, places])
-    else:
-        logits = model(input_ids=tokens, **inputs).logits[0, places]
-    assert isinstance(logits, torch.Tensor)
-    return logits
+        hidden = model.base_model(input_ids=tokens, **inputs)[0][0, places]
+        return map(model.get_output_embeddings(), hidden.split(CHUNK_TARGETS))
+    logits = model(input_ids=tokens, **inputs).logits[0]
+    return (logits[chunk] for chunk in places.split(CHUNK_TARGETS))
 
 
 def without_padding(row: Batch) -> Batch:

@@ -2,13 +2,16 @@
 
 A lower training loss can be a worse model, as when a small text is memorised. So the global weights, which an export
 has, are measured on held-out text: at the start, after each tenth of the run, and in between as a small share of the
-time allows. This happens on a thread of its own, in a model that shares all other tensors with the one that trains.
+time allows, in a model that shares all other tensors with the one that trains. On a CPU this happens on a thread of its
+own. On a GPU it happens between two microbatches, in the memory of their activations, and on the only thread that Metal
+allows.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 import threading
@@ -23,13 +26,12 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
 from swarm.events import Check, Event, Round, Validation, Warning
-from swarm.host.memory import FP32_BYTES, MemoryPlan
+from swarm.host.memory import MemoryPlan
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.participant import Participant
 from swarm.participant.run_choice import noted_folder
-from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, load_newest, write_checkpoint
 from swarm.train.storage.validation_record import (
@@ -89,19 +91,11 @@ class Validator:
         plan = participant.plan
         if participant.config.no_validation or plan is None or plan.fragment_span != (0, participant.run.fragments):
             return
-        # Metal crashes when two threads compute (pytorch issue 197805)
-        if any(tensor.is_mps for tensor in participant.tensors(0).values()):
-            self._say_not_measured("Apple's GPU cannot do that beside the training")
-            return
-        self._room = self._snapshots_that_fit(plan, plan.memory_plan)
-        self._borrows_memory = not self._room
-        """a plan gives what memory is left to microbatches of other peers, which often never come"""
-        if self._borrows_memory:
-            alone = dataclasses.replace(plan.planner, main_bytes=0, gpu_bytes=0)
-            self._room = self._snapshots_that_fit(plan, alone.plan_span(plan.fragment_span, "", least=0).memory_plan)
-        if not self._room:
+        if not plan.planner.validates:
             self._say_not_measured("there is no memory for a second copy of the trained weights")
             return
+        self._room = self._snapshots_that_fit(plan.memory_plan)
+        self._on_gpu = any(not tensor.is_cpu for tensor in participant.tensors(0).values())
         self._is_starter = participant.config.new_swarm or noted_folder(participant.entry.folder) == "/"
         first = self._snapshot()  # before the text is read, so that a new run is measured at its very start
         self._milestone = self._milestone_of(first)
@@ -124,19 +118,10 @@ class Validator:
         if self._thread.is_alive():
             self._thread.join(ABANDON_S)
 
-    def _snapshots_that_fit(self, plan: HoldingPlan, taken: MemoryPlan) -> int:
-        """A state stays in memory until it is measured, while rounds make newer ones."""
-        limits, size = plan.memory_plan, _state_bytes(self._snapshot().states)
-        logits = 2 * FP32_BYTES * self._peer.run.train.sequence_length * plan.planner.sizes[-1].logits
-        free = limits.main_limit_bytes - taken.main_bytes - logits
-        if free < size or (taken.gpu_bytes and taken.gpu_bytes + size + logits > limits.gpu_limit_bytes):
-            return 0
-        return max(1, min(MILESTONES + 1, int(min(free, MAX_WAITING_BYTES) // size)))
-
-    def _has_memory_now(self) -> bool:
-        """Only peers with a part of the model send microbatches."""
-        statuses, whole = self._peer.alive_statuses.values(), self._peer.run.fragments
-        return not self._borrows_memory or not any(0 < len(status.held()) < whole for status in statuses)
+    def _snapshots_that_fit(self, memory: MemoryPlan) -> int:
+        """A state stays in memory until it is measured, while rounds make newer ones. The plan counts one."""
+        free = min(memory.main_limit_bytes - memory.main_bytes, MAX_WAITING_BYTES)
+        return min(MILESTONES + 1, 1 + max(0, free) // _state_bytes(self._snapshot().states))
 
     def _say_not_measured(self, reason: str) -> None:
         self._peer.bus.emit(Check("held out", f"the model is not measured here: {reason}", 0.0))
@@ -157,7 +142,7 @@ class Validator:
         if not before < self._milestone < MILESTONES:
             return
         if self._is_starter or len(self._peer.alive_statuses) <= 1 or self._may_spend(self._busy_s, GUEST_TIME_SHARE):
-            self._waiting.append(snapshot if self._room > 2 and self._has_memory_now() else None)
+            self._waiting.append(snapshot if self._room > 2 else None)
             self._wake.set()
 
     def _may_spend(self, spent_s: float, share: float) -> bool:
@@ -191,7 +176,7 @@ class Validator:
         while not is_last:
             snapshot, is_extra, is_last = self._next(pause_s)
             began, digests = time.monotonic(), [state.digest for state in snapshot.states]
-            if digests != measured and (is_last or self._has_memory_now()):
+            if digests != measured:
                 with_samples = is_last or self._may_spend(self._sampling_s - SAMPLES_S, SAMPLE_TIME_SHARE)
                 result = self._measure(held_out, snapshot, with_samples=with_samples)
                 allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)
@@ -216,10 +201,16 @@ class Validator:
             self._wake.wait(deadline - now)
 
     def _measure(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
+        measure = functools.partial(self._measure_now, held_out, snapshot, with_samples=with_samples)
+        if self._on_gpu and self._peer.trainer is not None:
+            return self._peer.trainer.boundary.submit(measure).result()
+        return measure()
+
+    def _measure_now(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
         model = self._model(snapshot.states)
-        result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._check_open)
+        result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._between)
         began = time.monotonic()
-        samples = held_out.samples(model, between=self._check_open, seconds=SAMPLES_S) if with_samples else []
+        samples = held_out.samples(model, between=self._between, seconds=SAMPLES_S) if with_samples else []
         self._sampling_s += time.monotonic() - began if with_samples else 0.0
         return dataclasses.replace(result, samples=samples, weights_time=snapshot.time)
 
@@ -257,6 +248,11 @@ class Validator:
             self._is_overfitting = not self._is_overfitting
             recovered = Warning("the model is no longer worse on held-out text than before", OVERFITTING, is_over=True)
             emit(overfitting_warning(record) if self._is_overfitting else recovered)
+
+    def _between(self) -> None:
+        self._check_open()
+        if self._on_gpu and self._peer.trainer is not None:  # rounds must not wait for the whole measurement
+            self._peer.trainer.boundary.run_pending()
 
     def _check_open(self) -> None:
         if self._is_closed:

@@ -7,7 +7,6 @@ import contextlib
 import tempfile
 import textwrap
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -27,7 +26,6 @@ from swarm.forecast.measured import measure_hardware
 from swarm.forecast.needs import costs_of
 from swarm.forecast.outlook import forecast_stage
 from swarm.host.device import choose_device
-from swarm.host.memory import MemoryPlan
 from swarm.host.presets import run_file
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.from_model import find_run_file, run_from_model
@@ -137,7 +135,7 @@ def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     yield from _item("device", f"{device}: {reason}")
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     costs = costs_of(run)
-    yield from _memory(run, plan)
+    yield from _memory(plan)
     speed = forecast_stage(costs, plan, measure_hardware(device)).compute_tokens_per_s
     alone = "alone" if plan.fragment_span == (0, run.fragments) else "with others that hold the rest of the model"
     time = f"about {format_time_left(run.train.total_tokens / speed)} {alone}, at {format_count(speed)} tokens/s"
@@ -145,22 +143,15 @@ def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     yield from _item("traffic", f"{format_bytes(sum(costs.round_bytes))} for each round, in both directions")
 
 
-def _memory(run: RunConfig, plan: HoldingPlan) -> Iterator[str]:
+def _memory(plan: HoldingPlan) -> Iterator[str]:
     """What this peer needs for its own training, and what it may take beyond that to serve others."""
-    most, is_whole = plan.memory_plan, plan.fragment_span == (0, run.fragments)
-    without_room = replace(plan.planner, main_bytes=0, gpu_bytes=0)
-    needed = without_room.plan_span(plan.fragment_span, "", least=0 if is_whole else 1).memory_plan
+    most, needed = plan.memory_plan, plan.needed
     gpu = f" and {format_bytes(most.gpu_limit_bytes)} on the GPU" if most.gpu_bytes else ""
     available = f"{format_bytes(most.main_limit_bytes)}{gpu} available"
-    yield from _item("memory", f"needs {_size(needed)} ({available}) for {plan.description}")
-    if _size(most) != _size(needed):
-        use = "while it computes for peers that hold only a part of the model"
-        yield from _item("", f"optional: up to {_size(most)} in all, {use}. --max-memory limits that")
-
-
-def _size(memory: MemoryPlan) -> str:
-    gpu = f" and {format_bytes(memory.gpu_bytes)} on the GPU" if memory.gpu_bytes else ""
-    return format_bytes(memory.main_bytes) + gpu
+    yield from _item("memory", f"needs {needed.summary} ({available}) for {plan.description}")
+    if most.summary != needed.summary:
+        use = "while it serves newcomers, or peers that hold only a part of the model"
+        yield from _item("", f"optional: up to {most.summary} in all, {use}. --max-memory limits that")
 
 
 def _item(name: str, text: str) -> list[str]:

@@ -49,10 +49,11 @@ def error(gradient, exact):
     return float((gradient - exact).norm() / exact.norm())
 
 
-def run_file(folder, *, lora=False):
-    model = {"config": LLAMA} | ({"lora": {"rank": 4}} if lora else {})
+def run_file(folder, *, lora=False, layers=2):
+    model = {"config": {**LLAMA, "num_hidden_layers": layers}} | ({"lora": {"rank": 4}} if lora else {})
     train = {"batch_sequences": 2, "warmup_tokens": 0, "total_tokens": 80_000}
-    return str(write_run(folder, model=model, format=3, train=train, averaging={"tokens_per_round": 256}))
+    averaging = {"tokens_per_round": 256}
+    return str(write_run(folder, model=model, format=3, fragments=layers, train=train, averaging=averaging))
 
 
 def events_of(peer, kind):

@@ -194,19 +194,19 @@ def test_a_peer_that_has_joined_others_skips_milestones_for_which_it_has_no_time
     assert len(Peer(tmp_path, weights, new_swarm=False).train(*rounds)) == 3
 
 
-def test_memory_that_is_planned_for_other_peers_is_used_while_none_needs_it(tmp_path, no_samples):
+def test_the_model_is_measured_if_and_only_if_the_plan_has_room_for_it(tmp_path, no_samples):
     weights = make_weights(tmp_path)
 
-    def measured(*, held, limit=None):
+    def measured(*, validates):
         peer = Peer(tmp_path, weights)
-        memory = peer.plan.memory_plan
-        memory = dataclasses.replace(memory, main_limit_bytes=limit or memory.main_bytes)
-        peer.plan = dataclasses.replace(peer.plan, memory_plan=memory)
-        peer.alive_statuses = {"other": SimpleNamespace(held=lambda: held)}
+        full = dataclasses.replace(peer.plan.memory_plan, main_limit_bytes=peer.plan.memory_plan.main_bytes)
+        planner = dataclasses.replace(peer.plan.planner, validates=validates)
+        peer.plan = dataclasses.replace(peer.plan, memory_plan=full, planner=planner)
+        peer.alive_statuses = {"other": SimpleNamespace(held=lambda: [0])}
         return [one.swarm_tokens for one in peer.train((100_000,))], peer.events
 
-    assert measured(held=[0, 1])[0] == [0, 100_000] and measured(held=[0])[0] == [100_000]
-    tokens, events = measured(held=[0, 1], limit=1)
+    assert measured(validates=True)[0] == [0, 100_000]
+    tokens, events = measured(validates=False)
     assert not tokens and any(isinstance(event, Check) and "no memory" in event.text for event in events)
 
 

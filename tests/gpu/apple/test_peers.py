@@ -1,0 +1,53 @@
+"""On Apple's GPU only the training thread launches kernels, and running out of memory is noticed."""
+
+import pytest
+import torch
+
+from swarm.host.device import choose_device
+from tests.gpu.support import BATCH, error, gradient_of, prepared, run_file, tiny_run, train_alone, train_in_stages
+from tests.swarm.support import peers_in_process, wait_until
+
+
+def test_auto_takes_it():
+    assert choose_device("auto", 0)[0] == torch.device("mps")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lora", [False, True])
+def test_a_peer_trains_validates_and_resumes(folder, meter, lora):
+    with meter.measure() as used:
+        train_alone(folder, "mps", lora=lora)
+    assert not used.wrong_threads
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("devices", [("mps", "cpu"), ("cpu", "mps")])
+def test_a_stage_trains(folder, meter, devices):
+    with meter.measure() as used:
+        train_in_stages(folder, *devices)
+    assert not used.wrong_threads
+
+
+@pytest.mark.slow
+def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
+    """A newcomer with a part of the model starts with one fragment."""
+    with peers_in_process() as make, meter.measure() as used:
+        first = make(folder / "first", new_swarm=True, run=run_file(folder, layers=3))
+        first.participant.join()
+        first.participant.start_averaging()
+        second = make(folder / "second", initial_peers=first.maddrs, device="mps", fragments="1:3")
+        second.participant.join()
+        assert len(second.heads()) == 1
+        second.participant.start()
+        wait_until(lambda: len(second.heads()) == 2 or used.wrong_threads, timeout_s=100, what="the other fragment")
+    assert not used.wrong_threads
+
+
+def test_running_out_of_memory_splits_the_batch(meter):
+    said = []
+    _, inner, _ = prepared(tiny_run(lora=True), "mps", said.append)
+    with meter.measure() as used:
+        exact = gradient_of(inner, BATCH)
+    with meter.limited(int(0.8 * (used.peak_bytes - meter.allocated_bytes))):
+        assert error(gradient_of(inner, BATCH), exact) < 1e-5
+    assert len(said) == 1 and "out of memory" in said[0]
