@@ -144,6 +144,9 @@ class Workload:
     """the graphs of all slices of a microbatch are kept"""
     loss_tokens: int = 0
     """tokens that have logits at the same time; 0: all of a forward"""
+    chunk_targets: int = 0
+    """with `loss_tokens`: a larger number of such tokens, for the cross-entropy only"""
+    uses_fp16: bool = False
     head_slice: int = 0
     """with `loss_tokens`: rows of a frozen head that have logits at the same time in training; 0: all"""
     block: BlockBytes | None = None
@@ -306,7 +309,7 @@ def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     n = size.num_parameters
     # fp32 weights on a CPU are views of the global ones
     copy = n * work.gradient_bytes if work.on_gpu or work.splits_weights else 0
-    logits = _logits(size, replace(work, head_slice=0), sequences=1)
+    logits = _logits(size, replace(work, head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
     return [
         MemoryItem("a version that is validated", n * (1 + work.buffers) * FP32_BYTES, False),
@@ -350,7 +353,12 @@ def _logits(size: StageSize, work: Workload, *, sequences: int) -> int:
     if work.loss_tokens and work.head_slice:
         logits = tokens * min(work.head_slice, size.logits) * VALUES_PER_LOGIT * FP32_BYTES
     elif work.loss_tokens:
-        logits = min(tokens, work.loss_tokens) * size.logits * VALUES_PER_LOGIT * FP32_BYTES
+        # the logits and their log-probabilities in fp32; bfloat16 is copied to fp32 first
+        is_bf16 = work.uses_bf16 or (work.autocast and not work.uses_fp16)
+        a_logit = BF16_BYTES + FP32_BYTES if work.uses_fp16 else 2 * FP32_BYTES + BF16_BYTES * is_bf16
+        logits = size.logits * max(
+            min(tokens, work.chunk_targets) * a_logit, min(tokens, work.loss_tokens) * VALUES_PER_LOGIT * FP32_BYTES
+        )
     else:  # such models may also keep their logits from before scaling or capping
         logits = tokens * size.logits * (VALUES_PER_LOGIT * FP32_BYTES + work.value_bytes)
     return logits + tokens * work.hidden_size * VALUES_AT_HEAD * FP32_BYTES

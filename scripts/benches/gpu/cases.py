@@ -43,7 +43,7 @@ MEMORY_CASES = {
     ),
     "qwen": Case(
         "4 layers of Qwen2.5-0.5B, LoRA, packed", _shape("qwen2", 4, 896, 4864, 14, 151936, num_key_value_heads=2),
-        "nf4", is_packed=True, capability=7,
+        "nf4", is_packed=True, capability=7, gpu_bytes=3_000_000_000,
     ),
     "gemma": Case(
         "2 layers of Gemma-2-2B, LoRA", _shape("gemma2", 2, 2304, 9216, 8, 256000, num_key_value_heads=4), "bf16",

@@ -56,8 +56,8 @@ def _work(kind: str, device: str, names: list[str], options: argparse.Namespace)
         environ = StandIn().environment(base) if device == "cuda" else base
         with subprocess.Popen(command, env=environ, stdout=subprocess.PIPE, text=True) as worker:
             for line in worker.stdout or ():
-                print(f"  {line}", end="", flush=True)
                 rows.append(json.loads(line))
+                print(" ", *(value for value in rows[-1].values() if not isinstance(value, dict)), flush=True)
         if worker.returncode:
             raise SwarmError(f"the {kind} cases {', '.join(group)} failed on {device}")
     return rows

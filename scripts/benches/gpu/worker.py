@@ -37,6 +37,11 @@ def skip_products() -> Any:
             return (left[:, :, None] * right).sum(1)
         return left.new_zeros(*left.shape[:-1], right.shape[-1])
 
+    def add_product(total: torch.Tensor, left: torch.Tensor, right: torch.Tensor, **how: Any) -> torch.Tensor:
+        if how.get("beta") == 0:
+            return total.zero_()
+        return total.add_(product(left, right)) if left.numel() <= SMALL_VALUES else total
+
     def attention(query: torch.Tensor, *_: Any, **__: Any) -> tuple[torch.Tensor, torch.Tensor]:
         return torch.zeros_like(query), query.new_zeros(query.shape[:-1], dtype=torch.float32)
 
@@ -44,7 +49,7 @@ def skip_products() -> Any:
     library = torch.library.Library("aten", "IMPL")
     for name, kernel in {
         "mm": product, "bmm": product, "addmm": lambda _, left, right, **__: product(left, right),
-        "addmm_": lambda total, *_, **__: total, "normal_": lambda values, *_, **__: values.fill_(0.01),
+        "addmm_": add_product, "normal_": lambda values, *_, **__: values.fill_(0.01),
         "_scaled_dot_product_flash_attention_for_cpu": attention,
         "_scaled_dot_product_flash_attention_for_cpu_backward":
             lambda _, *inputs, **__: tuple(map(torch.zeros_like, inputs[:3])),
@@ -69,8 +74,9 @@ def measure_memory(case: Case, device: torch.device) -> Iterator[dict[str, Any]]
         inner = inner_optimizer_on(run, device, plan.planner.memory_mode)
         gc.collect()
         Path("/proc/self/clear_refs").write_text("5")  # loading has a row of its own in the plan
-        for _ in range(2):  # the second step has the optimizer's moments beside its activations
-            inner.forward_backward(batch)
+        # the second step has the optimizer's moments beside its activations; a packed run also has plain rows
+        for rows in (batch, Batch(batch.tokens)):
+            inner.forward_backward(rows)
             inner.step(1e-4)
     yield {
         "device": device.type, "mode": plan.planner.memory_mode.description,
@@ -90,7 +96,7 @@ def measure_step(case: Case, device: torch.device) -> Iterator[dict[str, Any]]:
         gc.collect()
         yield {
             "loop": loop, "launches": used.launches.total(), "waits": used.waits.total(), "bytes": used.traffic.total(),
-            "waits_at": used.waits,
+            "waits_at": used.waits, "by_operator": {name: [n, used.traffic[name]] for name, n in used.launches.items()},
         }
 
 

@@ -20,6 +20,9 @@ WAITS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2",
 ATTENTION = "_scaled_dot_product_flash_attention_for_cpu"
 PRODUCTS, TILE = {"mm", "addmm", "addmm_", "bmm", ATTENTION, f"{ATTENTION}_backward"}, 2048
 INDEXING = {"index", "_index_put_impl_"}
+SPARSE = {*INDEXING, "gather", "scatter_", "index_select", "index_add_", "nll_loss_forward"}
+"""they touch only the indexed part of their first operand"""
+OVERWRITING = {"copy_", "fill_", "zero_"}
 
 _C: Any = torch._C
 _CPU_KEY = _C.DispatchKeySet(_C.DispatchKey.CPU)
@@ -79,7 +82,7 @@ def _kernel(operator: Any, name: str) -> Callable[..., Any]:
                 meter.count_wait()
             with meter.launching():
                 result = _map(call.lift, _compute(operator, name, lowered, options))
-            meter.count_launch(name, call.num_bytes)
+            meter.count_launch(name, _traffic(name, call.num_bytes, args))
             return result
 
     return run
@@ -116,6 +119,16 @@ def _in_fp32(operator: Any, name: str, args: list[Any], options: dict[str, Any])
     if name == ATTENTION:
         return found[0].to(args[0].dtype), found[1]  # the second result is always fp32
     return _map(lambda tensor: tensor.to(args[0].dtype), found)
+
+
+def _traffic(name: str, operand_bytes: int, args: Sequence[Any]) -> int:
+    """Bytes that a kernel reads and writes. `operand_bytes` has each operand and result once."""
+    first = args[0] if args and isinstance(args[0], (list, tuple)) else args[:1]
+    first_bytes: int = sum(one.nbytes for one in first if isinstance(one, torch.Tensor))
+    if name in SPARSE:  # about as much of the first operand as the others have
+        return 2 * max(0, operand_bytes - first_bytes)
+    is_updated = name.endswith("_") and name not in OVERWRITING
+    return operand_bytes + first_bytes * is_updated
 
 
 def _waits(name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:

@@ -17,7 +17,7 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
-from swarm.model.chunked_loss import LINEAR_HEADS
+from swarm.model.chunked_loss import LINEAR_HEADS, set_chunk_targets
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.plain_positions import use_plain_positions
@@ -28,6 +28,8 @@ from swarm.train.holding.microbatches import forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
 
 RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
+ROOMY_CHUNK_TARGETS = 2048
+"""on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
 
 
 @dataclass(frozen=True)
@@ -50,6 +52,8 @@ class MemoryMode:
     """a `BlockCompiler`, where the owner asks for it"""
     home: str | None = field(default=None, compare=False)
     """the peer's home folder, in which the frozen base is cached"""
+    chunk_targets: int = 0
+    """targets that have logits at the same time; 0: the fewest that `chunked_loss` is fast with"""
     uses_fp16: bool = False
     """`autocast` is in float16, with a loss scale"""
     adapters: bool = False
@@ -71,6 +75,7 @@ class MemoryMode:
             recompute_blocks(model, self.block_forward)
         elif self.block_forward is not plain_forward:
             train_blocks_with(model, self.block_forward)
+        set_chunk_targets(model, self.chunk_targets)
         is_on_gpu = not next(model.parameters()).is_cpu
         if is_on_gpu and self.block_forward is plain_forward and model.config.model_type in LINEAR_HEADS:
             use_plain_positions(model)
@@ -147,7 +152,10 @@ def _with_forward_sizes(
     for some, keeps_parts in ((sizes, True), (sliced, False)):
         for kept, size in itertools.product(_kept(mode, run, round_bytes=round_bytes), some):
             at_once = size if size < run.train.batch_sequences else 0
-            yield replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
+            sized = replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
+            if device.type == "cuda" and not mode.recompute and not at_once:
+                yield replace(sized, chunk_targets=ROOMY_CHUNK_TARGETS)
+            yield sized
 
 
 def _kept(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 
+from swarm.model.chunked_loss import set_chunk_targets
 from swarm.model.fragments import find_blocks
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import recompute_blocks
@@ -29,6 +30,7 @@ class NextMode:
             self._recomputed.add(model)
             for block in model.get_submodule(find_blocks(model)[0]).children():
                 vars(block).pop("forward", None)  # that of compiled blocks, which recompute_blocks would keep
+            set_chunk_targets(model, 0)
             recompute_blocks(model, self._mode.block_forward)
             return "blocks that are computed twice"
         if self._may_use_eight_bits and not eight_bit_problem(model.device):

@@ -295,7 +295,7 @@ class MemoryPlanner:
             optimizer_bits=mode.optimizer_bits, recompute=mode.recompute, forward_sequences=mode.forward_sequences,
             batch_sequences=self.run.train.batch_sequences if is_whole else 0, autocast=mode.autocast,
             keeps_parts=mode.keeps_parts, block=self._block, validates=self.validates and is_whole,
-            head_slice=SLICE_ROWS if is_sliced else 0,
+            chunk_targets=mode.chunk_targets, uses_fp16=mode.uses_fp16, head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
         )
         size = sum(sizes[1:], start=sizes[0])
@@ -313,12 +313,12 @@ class MemoryPlanner:
 
 
 def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int) -> MemoryPlanner:
-    """In the best memory mode. Builds only the model's skeleton: names and shapes, no weights."""
+    """In the default memory mode. Builds only the model's skeleton: names and shapes, no weights."""
     whole = build_skeleton(run)
     text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
     work = Workload(
-        hidden_size=text_config.hidden_size, num_heads=text_config.num_attention_heads,
+        hidden_size=text_config.hidden_size, num_heads=getattr(text_config, "num_attention_heads", 0),
         sequence_length=run.train.sequence_length, microbatch_sequences=microbatch_sequences(run),
         microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=most_bits(run),
         buffers=outer_step.num_buffers(run), is_sync=run.averaging.mode == "sync", on_gpu=on_gpu, masked=run.is_mixture,

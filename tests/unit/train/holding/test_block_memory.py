@@ -79,6 +79,7 @@ def plan_on_gpu(config, *, gpu_bytes, main_bytes):
 def test_a_small_model_on_a_large_card_gets_the_fastest_mode():
     plan = plan_on_gpu(llama(30, 576, 1536, 9, 3, 49152), gpu_bytes=24e9, main_bytes=16 * 10**9)
     assert plan.planner.memory_mode.description == "fp32 adapters on bfloat16, 32-bit moments"
+    assert plan.planner.memory_mode.chunk_targets
     assert plan.planner.validates and plan.max_in_flight and plan.needed.gpu_bytes < plan.memory_plan.gpu_bytes
 
 
