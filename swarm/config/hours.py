@@ -19,7 +19,7 @@ class Hours:
                    for begin, end in self.spans)
 
     def next_begin(self, minute: int) -> int:
-        """When the hours next begin, in minutes after midnight. `minute`: the time now, outside of the hours."""
+        """The next start of a span, in minutes after midnight. `minute`: the current time, outside of all spans."""
         return min((begin for begin, _ in self.spans), key=lambda begin: (begin - minute) % DAY_MINUTES)
 
 

@@ -1,4 +1,4 @@
-"""What one machine decides for itself. `swarm/session/peer_options.py` reads it from flags, variables and a file."""
+"""The settings of one peer. `swarm/session/peer_options.py` reads them from flags, variables and a file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TRACKERS = ("tensorboard", "wandb")
 
 @dataclass(frozen=True)
 class PeerConfig:
-    """What one machine decides for itself."""
+    """The settings of one peer, which other peers need not share."""
 
     initial_peers: list[str] = field(default_factory=list)
     """Addresses (multiaddresses) of peers to join through"""
@@ -33,7 +33,7 @@ class PeerConfig:
     chat: bool = False
     """The text is conversations, of which only the answers are learnt; only with `model`"""
     check: bool = False
-    """Say what a new run would read and need, and start nothing"""
+    """Show what a new run would read and need, and start nothing"""
     ticket: str | None = None
     """Invitation to a run that only invited people can enter"""
     run_id: str | None = None
@@ -43,7 +43,7 @@ class PeerConfig:
     name: str | None = None
     """Name that others see. Default: the last one that was given, or two words made from the peer id"""
     role: str = "trainer"
-    """`trainer`, or `rendezvous`: a stable peer that others join through and that trains nothing"""
+    """`trainer`, or `rendezvous`: a peer that connects others and trains nothing"""
     device: str = "auto"
     """`auto`, `cpu`, `cuda`, `cuda:N`, `mps`, or `all` for one peer on each GPU"""
     threads: int = 0
@@ -55,9 +55,9 @@ class PeerConfig:
     optimizer_bits: str = "auto"
     """Bits per value of AdamW's two moments, which no other peer sees: `auto`, `32` or `8`"""
     max_memory: int | None = None
-    """Bytes that this peer may use of main memory, and as many of the GPU's. Default: what is free"""
+    """Limit in bytes for main memory, and separately for GPU memory. Default: what is free"""
     max_upload: int | None = None
-    """Bytes per second that this peer sends at most, to all others together. Default: what the connection carries"""
+    """Upload limit in bytes per second, for all links together. Default: none"""
     base: str | None = None
     """Folder with the frozen base of a run with adapters, or `swarm` to get it from other peers. Default: the hub, or
     other peers if it is not there"""
@@ -70,7 +70,7 @@ class PeerConfig:
     listen: list[str] = field(default_factory=list)
     """Multiaddresses to listen on. Default: a free TCP port on every interface, the same after a restart"""
     announce: list[str] = field(default_factory=list)
-    """Multiaddresses to tell others, if they differ from `listen` (port forwarding)"""
+    """Multiaddresses to advertise, if they differ from `listen` (port forwarding)"""
     no_introductions: bool = False
     """Do not introduce peers behind routers to each other, and do not forward their links"""
     until_tokens: int | None = None
@@ -85,7 +85,7 @@ class PeerConfig:
     """Port of the web page for browsers on this machine. `on`: a free one; `off`: no page; `auto`: on, except with `ui:
     json`"""
     join_timeout_s: float = 60.0
-    """Seconds after which joining is given up"""
+    """Timeout for joining, in seconds"""
     verbose: bool = False
     """Show every round, and the traceback of an error"""
     no_validation: bool = False

@@ -106,7 +106,7 @@ def _too_deep() -> yaml.YAMLError:
 
 
 def _check_keys(top: yaml.Node) -> None:
-    """Raises ConfigError for a key that is given twice in one place. YAML would drop the first without a word."""
+    """Raises ConfigError for a duplicate key in one mapping. YAML would silently drop the first."""
     waiting = [("", top)]
     while waiting:
         at, node = waiting.pop()

@@ -20,12 +20,12 @@ OUT_OF_MEMORY_WORDS = ("out of memory", "_ALLOC_FAILED", "can't allocate memory"
 GPU_RESERVE = 0.05
 """share of a GPU's free memory that no plan uses, for the fragmentation of torch's allocator"""
 DRIVER_BYTES = 100_000_000
-"""that CUDA may still take outside of torch's allocator, for kernels that it loads on their first use"""
+"""memory that CUDA may still take outside of torch's allocator, for kernels that it loads on first use"""
 
 
 def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
-    """The device for `name` (auto | cpu | cuda | cuda:N | mps), and the reason for it. Sets torch's CPU threads where
-    `threads` > 0. Raises ConfigError where torch cannot use the device; "auto" never fails."""
+    """The device for `name` (auto | cpu | cuda | cuda:N | mps), and the reason for it. Sets torch's CPU threads if
+    `threads` > 0. Raises ConfigError if torch cannot use the device; "auto" never fails."""
     if threads > 0:
         torch.set_num_threads(threads)
     if name == "auto":
@@ -81,7 +81,7 @@ def limit_device_memory(device: torch.device, max_bytes: int | None) -> None:
 
 
 def available_bytes() -> int:
-    """Main memory that a program can still take: what the system has left, or the container where that has less."""
+    """The free main memory of the system, or of the container if that has less."""
     left = int(psutil.virtual_memory().available)
     with contextlib.suppress(OSError):
         own = Path(Path("/proc/self/cgroup").read_text().rpartition("::/")[2].strip())
@@ -90,7 +90,7 @@ def available_bytes() -> int:
 
 
 def _cgroup_room(group: Path) -> int:
-    """Bytes below the limit of a container or service, whose cache of files can be given up. -1: it has no limit."""
+    """Bytes left below the limit of a container or service, counting its file cache as free; -1 without a limit."""
     try:
         limit, used = (int((group / name).read_text()) for name in ("memory.max", "memory.current"))
         counts = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
@@ -121,7 +121,7 @@ def device_name(device: torch.device) -> str:
 
 
 def _cuda_problem(name: str) -> tuple[str, str]:
-    """Why torch cannot use the GPU `name`, and what to do; ("", "") where it can. Found out by trying."""
+    """Tries the GPU `name`. Returns why torch cannot use it and what to do, or ("", "") if it works."""
     if torch.version.cuda is None and torch.version.hip is None:
         do = 'use --device auto, or install a torch with CUDA: pip install --force-reinstall torch'
         problem = f"torch {torch.__version__} was built without CUDA"

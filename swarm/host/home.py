@@ -47,10 +47,10 @@ class Home:
 
     @classmethod
     def open(cls, path: str | Path, *, exclusive: bool = True) -> Home:
-        """Open the folder, make it where there is none, and lock it until `close`. Raises HomeError where it cannot be
-        written, is no folder, or is in use by another peer.
+        """Open the folder, creating it if necessary, and lock it until `close`. Raises HomeError if it is not a
+        writable folder, or is in use by another peer.
 
-        `exclusive=False` is for programs that read while a peer runs (export): it makes and locks nothing."""
+        `exclusive=False` is for programs that read while a peer runs (export): it creates and locks nothing."""
         folder = Path(path).expanduser().absolute()
         if not exclusive:
             if not folder.is_dir():
@@ -80,8 +80,8 @@ class Home:
         self.close()
 
     def key_bytes(self) -> bytes:
-        """The Ed25519 seed, 32 bytes; made on first use by the peer that holds the lock. Raises HomeError where the
-        file has no such seed."""
+        """The Ed25519 seed, 32 bytes. The peer that holds the lock creates it on first use. Raises HomeError if the
+        file is damaged."""
         path = self.path / "identity.key"
         try:
             if not path.exists():
@@ -105,7 +105,7 @@ class Home:
 
     def replace_key(self, key: bytes) -> None:
         """Give this folder another identity."""
-        assert self._lock_file is not None, "only who holds the lock writes"
+        assert self._lock_file is not None, "only the peer that holds the lock writes"
         atomic_write(self.path / "identity.key", key)
 
     @property
@@ -159,8 +159,8 @@ class Home:
         return name
 
     def run_folder(self, run_id: str, *, make: bool = True) -> Path:
-        """The folder of one run; `make`: where there is none. Raises HomeError where `run_id` is not a run id: it comes
-        from the network, and one with a path in it must not lead out of the home folder."""
+        """The folder of one run; `make` creates it. Raises HomeError if `run_id` is not a run id: it comes from the
+        network, and must not lead out of the home folder."""
         _check_run_id(run_id)
         folder = self.path / "runs" / run_id
         if make and self._lock_file is not None:
@@ -171,7 +171,7 @@ class Home:
         return folder
 
     def _read_state(self) -> dict[str, Any]:
-        """Read state.json and check each part of it. A peer can do without it, so damage is a note, not an error."""
+        """Read and validate state.json. A peer works without it, so damage is a note, not an error."""
         path = self.path / "state.json"
         found: Any = {}
         try:
@@ -202,7 +202,7 @@ class Home:
         assert self._lock_file is not None, "only the peer that holds the lock writes"
         if self._state[key] != value or self._unwritten:
             self._state = {**self._state, key: value}
-            self._unwritten = True  # where the disk is full, the next call tries again
+            self._unwritten = True  # if the disk is full, the next call tries again
             atomic_write(self.path / "state.json", json.dumps(self._state, indent=1).encode())
             self._unwritten = False
 
@@ -249,7 +249,7 @@ def _is_address(maddr: object) -> bool:
 
 
 def _take_lock(folder: Path) -> IO[str]:
-    """A lock and not a pid file, because the system unlocks it however the peer ends."""
+    """Uses a lock instead of a pid file, because the system releases a lock however the peer ends."""
     # stays open as long as the peer runs
     file = open(folder / "lock", "a+", encoding="ascii", errors="replace")  # noqa: SIM115
     try:

@@ -1,7 +1,7 @@
-"""What the Hugging Face hub answered, in words.
+"""Explains the responses of the Hugging Face hub.
 
-Its libraries wrap an answer in errors of their own, and say of a hub that is busy that it cannot be reached. They ask
-again up to five times, and wait for as long as the hub says, before they raise anything.
+Its libraries wrap a response in errors of their own, and report a busy hub as unreachable. Before they raise, they
+retry up to five times, and wait as long as the hub requests.
 """
 
 from __future__ import annotations
@@ -23,24 +23,24 @@ REFUSALS = {
     ),
     "RevisionNotFound": ("the hub has no such revision of it", "check the revision"),
 }
-"""the hub's name for an answer -> why, and what to do"""
+"""the hub's error code -> (reason, what to do)"""
 
 
 class HubAnswer(NamedTuple):
     why: str
     do: str
     may_pass: bool
-    """whether the same may work later"""
+    """whether a retry may succeed"""
 
     def error(self, what: str) -> SwarmError:
         return (NetworkError if self.may_pass else ConfigError)(what, why=self.why, do=self.do)
 
 
 def find_hub_answer(error: BaseException) -> HubAnswer | None:
-    """The answer that led to an error; None for an error that has another cause."""
+    """The response that caused an error; None if the error has another cause."""
     for cause in _causes(error):
         if "OfflineModeIsEnabled" in f"{type(cause).__name__}: {cause}" or (
-            type(cause).__name__ == "LocalEntryNotFoundError" and cause.__cause__ is None  # nobody was asked
+            type(cause).__name__ == "LocalEntryNotFoundError" and cause.__cause__ is None  # no request was sent
         ):
             why = "HF_HUB_OFFLINE is set, and this machine has no copy"
             return HubAnswer(why, "unset it where there is internet", may_pass=True)
@@ -70,9 +70,9 @@ def _read(status: int, headers: Any) -> HubAnswer | None:
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    """The error, what it was raised from, and so on."""
+    """The error and the chain of its causes."""
     cause: BaseException | None = error
-    seen: set[int] = set()  # an error may be raised from one that it has led to
+    seen: set[int] = set()  # the chain may contain a cycle
     while cause is not None and id(cause) not in seen:
         seen.add(id(cause))
         yield cause

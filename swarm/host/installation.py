@@ -1,4 +1,4 @@
-"""How this program is installed: what an optional package is added with, and how a friend gets the same program."""
+"""How this program is installed: the commands that add an optional package, and that install it for a friend."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
 
 
 def require(package: str, purpose: str) -> None:
-    """Raises ConfigError where an optional package is not installed. `purpose`: what needs it."""
+    """Raises ConfigError if an optional package is not installed. `purpose`: the feature that needs it."""
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
             f"{purpose} needs the package {package}", why="a light installation leaves it out",
@@ -33,8 +33,8 @@ def require(package: str, purpose: str) -> None:
 
 
 def install_and_join(join: str, run: RunConfig) -> str:
-    """The join command for a machine without this program. Where it is not known from where this copy came, the command
-    is for the folder of a copy."""
+    """The join command for a machine without this program. If the origin of this copy is unknown, the command is meant
+    to be run in the folder of a copy."""
     reads_tables = any(
         source.hub is not None or any(name.endswith(NEED_EXTRAS) for name in source.files)
         for source in run.named_sources().values()

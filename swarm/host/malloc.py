@@ -12,7 +12,7 @@ import sys
 
 LARGE_BYTES = 1024 * 1024
 HEAP_BYTES = 64 * 1024 * 1024
-"""of one heap of a thread. A block in it has half of that at most"""
+"""size of one heap of a thread; a block takes at most half of it"""
 _TOP_PAD, _MMAP_THRESHOLD = -2, -3
 """M_TOP_PAD and M_MMAP_THRESHOLD of malloc.h"""
 

@@ -382,7 +382,7 @@ def _masks(work: Workload) -> int:
 
 
 def check_fits(plan: MemoryPlan) -> None:
-    """Raises ConfigError, with the table, where the plan does not fit."""
+    """Raises ConfigError, with the table, if the plan does not fit."""
     if not plan.fits:
         raise ConfigError(
             "these fragments do not fit into this peer's memory", why="\n" + plan.table(),

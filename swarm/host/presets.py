@@ -30,8 +30,8 @@ def run_file(name_or_file: str | Path | None) -> Path:
 
 
 def preset_path(relative: str, *, package: Path = _PACKAGE) -> Path:
-    """The path of a ready-made config, such as "runs/demo.yaml". Raises ConfigError, which lists them, where there is
-    no such file."""
+    """The path of a preset, such as "runs/demo.yaml". Raises ConfigError, which lists all presets, if there is no such
+    file."""
     folders = [package / "presets", package.parent / "peers"]
     for folder in folders:
         if (path := folder / relative).is_file() and path.resolve().is_relative_to(folder.resolve()):

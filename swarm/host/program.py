@@ -1,5 +1,5 @@
-"""How the commands read their options, start and end: quiet libraries, errors as people read them, no traceback after
-Ctrl+C. Nothing heavy is imported: --help must not wait for torch."""
+"""Argument parsing, startup and exit of all commands: quiet libraries, readable errors, and no traceback after Ctrl+C.
+Nothing heavy is imported, so that --help does not wait for torch."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PRIVATE = {
     "HF_UPDATE_DOWNLOAD_COUNTS": "0",  # the name of each data set that is opened
     "DISABLE_SAFETENSORS_CONVERSION": "1",  # transformers asks the hub to convert models that have only a .bin
 }
-"""what keeps libraries from telling the hub more than which files it should send"""
+"""variables that keep libraries from sending the hub more than their requests for files"""
 FINAL_EXIT_CODES = (2, 77, 130)
 """a wrong setting, a peer that is not admitted, and Ctrl+C: starting again would not help"""
 LAUNCHD_VARIABLE = "STARTED_BY_SWARM_LAUNCH_AGENT"
@@ -42,7 +42,7 @@ class HelpFormatter(argparse.HelpFormatter):
 
 
 class CommandParser(argparse.ArgumentParser):
-    """The options of one command. An option with a typo is answered with the one that was meant."""
+    """The parser of one command. It suggests the intended option for a misspelt one."""
 
     def __init__(self, command: str, description: str | None) -> None:
         super().__init__(prog=command_name(command), description=description, formatter_class=HelpFormatter)
@@ -56,7 +56,7 @@ class CommandParser(argparse.ArgumentParser):
         return options, unknown
 
     def add_home(self) -> None:
-        """The option of commands that are about the user's own peer."""
+        """Add --home, for commands that act on the user's own peer."""
         self.add_argument(
             "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of the peer (~/.swarm)"
         )
@@ -66,14 +66,14 @@ class CommandParser(argparse.ArgumentParser):
 
 
 def command_name(command: str) -> str:
-    """`python -m swarm.chat` where it was started like that, else `swarm chat`."""
+    """`python -m swarm.chat` if the program was started that way, otherwise `swarm chat`."""
     started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "")
     return f"python -m {started}" if started == f"swarm.{command}" else f"swarm {command}"
 
 
 def start_words(command: str) -> str:
-    """What a person types to start a command of this installation: `swarm peer` where the shell finds it, else with the
-    path of its Python, as in a virtual environment that is not active."""
+    """How the user starts a command of this installation: `swarm peer` if that is on the PATH, otherwise with the path
+    of its Python, as in a virtual environment that is not active."""
     python, found = Path(sys.executable), shutil.which("swarm")
     if found is not None and Path(found).resolve().parent == python.parent.resolve():
         return f"swarm {command}"
@@ -81,18 +81,18 @@ def start_words(command: str) -> str:
 
 
 def default_home() -> Path:
-    """The home folder of commands that are told none: that of a peer that is told none."""
+    """The home folder of all commands that get no --home."""
     return Path(os.environ.get("SWARM_HOME", "").strip() or "~/.swarm")
 
 
 def typos(typed: Iterable[str], options: Collection[str]) -> list[str]:
-    """For each word that looks like an option and is none: which one was meant, where one is alike."""
+    """A suggestion for each unknown option that resembles a known one."""
     words = [word.partition("=")[0] for word in typed if word.startswith("--")]
     return [hint for word in words if word not in options and (hint := did_you_mean(word, options))]
 
 
 def guarded(work: Callable[[], int]) -> int:
-    """Do `work` and return the exit code; a stated error is printed, 130 after Ctrl+C."""
+    """Run `work` and return the exit code, which is 130 after Ctrl+C. A SwarmError is printed."""
     try:
         code = work()
     except SwarmError as error:
@@ -106,7 +106,7 @@ def guarded(work: Callable[[], int]) -> int:
 def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None = None) -> NoReturn:
     """Run a command's `main` as the program, with the arguments that it was started with."""
     quiet_libraries(False)
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that what was started is ended
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that child processes are cleaned up
     try:
         code = main(sys.argv[1:] if arguments is None else arguments)
         sys.stdout.flush()
@@ -119,13 +119,13 @@ def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None 
 
 
 def quiet_libraries(verbose: bool) -> None:
-    """Libraries write to the terminal, report to the hub and take the processors as if they were theirs. Before any of
-    them is imported, since they read these variables then. What the person has set stays.
+    """Set the variables that control the libraries' logging, telemetry and threads. Call it before importing them.
+    Values that the user has set are kept, and -v shows the logs.
 
-    Only -v shows what they write. Threads that wait for each other sleep: by default torch's spin, which halves the
-    speed of a peer beside other programs and slows those down as well."""
+    Idle threads sleep. By default torch's spin, which halves the speed of a peer beside other programs and slows those
+    down as well."""
     if not (verbose or sys.warnoptions):
-        warnings.simplefilter("ignore")  # of each other, such as hivemind's use of what torch 2.14 calls deprecated
+        warnings.simplefilter("ignore")  # such as hivemind's use of functions that torch has deprecated
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
     use_huge_pages()
     os.environ.setdefault("HF_HUB_DISABLE_PROGRESS_BARS", "1")

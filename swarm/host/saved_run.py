@@ -20,7 +20,7 @@ def save_run(run: RunConfig, home: Home) -> Path:
 
 
 def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
-    """The run `run_id`, or the last one that was used with this home folder. Raises SwarmError where there is none."""
+    """The run `run_id`, or the last one that was used with this home folder. Raises SwarmError if there is none."""
     run_id = run_id or home.last_run_id
     if run_id is None:
         raise ConfigError(

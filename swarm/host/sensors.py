@@ -1,4 +1,4 @@
-"""Battery, temperature, and who else uses the GPU. Where a machine does not tell, there is nothing to report."""
+"""Battery, temperature, and other users of the GPU. A missing sensor is not an error."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import subprocess
 import psutil
 
 BUSY_PERCENT = 20
-"""of a GPU's time; a desktop takes less"""
+"""utilisation from which a program counts as busy; a desktop stays below it"""
 WSL_FOLDER = "/usr/lib/wsl/lib"
 """where WSL2 has nvidia-smi; it is on the PATH of a shell, but not of a service"""
 PROCESSOR_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal", "acpitz", "amdgpu")
@@ -24,7 +24,7 @@ def is_on_battery() -> bool:
 
 
 def hottest_celsius() -> float | None:
-    """Of processors and GPUs."""
+    """The highest temperature of all CPUs and GPUs; None without a sensor."""
     found = [float(line) for line in query_gpus("temperature.gpu") if line.isdigit()]
     with contextlib.suppress(OSError, AttributeError):  # psutil has no temperatures on macOS
         sensors = psutil.sensors_temperatures()

@@ -30,7 +30,7 @@ FOLLOW_S = 0.5
 
 
 def gpu_devices() -> list[str]:
-    """Raises ConfigError where there is none."""
+    """The names of the visible NVIDIA GPUs. Raises ConfigError if there is none."""
     count, visible = len(query_gpus("index")), _visible_gpus()
     if visible is not None:
         count = min(count, len(visible))
@@ -86,7 +86,7 @@ def _follow(home: Path, first: dict[str, Any]) -> None:
 
 
 def _start(config: PeerConfig, output: Any) -> subprocess.Popen[bytes]:
-    """In a session of its own, so that Ctrl+C reaches it once, through this process."""
+    """Start a peer in a session of its own, so that Ctrl+C reaches it only once, through this process."""
     environ = without_settings(os.environ) | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}  # as nvidia-smi counts them
     if config.device.startswith("cuda:"):  # a peer that sees only its own GPU takes no memory on the others
         index, visible = int(config.device.partition(":")[2]), _visible_gpus()

@@ -16,10 +16,9 @@ from swarm.units import format_bytes, maddr_problem, printable
 RUN_ID_PATTERN = r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}"
 EXAMPLE_PEER = "/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 MIN_MEMORY_BYTES = 750_000_000
-"""the program itself takes that; see host/memory.py"""
+"""the size of the program itself; see host/memory.py"""
 MIN_UPLOAD_BYTES_PER_S = 50_000
-"""a second: a newcomer asks for four chunks of 256 KiB at a time, and waits 30 s for each
-(averaging/sync/download.py)"""
+"""a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/sync/download.py)"""
 
 
 def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
@@ -39,7 +38,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         need(not (config.new_swarm and getattr(config, key)), key, together, why=why, do=do)
     need(
         config.ticket is None or not config.new_swarm, "ticket", "is not for --new-swarm",
-        why="whoever starts a run needs no invitation", do="leave it out",
+        why="the peer that starts a run needs no invitation", do="leave it out",
     )
     need(
         config.new_swarm or config.run is None, "run", "is only for --new-swarm",
@@ -54,7 +53,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         why="a peer that joins or resumes trains what its swarm trains", do="add --new-swarm, or leave out --model",
     )
     need(
-        config.model is None or config.data is not None, "model", "needs --data", why="it does not say on which text",
+        config.model is None or config.data is not None, "model", "needs --data", why="there is no text to train on",
         do="--data FOLDER, or a file with text",
     )  # fmt: skip
     need(
@@ -69,7 +68,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         if is_run_key and not config.new_swarm:
             origin = said(key) if sources[key] == "flag" else sources[key].partition(" ")[2]
             raise decided_by_the_swarm(key, str(getattr(config, key)).removesuffix(".0"), origin=origin)
-        why = "a run file has its own settings for that" if config.run else "it says how a model is trained"
+        why = "a run file has its own settings for that" if config.run else "it is a setting of a new run"
         do = f"set {ALL_RUN_KEYS[key]} in the run file" if is_run_key and config.run else ""
         need(False, key, "is only for --model", why=why, do=do)
     for key in SHARING_OPTIONS:
@@ -87,7 +86,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     )
     need(
         config.new_swarm or not config.check, "check", "is only for --new-swarm",
-        why="it tells about a run before it starts", do="add --new-swarm, and --run FILE or --model and --data",
+        why="it previews a run before it starts", do="add --new-swarm, and --run FILE or --model and --data",
     )
     if config.reward is not None and config.reward not in BUILTIN_REWARDS:
         need(REWARD_FILE.fullmatch(config.reward) is not None, "reward", f"must be {REWARD_CHOICES}")
@@ -103,7 +102,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     except ValueError as error:
         need(
             False, "fragments", "must be auto or A:B", do="--fragments 0:2 holds the first two",
-            why=f"{error}; into how many the model is cut is decided by the swarm, which of them you hold by you",
+            why=f"{error}; the run decides the number of fragments, and you choose which of them to hold",
         )  # fmt: skip
     try:
         _ = parse_hours(config.hours or "0-24")
@@ -120,7 +119,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         need(
             getattr(config, key) is None or getattr(config, key) >= MIN_UPLOAD_BYTES_PER_S, key,
             f"must be {format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
-            why="with less, nobody could take over the model's state from this peer", do=do,
+            why="with less, downloads of the model from this peer would time out", do=do,
         )
     need(config.expected_peers is None or 0 < config.expected_peers <= 10_000, "expected_peers", "must be 1 to 10000")
     need(0 < config.join_timeout_s <= 86_400, "join_timeout_s", "must be over 0 and at most 86400 seconds")
@@ -142,4 +141,4 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         for maddr in getattr(config, key):
             problem = maddr_problem(maddr, needs_peer_id=key in PEER_LISTS)
             example = f"/ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER if key in PEER_LISTS else ''}"
-            need(not problem, key, f"has a bad address: {printable(maddr)}", why=problem, do=f"a good one: {example}")
+            need(not problem, key, f"has a bad address: {printable(maddr)}", why=problem, do=f"for example: {example}")

@@ -29,12 +29,12 @@ class NotRunning(SwarmError):
 
 
 class OwnerSocket(socketserver.ThreadingUnixStreamServer):
-    """Answers until it is closed. Only for the peer that holds the home folder's lock."""
+    """Answers requests until it is closed. Only the peer that holds the home folder's lock may create it."""
 
     daemon_threads = True
 
     def __init__(self, home: Path, handle: CommandHandler) -> None:
-        """Raises HomeError where the folder cannot have a socket."""
+        """Raises HomeError if the socket cannot be created in this folder."""
         self.handle, self._file = handle, home / SOCKET_FILE
         try:
             self._file.unlink(missing_ok=True)
@@ -70,7 +70,7 @@ class _Request(socketserver.StreamRequestHandler):
 
 
 def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
-    """Give a command to the peer of this home folder, and return its status. Raises NotRunning, or its SwarmError."""
+    """Send a command to the peer of this home folder, and return its status. Raises NotRunning, or its SwarmError."""
     try:
         with socket.socket(socket.AF_UNIX) as link, _short_path(home.expanduser()) as path:
             link.settimeout(COMMAND_S)
@@ -92,7 +92,7 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
 def pause_peer(
     home: Path, seconds: float | None, *, timeout_s: float, on_asked: Callable[[], None] = lambda: None
 ) -> str:
-    """Pause the peer, and wait until it has handed over its work. Returns until when it pauses. Raises SwarmError."""
+    """Pause the peer, and wait until it has handed over its work. Returns when the pause ends. Raises SwarmError."""
     status = ask_peer(home, "pause", seconds=seconds)
     deadline = time.monotonic() + timeout_s
     on_asked()

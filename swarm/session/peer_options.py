@@ -45,7 +45,7 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str]) -> PeerCo
         values[key] = plain_addresses(values[key])
     values["ticket"] = values["ticket"] and plain_word(values["ticket"])
     config = PeerConfig(**values)
-    if given.print_config:  # before the check: whoever looks for a mistake wants to see where each value comes from
+    if given.print_config:  # before the check, so that a wrong value can be traced to its source
         print("\n".join(f"{key.replace('_', '-')}: {json.dumps(values[key])}  # {sources[key]}" for key in values))
     check_peer_options(config, sources)
     if given.print_config:
@@ -54,7 +54,7 @@ def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str]) -> PeerCo
 
 
 def peer_command(config: PeerConfig) -> list[str]:
-    """The command that starts a peer with this config, where no SWARM_* variable is set."""
+    """The command that starts a peer with this config, provided that no SWARM_* variable is set."""
     words = [sys.executable, "-m", "swarm.peer"]
     for key, value in dataclasses.asdict(config).items():
         if value != getattr(PeerConfig(), key):
@@ -69,12 +69,12 @@ def without_settings(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def make_parser() -> configargparse.ArgumentParser:
-    """One option a field of PeerConfig; scripts that take the same options may add their own."""
+    """A parser with one option for each field of PeerConfig. Scripts may add options of their own."""
     parser = _Parser(
         prog=command_name("peer"),
         description="Train a language model together with other people's computers.",
-        epilog="Every option can also be a key of the --config file, or a variable such as SWARM_HOME. A flag counts "
-        "more than a variable, a variable more than the file.",
+        epilog="Every option can also be a key of the --config file, or a variable such as SWARM_HOME. A flag "
+        "overrides a variable, and a variable overrides the file.",
         config_file_parser_class=_ConfigFile,
         allow_abbrev=False,  # an abbreviation breaks when an option is added
         add_config_file_help=False,
@@ -98,7 +98,7 @@ def _add(group: Any, key: str, metavar: str, text: str) -> None:
     if field.default is False:
         group.add_argument(*names, env_var=variable, action="store_true", help=text)
     elif _is_list(key):
-        # given twice, both count: losing the first silently would lose a way into the swarm
+        # repeated options accumulate, so that no address is dropped silently
         group.add_argument(
             *names, env_var=variable, action="extend", nargs="+", default=[], metavar=metavar, help=text
         )
@@ -121,7 +121,7 @@ def _reader(key: str) -> Callable[[str], Any]:
 
 
 class _Parser(configargparse.ArgumentParser):  # type: ignore[misc]
-    """Usage errors are ConfigErrors like all others, so that they can be tested and read the same."""
+    """Raises usage errors as ConfigError, so that they look like all other errors and can be tested."""
 
     def error(self, message: str) -> NoReturn:
         option = re.match(r"argument (?:-v/)?--([a-z-]+)[:/]", message)
@@ -132,8 +132,8 @@ class _Parser(configargparse.ArgumentParser):  # type: ignore[misc]
 
 
 class _Yaml(BoundedYaml):
-    """Whole numbers stay text, which is what ConfigArgParse wants: YAML reads 1:3 as 63, in base 60, and not as the
-    fragments from 1 to before 3. So do words such as `no` and `on`, which it takes for false and true."""
+    """Keeps integers and booleans as strings, which ConfigArgParse expects. YAML would read the fragments 1:3 as 63
+    (base 60), and `no` and `on` as false and true."""
 
     yaml_implicit_resolvers = {
         first: [(tag, pattern) for tag, pattern in resolvers if not tag.endswith((":int", ":bool"))]
@@ -142,7 +142,8 @@ class _Yaml(BoundedYaml):
 
 
 class _ConfigFile(configargparse.ConfigFileParser):  # type: ignore[misc]
-    """Flat YAML, keys with dashes or underscores. Unknown keys are errors: a limit with a typo is no limit."""
+    """Flat YAML whose keys have dashes or underscores. Unknown keys are errors, or a misspelt limit would be
+    ignored."""
 
     def get_syntax_description(self) -> str:
         return "YAML, one option a line"
@@ -165,7 +166,7 @@ class _ConfigFile(configargparse.ConfigFileParser):  # type: ignore[misc]
 
 
 def _known(key: str, value: Any, *, origin: str) -> bool:
-    """True for an option of this machine; an error that says which kind of mistake it is for all else."""
+    """Returns True for an option of a peer. Raises ConfigError for a setting of the run, or an unknown key."""
     name = key.replace("-", "_")
     if isinstance(value, dict):  # as in a run config: name the first setting under it
         for inner, asked in value.items():
@@ -181,7 +182,7 @@ def _known(key: str, value: Any, *, origin: str) -> bool:
 
 
 def _spelled(value: Any, *, origin: str, key: str) -> str | list[str]:
-    """As ConfigArgParse wants it: text or a list of texts."""
+    """The value as ConfigArgParse expects it: a string or a list of strings."""
     if isinstance(value, list) and not any(isinstance(item, (list, dict)) for item in value):
         if _is_list(key.replace("-", "_")):
             return [str(item) for item in value]
@@ -191,13 +192,13 @@ def _spelled(value: Any, *, origin: str, key: str) -> str | list[str]:
 
 
 def _dashed(argument: str) -> str:
-    """--initial_peers is --initial-peers: hivemind spells it so, and people copy it."""
+    """Accept underscores in flags, as in hivemind's --initial_peers."""
     flag, equals, value = argument.partition("=")
     return flag.replace("_", "-") + equals + value if flag.startswith("--") else argument
 
 
 def _settings_in(environ: Mapping[str, str]) -> dict[str, str]:
-    """The variables that mean something here; ConfigArgParse wants a list in brackets, people write commas."""
+    """The SWARM_* variables that are options. Lists get the brackets that ConfigArgParse expects."""
     found = {f"SWARM_{key.upper()}": key for key in PEER_FIELDS}
     return {
         variable: f"[{value}]" if _is_list(key) else value

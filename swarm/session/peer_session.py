@@ -38,8 +38,8 @@ if TYPE_CHECKING:
 
 POLL_S = 0.25
 ECHO_S = 1.0
-"""with --restart, a signal to all processes reaches the peer twice: once more through restart.py. The second one within
-this time does not count"""
+"""With --restart, a signal to all processes reaches the peer twice, once through restart.py. A second signal within
+this time is ignored"""
 TRACKER_CLOSE_S = 60.0
 """time for a tracker to upload its last metrics"""
 TOLD_TO_STOP = "told to stop"
@@ -49,7 +49,7 @@ class PeerSession:
     """A context manager, for the main thread."""
 
     def __init__(self, config: PeerConfig) -> None:
-        """Raises SwarmError where the home folder or the page's port cannot be used."""
+        """Raises SwarmError if the home folder or the page's port cannot be used."""
         self._config, self._bus, self._dashboard = config, Bus(), Dashboard()
         self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
         self._peer: Participant | None = None
@@ -82,7 +82,7 @@ class PeerSession:
 
     def _open_views(self) -> None:
         config, home, bus, closing = self._config, self._home, self._bus, contextlib.closing
-        home.key_bytes()  # now, so that a damaged one is told at once
+        home.key_bytes()  # now, so that a damaged key is reported at once
         self._log = self._stack.enter_context(closing(LogFile(home.path)))
         screen = self._stack.enter_context(closing(make_ui(config.ui, sys.stdout, verbose=config.verbose)))
         for listener in (screen, self._log.show, self._dashboard):
@@ -102,7 +102,7 @@ class PeerSession:
             bus.emit(Warning(note))
 
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Carry out a command of the owner, on any thread, and return the status. Raises SwarmError."""
+        """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
         steering, peer = self._steering, self._peer
         commands: dict[str, Callable[[], None]] = {
             "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,

@@ -24,7 +24,7 @@ def on_stop_signals(handler: Callable[[int, FrameType | None], object]) -> None:
 
 
 def finish_with_parent() -> None:
-    """In a peer, before it starts: should its parent be killed, the peer finishes as after Ctrl+C (Linux)."""
+    """Call it in a peer before it starts. If its parent is killed, it then finishes as after Ctrl+C (Linux only)."""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 

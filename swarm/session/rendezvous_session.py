@@ -37,7 +37,7 @@ def is_rendezvous_without_run(config: PeerConfig) -> bool:
 
 
 def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> int:
-    """Serve until told to stop; returns the exit code. Only on the main thread. Raises SwarmError."""
+    """Serve until a stop is requested, and return the exit code. Only on the main thread. Raises SwarmError."""
     if config.no_introductions or config.rendezvous:
         option = "--rendezvous" if config.rendezvous else "--no-introductions"
         raise ConfigError(
@@ -141,7 +141,7 @@ class _RendezvousSession:
             self._emit(activity)
 
     def handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Carry out a command of the owner, on any thread, and return the status. Raises SwarmError."""
+        """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
         steering, activity = self._steering, self._activity
         commands: dict[str, Callable[[], None]] = {
             "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,

@@ -34,11 +34,11 @@ FINAL_CODES = DONE, USAGE, STOPPED_NOW, NotAdmitted.exit_code
 FORWARDED = (*STOPS, signal.SIGUSR1)
 """signals that this process passes on to the peer"""
 PAUSE_S, MAX_PAUSE_S = 0.1, 60.0
-"""before the first restart, and at most; the pause doubles with each peer in a row that ends early"""
+"""first and longest delay before a restart; it doubles with each consecutive early exit"""
 EARLY_S = 60.0
-"""a peer that ends sooner has ended early"""
+"""a peer that exits sooner has exited early"""
 SUPERVISOR_POLL_S = 1.0
-"""between two looks at signals, and, in the peer, at whether its supervisor is alive"""
+"""interval at which signals are polled, and at which the peer checks that its supervisor is alive"""
 
 PARENT_VARIABLE = "SWARM_PARENT_PID"
 """set by the Python API, so that the peer finishes when the user's program is killed"""
@@ -48,8 +48,8 @@ PeerMain = Callable[[PeerConfig, Callable[[], object]], int]
 
 
 def supervise(config: PeerConfig, live: PeerMain) -> int:
-    """Run a peer again and again, until it ends in a way after which it is not started again. Returns its exit code.
-    Raises ConfigError where the system cannot fork. Only on the main thread, since it handles signals."""
+    """Restart a peer until it exits in a final way, and return that exit code. Raises ConfigError if the system cannot
+    fork. Only on the main thread, since it handles signals."""
     if not hasattr(os, "fork"):
         raise ConfigError("--restart cannot work on this system", why="it has no fork()", do="leave it out")
     ready = mmap.mmap(-1, 1)  # shared with every fork
@@ -80,7 +80,7 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
         again = config.restart and not asked
         pause_s = restart_delay_s(code, was_ready=ready[0] == 1, early=early) if again else None
         if pause_s is None:
-            return code if code >= 0 else 128 - code  # as shells say it
+            return code if code >= 0 else 128 - code  # the convention of shells
         print(
             f"the peer has ended ({describe_exit(code)}); it is started again in {pause_s:.1f} s", file=sys.stderr,
             flush=True
@@ -96,7 +96,7 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
 
 
 def load_libraries() -> None:
-    """Import what training needs. The garbage collector would go through their million objects again and again."""
+    """Import what training needs, without the garbage collector, which would scan their million objects repeatedly."""
     if all(name in sys.modules for name in PRELOADED_MODULES):
         return
     gc.disable()

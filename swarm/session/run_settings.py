@@ -12,7 +12,7 @@ from swarm.session.option_table import PEER_FIELDS
 
 
 def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
-    """Every way to name a run setting -> its full name: `averaging.bits` and `bits` both mean averaging.bits."""
+    """Maps each name of a run setting to its full name: `averaging.bits` and `bits` both mean averaging.bits."""
     keys: dict[str, str] = {}
     for name, hint in typing.get_type_hints(cls).items():
         keys = {name: f"{at}{name}", f"{at}{name}": f"{at}{name}"} | keys

@@ -43,11 +43,11 @@ class Service:
             self.remove()
             raise SwarmError(
                 "the service cannot be installed", why=str(getattr(error, "stderr", "") or one_line(error)).strip(),
-                do="where there is no service manager, as in a container: nohup swarm peer --restart &",
+                do="without a service manager, as in a container: nohup swarm peer --restart &",
             ) from None
 
     def remove(self) -> bool:
-        """Returns whether there was one."""
+        """Stop and delete the service. Returns whether it existed."""
         if not self.file.exists():
             return False
         with contextlib.suppress(OSError, subprocess.SubprocessError):  # it may never have run
@@ -57,7 +57,7 @@ class Service:
 
 
 def service_of(home: Path, platform: str) -> Service:
-    """Each home folder has its own."""
+    """The service of this home folder."""
     name = "swarm" if home == Path.home() / ".swarm" else f"swarm-{hashlib.sha256(bytes(home)).hexdigest()[:8]}"
     if platform == "darwin":
         file, domain = Path.home() / "Library/LaunchAgents" / f"{name}.plist", f"gui/{os.getuid()}"

@@ -1,7 +1,7 @@
-"""What the owner wants of a running peer: whether it pauses, and its limits.
+"""The user's control over a running peer: pauses and limits.
 
-Pauses and changed limits are kept in the home folder, so they outlast a restart. A changed limit holds as long as the
-peer is started with the option that it replaced: whoever gives another one means it.
+Both are stored in the home folder, so they survive a restart. A changed limit applies until the peer is started with a
+different value for that option.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STEERING_FILE = "steering.json"
 NO_LIMIT = "off"
 SENSORS_EVERY_S = 15.0
 COOL_DOWN_S = 300.0
-"""a pause for heat or for another program lasts so long, or the peer would come and go all the time"""
+"""duration of a pause for heat or for another program, so that the peer does not leave and join constantly"""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -37,11 +37,11 @@ class PauseRequest:
 
 
 class Steering:
-    """Safe from any thread."""
+    """Thread-safe."""
 
     def __init__(self, config: PeerConfig, home: Path, *, clock: Callable[[], float] = time.time) -> None:
         self.config = self._started_with = config
-        """with the limits that hold now"""
+        """with the current limits"""
         self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
         self._pause: PauseRequest | None = None
         self._changes: dict[str, dict[str, Any]] = {}

@@ -273,7 +273,7 @@ def test_a_bad_initial_peer_is_shown_with_a_good_one(bad):
     message = refused(["--initial-peers", GOOD, bad])
     assert bad in message
     assert "why:" in message
-    assert f"a good one: /ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER}" in message
+    assert f"for example: /ip4/203.0.113.7/tcp/31337{EXAMPLE_PEER}" in message
 
 
 def test_an_escape_sequence_in_an_address_does_not_reach_the_terminal():

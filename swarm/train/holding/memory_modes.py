@@ -39,7 +39,7 @@ class MemoryMode:
     optimizer_bits: int = 32
     retention: Retention = FULL_RETENTION
     recompute: bool = False
-    """blocks go forward once more in their backward (swarm/model/recompute.py)"""
+    """blocks are recomputed in the backward pass (swarm/model/recompute.py)"""
     forward_sequences: int = 0
     """sequences in one forward; 0: all of a microbatch"""
     base: str | None = None
@@ -49,7 +49,7 @@ class MemoryMode:
     keeps_parts: bool = False
     """with `forward_sequences`: the graphs of all parts of a microbatch are kept, which saves a forward"""
     block_forward: BlockForward = plain_forward
-    """a `BlockCompiler`, where the owner asks for it"""
+    """a `BlockCompiler`, with --compile"""
     home: str | None = field(default=None, compare=False)
     """the peer's home folder, in which the frozen base is cached"""
     chunk_targets: int = 0
@@ -103,8 +103,8 @@ def memory_modes(
     if `config` asks for one that it cannot use.
 
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
-    `problem(device, halved=, bits=)`: why a device cannot compute so, or ""; by default it is tried, which takes time,
-    and so only when the iteration gets there. `fast_bf16`: whether it gains by bfloat16; by default it is asked."""
+    `problem(device, halved=, bits=)`: why a device cannot use a precision, or "". By default it is tried, but only when
+    the iteration gets there. `fast_bf16`: whether bfloat16 is fast on it; by default this is detected."""
     sync, problem = run.averaging.mode == "sync", problem or _problem
     exact = sync or (run.model.lora is not None and run.model.lora.base == "fp32")
     if exact and config.weights == "bf16":
@@ -187,11 +187,11 @@ def _problem(device: torch.device, *, halved: bool, bits: int) -> str:
 
 
 def bfloat16_problem(device: torch.device) -> str:
-    """Why this device cannot compute with bfloat16, or "". Found out by trying."""
+    """Tries bfloat16 on this device. Returns why it does not work, or ""."""
     try:
         values = torch.eye(8, dtype=torch.bfloat16, device=device).requires_grad_()
         (values @ values).sum().backward()  # type: ignore[no-untyped-call]
     except Exception as error:
         return f"{device} does not compute with bfloat16: {(str(error).splitlines() or [type(error).__name__])[0]}"
     right = values.grad is not None and bool((values.grad == 2).all())
-    return "" if right else f"{device} computes something else with bfloat16"
+    return "" if right else f"{device} computes wrong results with bfloat16"

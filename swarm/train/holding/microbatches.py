@@ -6,9 +6,9 @@ from swarm.config import RunConfig
 
 MICROBATCHES_PER_STEP = 4
 MAX_IN_FLIGHT = 32
-"""microbatches that a peer has memory for at once, at most"""
+"""upper limit of the microbatches in flight at one peer"""
 GPU_IN_FLIGHT = 4
-"""what a stage on a GPU should have memory for: with fewer, it waits for gradients that are on the line"""
+"""microbatches that a stage on a GPU should have memory for; with fewer, it waits for gradients from the network"""
 FORWARD_TOKENS = 2048
 """tokens of one forward pass without CUDA, at most: more take main memory and are no faster"""
 GPU_FORWARD_TOKENS = 4096

@@ -1,4 +1,4 @@
-"""Which fragments a peer holds at its start: those that its owner chose, or the whole model where it fits, or as many
+"""Which fragments a peer holds at its start: those that the user chose, or the whole model if it fits, or as many
 fragments as fit, at the place where the swarm needs them most (placement/placement.py).
 
 The plan counts all that training and averaging keep in memory. A peer with the whole model plans its own training and
@@ -88,7 +88,7 @@ class HoldingPlan:
 def plan_holding(
     run: RunConfig, config: PeerConfig, *, device: torch.device, statuses: Mapping[str, Status], peer_id: str
 ) -> HoldingPlan:
-    """Raises ConfigError where the fragments that were asked for do not fit, SwarmError where none does."""
+    """Raises ConfigError if the requested fragments do not fit, and SwarmError if not even one fragment does."""
     main_bytes = min(available_bytes(), config.max_memory or available_bytes())
     gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, config.max_memory)) if device.type == "cuda" else 0
     if device.type == "mps":
@@ -217,7 +217,7 @@ class MemoryPlanner:
     gpu_bytes: int
     memory_mode: MemoryMode
     spares: bool = True
-    """may this peer keep copies of fragments that it does not hold?"""
+    """whether this peer may keep spare copies of fragments that it does not hold"""
     least_in_flight: int = 1
     """microbatches that a stage of its own choice has room for"""
     validates: bool = True
@@ -282,7 +282,7 @@ class MemoryPlanner:
                 yield first, end
 
     def bytes_of(self, index: int) -> int:
-        """Memory that one more fragment takes, with one microbatch at a time; on the GPU where there is one."""
+        """Memory that one more fragment takes, with one microbatch at a time; on the GPU if there is one."""
         rows = self.memory_of([index], 1).rows
         return sum(row.num_bytes for row in rows if row.on_gpu == self.work.on_gpu and not row.shared)
 

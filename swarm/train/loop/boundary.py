@@ -2,7 +2,7 @@
 
 Averaging runs on the network's thread. To change weights it leaves a function here, and the training thread runs it
 before the next microbatch, so that a microbatch's backward uses the same weights as its forward. There is also a
-boundary between the inner steps of two fragments. Where nothing trains, functions run at once. Rounds do not wait for a
+boundary between the inner steps of two fragments. Without training, functions run at once. Rounds do not wait for a
 boundary (averaging/state/drift.py), except on a device that only one thread may use.
 """
 
@@ -54,7 +54,7 @@ class Boundary:
         self._run_if_idle()
 
     def run_pending(self, *, wait_s: float = 0.0) -> None:
-        """On the training thread: run the functions that wait; where there are none, wait `wait_s` for one."""
+        """On the training thread: run the queued functions. If there are none, wait up to `wait_s` for one."""
         with self._changed:
             if not self._queue and wait_s:
                 self._changed.wait(wait_s)

@@ -58,8 +58,8 @@ class PipelineService:
 
     def run_pending_work(self, *, is_idle: bool = False) -> None:
         """Between two microbatches of a peer with the whole model: let rounds write to the weights, and compute the
-        microbatches of others that are waiting now. These get at most half of the time, so that other peers cannot
-        replace this peer's own training; where that waits (`is_idle`), they get all of it."""
+        queued microbatches of other peers. These get at most half of the time, so that they cannot displace this peer's
+        own training, or all of it if that is waiting (`is_idle`)."""
         self.boundary.run_pending()
         self.work.run_pending(self.boundary.run_pending, is_idle=is_idle)
         if self.steps.is_sync:  # others wait for the round with their gradients; this peer's own gradient is elsewhere
@@ -127,7 +127,7 @@ async def start_pipeline_service(
 
 
 async def _forget_forever(chain: MicrobatchHandler) -> None:
-    """Microbatches of peers that have died would fill the memory, until this peer accepted no new ones."""
+    """Expire the microbatches of dead peers, which would otherwise fill the memory until no new one is accepted."""
     while True:
         await asyncio.sleep(FORGET_EVERY_S)
         await chain.forget_old()

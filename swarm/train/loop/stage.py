@@ -1,6 +1,6 @@
 """Training of a peer that holds a part of the model.
 
-It computes microbatches: those of its own text, where it holds the first fragment, and those that other peers send. It
+It computes microbatches: those of its own text, if it holds the first fragment, and those that other peers send. It
 never waits for a round (I3). In a `sync` run its own next step begins once all fragments have the version that the last
 step led to.
 """
@@ -23,8 +23,8 @@ from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.trainer import DRAIN_S, WAIT_S, Trainer
 
 QUIET_S = 1.5
-"""when leaving: how long no microbatch must have come. Other peers may leave at the same moment, and still need this
-one for what they have under way"""
+"""A leaving peer waits until no microbatch has arrived for this long. Other peers may leave at the same time, and still
+need this one for their microbatches in flight"""
 
 
 class StageTrainer(Trainer):
@@ -32,7 +32,7 @@ class StageTrainer(Trainer):
         self, run: RunConfig, serving: PipelineService, averager: Averager, network: Network, *,
         stream: TextStream | None, on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
-        """`stream`: where this peer serves the first fragment at its start."""
+        """`stream`: the text, if this peer starts with the first fragment."""
         super().__init__(run, serving, averager, network, on_step=on_step)
         self._stream = stream
         self._drain_until = float("inf")
@@ -40,7 +40,7 @@ class StageTrainer(Trainer):
         self._origin: Origin | None = None
         self._originating: asyncio.Task[None] | None = None
         self._origin_ends = False
-        """no new microbatches of this peer's own text; those of other peers go on"""
+        """this peer makes no new microbatches from its own text, but still serves those of others"""
         serving.compute.gradients.subscribe(self._on_accumulated)
 
     def start(self) -> None:
@@ -64,7 +64,7 @@ class StageTrainer(Trainer):
 
     @property
     def speed(self) -> float:
-        """By how long microbatches take this peer."""
+        """Estimated from the time that this peer takes for a microbatch."""
         return self._serving.chain.stage_runner.speed
 
     # -- on the training thread -------------------------------------------------------------------------------------
@@ -89,7 +89,7 @@ class StageTrainer(Trainer):
         self._originating = asyncio.create_task(self._originate(self._origin, stream))
 
     async def stop_origin(self, *, deadline_s: float) -> None:
-        """Make no new microbatches. Those that are not done by the deadline are given up, and count nowhere."""
+        """Make no new microbatches. Those that are not done by the deadline are dropped and not counted."""
         if self._origin is None or self._originating is None:
             return
         self._origin_ends = True
@@ -120,7 +120,7 @@ class StageTrainer(Trainer):
         return self._origin_ends or self._leaving.is_set()
 
     async def _step_forever(self, origin: Origin, stream: TextStream) -> None:
-        """In a `sync` run: a batch, then a round of every fragment, and again."""
+        """In a `sync` run: alternate between a batch and a round of every fragment."""
         def oldest_version() -> int:
             return min(state.version for state in self._averager.states())
 
@@ -132,7 +132,7 @@ class StageTrainer(Trainer):
                 continue
             self._record_loss(loss, tokens)
             deadline = time.monotonic() + self._run.averaging.max_round_s
-            # nothing is pending where another holder computed a fragment, but the step is over only with its round
+            # nothing is pending if another holder computed a fragment, but the step ends only with its round
             while (oldest_version() <= version or any(self._averager.pending())) and time.monotonic() < deadline:
                 if self._is_origin_over():
                     break

@@ -23,7 +23,7 @@ class StageSteps:
         self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager, *,
         announce: Callable[[], object] = lambda: None,
     ) -> None:
-        """`announce`: tells other peers that there are gradients to average; in `sync` runs they wait for that."""
+        """`announce` notifies other peers that there are gradients to average, which `sync` runs wait for."""
         self._run, self._inner, self._compute = run, inner, compute
         self.is_sync = run.averaging.mode == "sync"
         self.update: LocalUpdate | SyncUpdate = (
@@ -40,11 +40,11 @@ class StageSteps:
         self._inner.restart(fragment)
 
     def step_due(self) -> None:
-        """A step of each fragment that has enough tokens."""
+        """Take a step for each fragment that has enough tokens."""
         self._take(self._quota)
 
     def step_rest(self, fragment: int | None = None) -> None:
-        """A step with the tokens that there are, because this peer leaves, or drops `fragment`."""
+        """Take a step with the remaining tokens, because this peer leaves or drops `fragment`."""
         self._take(1, None if fragment is None else [fragment])
 
     def _take(self, quota: int, fragments: Collection[int] | None = None) -> None:

@@ -1,5 +1,5 @@
-"""The training thread, with what trainers of a whole model and of a part have in common: start, end, errors, and how
-fast and how well it trains."""
+"""The training thread, and what the trainers of a whole model and of a stage share: start, stop, errors, throughput and
+loss."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class Trainer(ABC):
     @property
     @abstractmethod
     def speed(self) -> float:
-        """Fragments times tokens a second that this peer could do; 0: not known yet."""
+        """Fragments times tokens per second that this peer could compute; 0 if not known yet."""
 
     @property
     def boundary(self) -> Boundary:
@@ -80,13 +80,13 @@ class Trainer(ABC):
 
     @property
     def loss(self) -> float | None:
-        """Mean of the recent losses on this peer's own text, in nats a token; None where there are none."""
+        """Mean of the recent losses on this peer's own text, in nats per token; None before the first step."""
         losses = list(self._losses)
         return sum(losses) / len(losses) if losses else None
 
     @property
     def tokens_per_s(self) -> float:
-        """0 once nothing was trained for much longer than steps take."""
+        """Recent throughput; 0 if nothing was trained for much longer than a step takes."""
         (began, before), (now, tokens) = self._totals[0], self._totals[-1]
         if time.monotonic() - now > max(SPEED_WINDOW_S, 5 * (now - began) / len(self._totals)):
             return 0.0
@@ -108,7 +108,7 @@ class Trainer(ABC):
             self._totals.popleft()
 
     def _restart_optimizers(self) -> None:
-        """Of the fragments whose drift was discarded: their moments belong to weights that are gone."""
+        """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights."""
         for index, ledger in self._averager.ledgers().items():
             if ledger.num_discards != self._discards.get(index, 0):
                 self._discards[index] = ledger.num_discards
@@ -130,7 +130,7 @@ class Trainer(ABC):
     def _run_thread(self) -> None:
         if self._serving.compute.device.type == "cpu":
             lower_thread_priority()
-        else:  # a GPU stands still whenever this thread waits, for the processor or for Python's lock
+        else:  # a GPU idles whenever this thread waits for the CPU or the GIL
             sys.setswitchinterval(SWITCH_S)
         try:
             if (device := self._serving.compute.device).type == "cuda":
@@ -156,12 +156,11 @@ def _explained(error: BaseException) -> BaseException:
 
 
 def lower_thread_priority() -> None:
-    """Let everything else have the processor before the calling thread: the arithmetic of rounds, answers to other
-    peers, and the programs of the machine's owner. Training is not slower for it, and rounds are faster: one of 10 M
-    parameters with four peers on two cores took 3.7 s without this and 3.1 s with it. Only Linux has priorities of
-    single threads.
+    """Lower the priority of the calling thread below that of rounds, network handlers and the user's programs. Training
+    is no slower, and rounds are faster: one of 10 M parameters with four peers on two cores takes 3.1 s instead of 3.7
+    s. Only Linux has priorities for single threads.
 
-    Python's lock changes hands sooner, too, since each small step of a round could wait 5 ms for it."""
+    The GIL's switch interval is shortened too, since each small step of a round could wait 5 ms for it."""
     sys.setswitchinterval(SWITCH_S)
     if sys.platform == "linux":
         with contextlib.suppress(OSError):

@@ -51,7 +51,7 @@ class SyncUpdate:
     """Has the interface of `LocalUpdate`."""
 
     def __init__(self, run: RunConfig, inner: OptimizerSet, averager: Averager, announce: Callable[[], object]) -> None:
-        """`announce` tells other peers that there are gradients to average."""
+        """`announce` notifies other peers that there are gradients to average."""
         self._length, self._inner, self._averager, self._announce = run.train.sequence_length, inner, averager, announce
 
     def apply_to_all(self, *, tokens: int, terms: int, between: Callable[[], None]) -> bool:

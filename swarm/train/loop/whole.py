@@ -64,8 +64,8 @@ class WholeModelTrainer(Trainer):
             self._wait_for_round()
 
     def _wait_for_round(self) -> None:
-        """In a `sync` run the next step starts from the weights that this one leads to. Where the round does not come
-        within `max_round_s`, training goes on, and the gradient goes into a later round."""
+        """In a `sync` run the next step starts from the weights that this one leads to. If the round does not finish
+        within `max_round_s`, training continues, and the gradient goes into a later round."""
         deadline = time.monotonic() + self._run.averaging.max_round_s
         while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
             self._serving.boundary.run_pending(wait_s=SYNC_POLL_S)

@@ -1,4 +1,4 @@
-"""AdamW (https://arxiv.org/abs/1711.05101): torch's own where weights and moments are fp32, else `StridedAdamW`.
+"""AdamW (https://arxiv.org/abs/1711.05101): torch's own if weights and moments are fp32, else `StridedAdamW`.
 
 With 8-bit moments (moments.py), or bfloat16 weights with further bits (swarm/model/compute/split_bf16.py), the same
 step goes through each parameter in strides. It computes in fp32 and makes no fp32 copy of a whole parameter. Each peer
@@ -17,13 +17,12 @@ from swarm.model.compute import split_bf16
 from swarm.train.optim.moments import Moments, moments_of
 
 RAMP_STEPS = TrainConfig.ramp_steps
-"""steps until the learning rate is reached: without second moments, the first steps of a new optimizer would be as long
-as the learning rate allows"""
+"""warmup steps of a new optimizer, whose first updates would be too large without second moments"""
 EPS = 1e-8
 
 
 def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch.optim.AdamW:
-    """With the run's settings. Weight decay is for matrices, not for vectors."""
+    """torch's AdamW with the run's settings. Weight decay applies to matrices, not to vectors."""
     groups = [
         {"params": [p for p in parameters if p.dim() >= 2], "weight_decay": train.weight_decay},
         {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
@@ -35,7 +34,7 @@ def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch
 
 
 class PlainAdamW:
-    """torch's own behind the interface of `StridedAdamW`, for gradients that are in their parameters and clipped."""
+    """torch's AdamW behind the interface of `StridedAdamW`. The gradients must be in their parameters, and clipped."""
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> None:
         self._optimizer = adamw(parameters, train)
@@ -107,5 +106,5 @@ class StridedAdamW:
 
 
 def ramp(number: int, steps: int = RAMP_STEPS) -> float:
-    """The part of the learning rate for step `number`, counted from 1."""
+    """The factor of the learning rate in step `number`, counted from 1."""
     return min(1.0, number / steps)

@@ -3,9 +3,9 @@
 Each fragment has its own, so that a peer can add and drop fragments while it trains, and so that the arithmetic does
 not depend on how the model is cut into stages (I6).
 
-It is AdamW (adamw.py), or, where the run says so, Muon (muon.py) for the matrices of the blocks and AdamW for the rest.
+It is AdamW (adamw.py), or, if the run says so, Muon (muon.py) for the matrices of the blocks and AdamW for the rest.
 
-AdamW takes steps of the same length however small a gradient is. The head's row for a token that a peer has not seen
+AdamW takes steps of the same length however small a gradient is. The LM head's row for a token that a peer has not seen
 lately has a tiny gradient, which makes that token less likely. For a rare token most peers take that step, and outweigh
 the few that have seen it. With `train.embedding_epsilon`, such rows move in proportion to their gradient instead.
 """
@@ -109,7 +109,7 @@ class FragmentOptimizer:
         self._scale = 1.0
 
     def state(self) -> list[torch.Tensor]:
-        """The tensors that, with `steps`, are all that the optimizer remembers. They are no copies: copy into them to
+        """The tensors that, with `steps`, are the optimizer's whole state. They are not copies: write to them to
         restore a state."""
         optimizers = [*self._embeddings.values(), *(optimizer for _, optimizer in self._groups)]
         return [tensor for optimizer in optimizers for tensor in optimizer.state()]

@@ -1,6 +1,6 @@
 """Inner steps of the whole model, on this peer's own text and with its own optimizers.
 
-Where memory runs out, the batch is computed in smaller microbatches. The inner step stays the same: their gradients are
+If memory runs out, the batch is computed in smaller microbatches. The inner step stays the same: their gradients are
 added up, in the type of the weights.
 """
 
@@ -28,8 +28,8 @@ class InnerOptimizer(OptimizerSet):
         between: Callable[[], None] = lambda: None, warn: Callable[[str], None] = lambda text: None,
         optimizer_bits: int = 32, at_once: int = 0, autocast: bool = False,
     ) -> None:
-        """`fragments`: all of `model`. `between` is called before each microbatch; `warn` gets what a person should
-        know. `at_once`: sequences of a microbatch, at most; 0: the whole batch. `autocast`: compute in 16 bits."""
+        """`fragments`: all of `model`. `between` is called before each microbatch; `warn` receives messages for the
+        user. `at_once`: most sequences in a microbatch; 0: the whole batch. `autocast`: compute in 16 bits."""
         super().__init__(run, warn=warn, bits=optimizer_bits)
         self._model, self._between = model, between
         self._precision = MixedPrecision(next(model.parameters()).device, autocast, warn)

@@ -29,7 +29,7 @@ class Moments(Protocol):
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None: ...
 
     def state(self) -> list[torch.Tensor]:
-        """The tensors in which the moments are stored; no copies."""
+        """The tensors that store the moments, not copies of them."""
 
 
 def moments_of(parameter: torch.Tensor, bits: int) -> Moments:
@@ -80,16 +80,16 @@ class EightBitMoments:
 
 
 def eight_bit_problem(device: torch.device) -> str:
-    """Why 8-bit moments do not work on this device, or "". Found out by trying."""
+    """Tries 8-bit moments on this device. Returns why they do not work, or ""."""
     try:
         values = torch.linspace(-1, 1, 2 * MOMENTS_BLOCK, device=device)
         moments = EightBitMoments(values)
         moments.write(0, values, values.square())
         first, second = moments.read(0, 2 * MOMENTS_BLOCK)
     except Exception as error:  # each missing library shows in another type of error
-        return f"bitsandbytes cannot do it on {device}: {(str(error).splitlines() or [type(error).__name__])[0]}"
+        return f"bitsandbytes fails on {device}: {(str(error).splitlines() or [type(error).__name__])[0]}"
     near = (first - values).abs().max() < 0.1 and (second - values.square()).abs().max() < 0.1
-    return "" if near else f"bitsandbytes computes something else on {device}"
+    return "" if near else f"bitsandbytes computes wrong results on {device}"
 
 
 @functools.cache
@@ -103,8 +103,8 @@ def _maps(device: torch.device) -> torch.Tensor:
 
 @functools.cache
 def _bitsandbytes() -> Any:
-    """Imported only where it is needed, because that takes 2 s and 120 MB. Its warnings about kernels that it does not
-    find are hidden: `eight_bit_problem` tells what matters."""
+    """Imported lazily, because that takes 2 s and 120 MB. Its warnings about missing kernels are hidden, since
+    `eight_bit_problem` reports those that matter."""
     require("bitsandbytes", "an 8-bit optimizer")
     logger = logging.getLogger("bitsandbytes")
     level = logger.level

@@ -5,7 +5,7 @@ Trained from random weights, a model needs half as many tokens as with AdamW, in
 (docs/benchmarks.md). MuLoCo (https://arxiv.org/abs/2505.23725) reports that with Muon peers lose less by
 averaging rarely; the small models of these benchmarks do not show it.
 
-Steps are as long as AdamW's (https://arxiv.org/abs/2502.16982, section 2.2), so that one learning rate does for all
+Steps are as long as AdamW's (https://arxiv.org/abs/2502.16982, section 2.2), so that one learning rate suits all
 parameters. Short runs can use a higher one: the demo is best with 0.008, and with AdamW with 0.003. A step takes as
 much arithmetic as training on three to five tokens for each unit of the model's width, which is little for inner steps
 of many thousand tokens.
@@ -27,7 +27,7 @@ MOMENTUM = 0.95
 RMS = 0.2
 """root mean square of the changes that AdamW makes to weights, in learning rates"""
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
-"""of the Newton-Schulz iteration"""
+"""coefficients of the Newton-Schulz iteration"""
 ITERATIONS = 5
 STACK_VALUES = 2**22
 """matrices of one shape are computed together, up to this number of values"""

@@ -17,7 +17,7 @@ from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
 
 class OptimizerSet:
-    """Used on the training thread, or while that stands still."""
+    """Use it on the training thread, or while that is stopped."""
 
     def __init__(
         self, run: RunConfig, *, warn: Callable[[str], None] = lambda text: None, bits: int = 32
