@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -42,68 +41,8 @@ from swarm.model.objectives.training_loss import (
 from swarm.model.stage import Stage
 from swarm.model.support.balancing import with_balancing
 from swarm.pipeline.gradients import MicrobatchGradients
+from swarm.pipeline.graphs import BackwardResult, GraphWeights, MicrobatchGraph, all_finite
 from swarm.pipeline.oom_splitter import OomSplitter, sequence_slices
-
-
-@dataclass
-class _Weights:
-    """A stage and its weights as graphs use them. The leaves share memory with the working weights until `before_write`
-    moves these."""
-
-    stage: Stage
-    leaves: dict[str, torch.Tensor]
-    """by name in the whole model"""
-    users: int = 0
-    """number of microbatches that still need them"""
-
-
-@dataclass
-class _Graph:
-    """A microbatch between its forward and its backward."""
-
-    fragments: dict[int, FragmentSpec]
-    """the fragments that are computed, in their order"""
-    inputs: torch.Tensor
-    """token ids at fragment 0, else hidden states, on the stage's device"""
-    reference_inputs: torch.Tensor | None
-    """the same for the reference model, if the loss has one"""
-    targets: torch.Tensor | None
-    """token ids (or IGNORED), where the loss is computed here"""
-    batch: Batch
-    """for its segments; only the shape of its tokens is meaningful"""
-    loss: TrainingLoss
-    weights: _Weights
-    tokens: int
-    parts: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
-    """(inputs, outputs with their autograd graph) of each part; empty: they are computed again"""
-    scale: float = 1.0
-    """the loss scale when the parts were computed, which their balancing loss contains"""
-
-    @property
-    def begins(self) -> bool:
-        """Are the inputs token ids, which have no gradient?"""
-        return 0 in self.fragments
-
-    def count(self, span: slice = slice(None)) -> int:
-        """The number of terms in the mean loss of these sequences."""
-        return self.loss.count(self.batch.slice_rows(span))
-
-    def share(self, span: slice) -> float:
-        """The weight of these sequences in the microbatch's mean loss."""
-        return self.count(span) / max(1, self.count())
-
-
-@dataclass
-class _BackwardResult:
-    """The result of a backward, or of the parts of it that are done."""
-
-    loss: float = 0.0
-    input_gradients: list[torch.Tensor] = field(default_factory=list, repr=False)
-    """gradients of the inputs, fp32, one tensor for each part"""
-    gradients: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict, repr=False)
-
-    def is_finite(self) -> bool:
-        return _is_finite([*self.input_gradients, *(one for own in self.gradients.values() for one in own.values())])
 
 
 class StageCompute:
@@ -122,10 +61,10 @@ class StageCompute:
         prepare_for_loss(stage.model, training_loss)
         self._keeps_parts = keeps_parts
         self._stage, self.fragments, self._parameters = stage, fragments, parameters
-        self._weights: _Weights | None = None
-        self._aliased: list[_Weights] = []
+        self._weights: GraphWeights | None = None
+        self._aliased: list[GraphWeights] = []
         """all weights that share memory with the working weights, also of earlier stages"""
-        self._graphs: dict[Hashable, _Graph] = {}
+        self._graphs: dict[Hashable, MicrobatchGraph] = {}
         self.gradients = MicrobatchGradients(fragments)
         """of the microbatches that are computed here"""
         self.device, self._dtype = next(iter(parameters.values())).device, hidden_dtype(stage.model)
@@ -168,7 +107,7 @@ class StageCompute:
             return torch.cat([self._reference(graph, span).float() for span in sequence_slices(len(inputs), at_once)])
 
         reference = None if graph.reference_inputs is None else self.oom_splitter.run(len(inputs), compute_reference)
-        result = self._precision.run(lambda: self.oom_splitter.run(len(inputs), compute), lambda out: _is_finite([out]))
+        result = self._precision.run(lambda: self.oom_splitter.run(len(inputs), compute), lambda out: all_finite([out]))
         if keep:
             graph.weights.users += 1
             self._graphs[key] = graph
@@ -252,7 +191,7 @@ class StageCompute:
     def _graph(
         self, start: int, end: int, inputs: torch.Tensor, targets: torch.Tensor | None,
         segments: Segments | None, *, tokens: int, trains: bool,
-    ) -> _Graph:
+    ) -> MicrobatchGraph:
         """Raises PeerRefused where the stage has changed since the microbatch arrived, and BadMessage for one that
         does not suit the loss."""
         fragments = {index: self.fragments[index] for index in range(start, end) if index in self.fragments}
@@ -266,15 +205,15 @@ class StageCompute:
         if not loss.accepts(batch):
             raise BadMessage("a microbatch that does not suit the run's objective")
         targets = None if targets is None else targets.to(self.device)
-        return _Graph(fragments, inputs, reference, targets, batch, loss, self._current_weights(), tokens)
+        return MicrobatchGraph(fragments, inputs, reference, targets, batch, loss, self._current_weights(), tokens)
 
-    def _back(self, key: Hashable, graph: _Graph, gradient: torch.Tensor | None) -> _BackwardResult:
+    def _back(self, key: Hashable, graph: MicrobatchGraph, gradient: torch.Tensor | None) -> BackwardResult:
         """The backward of a microbatch, whose gradients then wait under `key`. `gradient`: of the outputs; None: the
         outputs are the loss."""
         if gradient is not None:
             gradient = gradient.to(self.device)
 
-        def compute(at_once: int) -> _BackwardResult:
+        def compute(at_once: int) -> BackwardResult:
             spans = sequence_slices(len(graph.inputs), at_once)
             if graph.parts and len(graph.parts[0][0]) == at_once and graph.scale == self._precision.scale:
                 with self._giving_up_parts(graph, len(spans)):
@@ -282,8 +221,8 @@ class StageCompute:
             graph.parts = []
             return through(spans)
 
-        def through(spans: list[slice]) -> _BackwardResult:
-            result = _BackwardResult()
+        def through(spans: list[slice]) -> BackwardResult:
+            result = BackwardResult()
             for span in spans:
                 inputs, outputs = graph.parts.pop(0) if graph.parts else self._learn(graph, span)
                 if gradient is None:
@@ -296,7 +235,7 @@ class StageCompute:
 
         try:
             result = self._precision.run(
-                lambda: self.oom_splitter.run(len(graph.inputs), compute), _BackwardResult.is_finite
+                lambda: self.oom_splitter.run(len(graph.inputs), compute), BackwardResult.is_finite
             )
         finally:
             graph.weights.users -= 1
@@ -304,7 +243,7 @@ class StageCompute:
         return result
 
     @contextmanager
-    def _giving_up_parts(self, graph: _Graph, num_parts: int) -> Iterator[None]:
+    def _giving_up_parts(self, graph: MicrobatchGraph, num_parts: int) -> Iterator[None]:
         """Where memory runs out with the graphs of several parts, go on after the block, and keep no such graphs again.
         """
         try:
@@ -315,7 +254,7 @@ class StageCompute:
                 raise
             self._keeps_parts = False
 
-    def _learn(self, graph: _Graph, span: slice) -> tuple[torch.Tensor, torch.Tensor]:
+    def _learn(self, graph: MicrobatchGraph, span: slice) -> tuple[torch.Tensor, torch.Tensor]:
         """(inputs, outputs with their autograd graph) of these sequences."""
         inputs, graph.scale = _leaf(graph.inputs[span], graph), self._precision.scale
         return inputs, with_balancing(
@@ -324,7 +263,7 @@ class StageCompute:
         )
 
     def _add(
-        self, result: _BackwardResult, graph: _Graph, inputs: torch.Tensor, outputs: torch.Tensor,
+        self, result: BackwardResult, graph: MicrobatchGraph, inputs: torch.Tensor, outputs: torch.Tensor,
         gradient: torch.Tensor | None
     ) -> None:
         """Compute one backward and add it to the result."""
@@ -345,7 +284,7 @@ class StageCompute:
                 sums[name] = sums[name].add_(values) if name in sums else values
 
     def _run(
-        self, graph: _Graph, span: slice, inputs: torch.Tensor, *, learns: bool, grad: bool = True
+        self, graph: MicrobatchGraph, span: slice, inputs: torch.Tensor, *, learns: bool, grad: bool = True
     ) -> torch.Tensor:
         """The stage's outputs for these sequences of a microbatch; where there are targets, their mean loss. Without
         `learns` there is no dropout."""
@@ -362,12 +301,12 @@ class StageCompute:
                 reference_log_probs=lambda: self._reference(graph, span, targets=targets, per_target=True),
             ), graph.batch.slice_rows(span))
 
-    def _reference(self, graph: _Graph, span: slice, **options: Any) -> torch.Tensor:
+    def _reference(self, graph: MicrobatchGraph, span: slice, **options: Any) -> torch.Tensor:
         assert graph.reference_inputs is not None
         with as_reference(graph.weights.stage), self._precision.autocast():
             return self._call_stage(graph, span, graph.reference_inputs[span], **options)
 
-    def _call_stage(self, graph: _Graph, span: slice, inputs: torch.Tensor, **options: Any) -> torch.Tensor:
+    def _call_stage(self, graph: MicrobatchGraph, span: slice, inputs: torch.Tensor, **options: Any) -> torch.Tensor:
         """`Stage.forward` with the weights of this graph."""
         held, segments = list(graph.fragments.values()), graph.batch.segments
         options |= {"start": held[0].blocks[0], "end": held[-1].blocks[1]}
@@ -381,21 +320,17 @@ class StageCompute:
         """The values on the stage's device; hidden states also in the type of its weights."""
         return values.to(self.device, self._dtype if values.is_floating_point() else values.dtype)
 
-    def _current_weights(self) -> _Weights:
+    def _current_weights(self) -> GraphWeights:
         if self._weights is None:
             # not detach(): the result would share autograd's counter of writes even after it has memory of its own
             names = [name for name, _ in self._stage.held() if name in self._parameters]  # the others are not trained
             leaves = {name: self._parameters[name].data.requires_grad_() for name in names}
-            self._weights = _Weights(self._stage, leaves)
+            self._weights = GraphWeights(self._stage, leaves)
             self._aliased = [*(weights for weights in self._aliased if weights.users), self._weights]
         return self._weights
 
 
-def _is_finite(tensors: list[torch.Tensor]) -> bool:
-    return bool(torch.nn.utils.get_total_norm(tensors).isfinite())
-
-
-def _leaf(values: torch.Tensor, graph: _Graph) -> torch.Tensor:
+def _leaf(values: torch.Tensor, graph: MicrobatchGraph) -> torch.Tensor:
     """The inputs as a leaf of the graph, so that autograd returns their gradient. Token ids have none."""
     return values if graph.begins else values.detach().requires_grad_()
 

@@ -1,0 +1,77 @@
+"""What a stage keeps of a microbatch between its forward and its backward pass (compute.py)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import torch
+
+from swarm.data.base.batch import Batch
+from swarm.model.fragments import FragmentSpec
+from swarm.model.objectives.training_loss import TrainingLoss
+from swarm.model.stage import Stage
+
+
+@dataclass
+class GraphWeights:
+    """A stage and its weights as graphs use them. The leaves share memory with the working weights until `before_write`
+    moves these."""
+
+    stage: Stage
+    leaves: dict[str, torch.Tensor]
+    """by name in the whole model"""
+    users: int = 0
+    """number of microbatches that still need them"""
+
+
+@dataclass
+class MicrobatchGraph:
+    """A microbatch between its forward and its backward."""
+
+    fragments: dict[int, FragmentSpec]
+    """the fragments that are computed, in their order"""
+    inputs: torch.Tensor
+    """token ids at fragment 0, else hidden states, on the stage's device"""
+    reference_inputs: torch.Tensor | None
+    """the same for the reference model, if the loss has one"""
+    targets: torch.Tensor | None
+    """token ids (or IGNORED), where the loss is computed here"""
+    batch: Batch
+    """for its segments; only the shape of its tokens is meaningful"""
+    loss: TrainingLoss
+    weights: GraphWeights
+    tokens: int
+    parts: list[tuple[torch.Tensor, torch.Tensor]] = field(default_factory=list)
+    """(inputs, outputs with their autograd graph) of each part; empty: they are computed again"""
+    scale: float = 1.0
+    """the loss scale when the parts were computed, which their balancing loss contains"""
+
+    @property
+    def begins(self) -> bool:
+        """Are the inputs token ids, which have no gradient?"""
+        return 0 in self.fragments
+
+    def count(self, span: slice = slice(None)) -> int:
+        """The number of terms in the mean loss of these sequences."""
+        return self.loss.count(self.batch.slice_rows(span))
+
+    def share(self, span: slice) -> float:
+        """The weight of these sequences in the microbatch's mean loss."""
+        return self.count(span) / max(1, self.count())
+
+
+@dataclass
+class BackwardResult:
+    """The result of a backward, or of the parts of it that are done."""
+
+    loss: float = 0.0
+    input_gradients: list[torch.Tensor] = field(default_factory=list, repr=False)
+    """gradients of the inputs, fp32, one tensor for each part"""
+    gradients: dict[int, dict[str, torch.Tensor]] = field(default_factory=dict, repr=False)
+
+    def is_finite(self) -> bool:
+        return all_finite([*self.input_gradients, *(one for own in self.gradients.values() for one in own.values())])
+
+
+def all_finite(tensors: list[torch.Tensor]) -> bool:
+    return bool(torch.nn.utils.get_total_norm(tensors).isfinite())
