@@ -102,7 +102,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     except ValueError as error:
         need(
             False, "fragments", "must be auto or A:B", do="--fragments 0:2 holds the first two",
-            why=f"{error}; the run decides the number of fragments, and you choose which of them to hold",
+            why=f"{error}; the number of fragments is decided by the swarm; you choose which of them to hold",
         )  # fmt: skip
     try:
         _ = parse_hours(config.hours or "0-24")
