@@ -289,6 +289,7 @@ class Averager:
     # -- what happens -----------------------------------------------------------------------------------------------
 
     def _on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
+        self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
         self._scheduler.on_commit(fragment, commit)
         self.context.spawn(self._notify_settled())
 

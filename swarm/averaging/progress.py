@@ -19,6 +19,8 @@ FORGET_HOLDER_S = 600.0
 """a peer that has been silent for this long is forgotten"""
 MOST_LEFT = 4
 """a peer is doubted that kept back more than this many times the tokens that it gave; see `HolderProgress`"""
+MAX_UNUSED_ROUNDS = 16
+"""an honest peer that is left out needs rounds: it discards its drift after 8 of them"""
 
 
 @dataclass
@@ -31,6 +33,8 @@ class _Entry:
     leaving: bool
     believed: float = math.inf
     """this peer counts no more tokens of it than that"""
+    unused: int = 0
+    """its contributions in a row of which reducers have used nothing"""
 
 
 class HolderProgress:
@@ -38,7 +42,7 @@ class HolderProgress:
 
     A peer that claims a billion tokens must not cause one round after the other. Where it gave little of what it
     claimed, and the rest would make a round due by itself (`tokens_per_round`), it counts with what it gave until the
-    next commit."""
+    next commit. If reducers use nothing of what it gives for `MAX_UNUSED_ROUNDS`, it counts with one token."""
 
     def __init__(self, *, tokens_per_round: int) -> None:
         self._tokens_per_round = tokens_per_round
@@ -52,8 +56,8 @@ class HolderProgress:
             return  # sent before a commit that it was part of; a later one would mean that it went back
         if known is None:
             self._entries = {key: old for key, old in self._entries.items() if now - old.heard_at < FORGET_HOLDER_S}
-        believed = known.believed if known is not None else math.inf
-        self._entries[peer_id] = _Entry(version, digest, pending, tokens_per_s, now, leaving, believed)
+        believed, unused = (known.believed, known.unused) if known is not None else (math.inf, 0)
+        self._entries[peer_id] = _Entry(version, digest, pending, tokens_per_s, now, leaving, believed, unused)
 
     def on_commit(self, commit: Commit, digest: str, *, now: float) -> None:
         """The members of the round are at its version now, and have fewer tokens pending."""
@@ -65,9 +69,10 @@ class HolderProgress:
                 gave = absorbed.get(peer_id, 0)
                 left = max(0.0, _estimate(entry, now) - gave)
                 doubtful = gave and left > MOST_LEFT * gave and left >= self._tokens_per_round
-                believed = gave if doubtful else math.inf
+                unused = 0 if peer_id in commit.used else entry.unused + bool(gave)
+                believed = 1 if unused >= MAX_UNUSED_ROUNDS else gave if doubtful else math.inf
                 self._entries[peer_id] = _Entry(
-                    opening.version, digest, left, entry.tokens_per_s, now, entry.leaving, believed
+                    opening.version, digest, left, entry.tokens_per_s, now, entry.leaving, believed, unused
                 )
 
     def peers_at(self, digest: str, alive: Iterable[str]) -> list[str]:

@@ -201,13 +201,13 @@ class Applier:
                     self._worse = commit.hash
                     return False
                 kept = () if share is None else commit.kept_of(self._context.keypair.peer_id)
-                stays_in_drift = bool(kept) and not self._own_share.gives_up(kept)
+                taken = self._own_share.leaving_drift(kept) if kept else ()
 
                 def move() -> None:
                     if replaces:
                         self.ledger.undo_commit()
                     opening_id = commit.opening.id if share is None else share.opening
-                    self.ledger.apply(new_state, opening_id, included=bool(kept), kept=kept if stays_in_drift else ())
+                    self.ledger.apply(new_state, opening_id, included=bool(kept), kept=taken)
 
                 await self._change(move)
             if replaces:
@@ -368,8 +368,8 @@ class Applier:
                     return False
                 self.start_is_valid = True
                 reconciliation = reconciliation or Reconciliation()
-                absorbed, lost = reconciliation.absorbed, reconciliation.lost
-                await self._change(lambda: self.ledger.adopt(state, absorbed=absorbed, lost=lost))
+                absorbed, lost, kept = reconciliation.absorbed, reconciliation.lost, reconciliation.kept
+                await self._change(lambda: self.ledger.adopt(state, absorbed=absorbed, lost=lost, kept=kept))
                 self.history.move_over(reconciliation, state.version, state.digest)
                 self.voters.on_moved_over()
         return True

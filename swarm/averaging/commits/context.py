@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
 from swarm.averaging.commits.amendments import KnownAmendments
+from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
@@ -57,6 +58,7 @@ class Context:
     """decides what this peer checks, so nobody else may foresee it"""
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
+    colleagues: Colleagues = field(init=False, default_factory=Colleagues)
     reputation: Reputation = field(init=False)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)

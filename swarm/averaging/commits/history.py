@@ -8,10 +8,11 @@ import hashlib
 import json
 from collections import OrderedDict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, PeerRefused
@@ -74,6 +75,8 @@ class Reconciliation:
     """all contributions in this peer's own history when the two were compared; later ones were not looked at"""
     absorbed: tuple[str, ...] = ()
     """contributions that were in no known commit so far, and are in the new history"""
+    kept: Mapping[str, KeptShares] = field(default_factory=dict, kw_only=True)
+    """how much of each absorbed contribution its reducers have used, where its commit is known"""
     lost: tuple[str, ...] = ()
     """contributions in this peer's own history that are not in the new one"""
     common: int | None = None

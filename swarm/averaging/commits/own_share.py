@@ -6,7 +6,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable
 
-from swarm.averaging.state.contribution import KeptShares, mean_share
+from swarm.averaging.state.contribution import KeptShare, KeptShares, mean_share
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.events import Event, Warning
@@ -21,7 +21,21 @@ class OwnShare:
         self._is_reported = rules_of(run).holds_back
         self._fragment, self._emit = fragment, emit
         self._recent: deque[float] = deque(maxlen=SHARE_WINDOW_ROUNDS)
-        self._has_warned = False
+        self._unused: deque[list[KeptShare]] = deque(maxlen=SHARE_WINDOW_ROUNDS - 1)
+        """of each recent round, the parts that their reducers left out"""
+        self._has_warned = self._has_discarded = False
+
+    def leaving_drift(self, kept: KeptShares) -> KeptShares:
+        """The shares that a commit takes off the drift: those that it has `kept`, and all of a part that was left out
+        of every recent round. What is left out stays and grows, so that part would be left out for ever."""
+        if self.gives_up(kept):
+            return ()
+        return tuple(one._replace(share=1.0) if self._is_stuck(one) else one for one in kept)
+
+    def _is_stuck(self, part: KeptShare) -> bool:
+        return not part.share and len(self._unused) == self._unused.maxlen and all(
+            any(old.start < part.end and part.start < old.end for old in unused) for unused in self._unused
+        )
 
     def gives_up(self, kept: KeptShares) -> bool:
         """Whether to discard the drift, because this commit completes a window in which none of it was used. A peer
@@ -37,12 +51,20 @@ class OwnShare:
         share = mean_share(kept)
         if self.gives_up(kept):
             self._recent.clear()
+            self._unused.clear()
             self._emit(Warning(
                 f"this peer's work on fragment {self._fragment} was left out of {SHARE_WINDOW_ROUNDS} rounds in a row; "
                 "it is discarded, and training continues from the swarm's weights. Check the loss and your text"
             ))
         else:
+            if not self._has_discarded and any(map(self._is_stuck, kept)):
+                self._has_discarded = True
+                self._emit(Warning(
+                    f"a part of this peer's work on fragment {self._fragment} differed too much from the others' in "
+                    f"{SHARE_WINDOW_ROUNDS} rounds in a row, as it can after joining or a crash; that part is discarded"
+                ))
             self._recent.append(share)
+            self._unused.append([one for one in kept if not one.share])
             self._warn_if_low()
         return round(share, 2)
 

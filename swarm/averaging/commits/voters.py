@@ -172,18 +172,16 @@ class Voters:
             if (at := status.head(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
         }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
-        access = self._context.run.access
-        trained = {*state.credit, *(entry.peer_id for entry in state.contributor_history)}
-        for commit in found.commits:  # after a crash, this peer's own state may lack rounds that it took part in
-            if self._me in commit.signers and self._me in commit.contributions:
-                trained.update(commit.contributions)
+        run, access = self._context.run, self._context.run.access
+        trained = long_forks.trained_with(run, state, found.commits, self._me).union(self._context.colleagues)
         sides = long_forks.Sides(
             here=here | {self._me}, there=there,
             worked_here={entry.peer_id for entry in state.contributor_history if entry.version > common},
             known=there if access and access.join == "invite" else there & {*trained, *self._context.trusted},
             abstaining=abstaining | ({self._me} if self.abstains() else set()),
         )
-        return long_forks.yields(sides, is_shorter=outranks(head.tokens, head.digest, state))
+        idle = long_forks.idle_keys(run, state, found.commits, {*sides.here, *sides.worked_here, *there} - {self._me})
+        return long_forks.yields(sides.without(idle), is_shorter=outranks(head.tokens, head.digest, state))
 
     # -- who is where -----------------------------------------------------------------------------------------------
 

@@ -261,11 +261,15 @@ class Ledger:
         self.state, self._applied = applied.before, None
 
     @_alone
-    def adopt(self, state: GlobalState, *, absorbed: Sequence[str], lost: Sequence[str] = ()) -> None:
+    def adopt(
+        self, state: GlobalState, *, absorbed: Sequence[str], lost: Sequence[str] = (),
+        kept: Mapping[str, KeptShares] | None = None,
+    ) -> None:
         """Move to a downloaded state, and keep the drift. `absorbed` and `lost` name openings to which this peer has
         contributed: `absorbed` are in the history of that state and not in this one; `lost` are in this one and not in
         that one, since the swarm was parted and the other side has trained more. What is lost goes back into the drift,
-        and so into the next round."""
+        and so into the next round. `kept`: as in `apply`, by opening."""
+        kept = kept or {}
         if self._applied is not None and self._applied.opening_id in lost:
             self.undo_commit()  # the newest commit can be undone exactly, with its feedback
         already = self._applied.contribution if self._applied else None
@@ -274,12 +278,13 @@ class Ledger:
         for opening_id in absorbed:
             is_new = self._contributions.get(opening_id) is not already
             if is_new and (contribution := self._absorbable(opening_id)) is not None:
+                contribution = replace(contribution, kept=kept.get(opening_id, ()))
                 self._absorb(contribution)
                 newly += all_set_aside([contribution])
         for old in self._passed_over:
             if old.opening_id in absorbed:
-                self._absorb(old)
-                newly.append(old)
+                newly.append(replace(old, kept=kept.get(old.opening_id, ())))
+                self._absorb(newly[-1])
         for old in again:
             self._release(old)
         # the swarm may still go on in a third history, or in the one that this peer leaves

@@ -66,13 +66,14 @@ async def reconcile_with(
         return commit is not None and me in commit.contributions and commit.contributions[me].opening == opening_id
 
     absorbed = [key for key, made in outstanding.items() if made > version and has(key, made)]
+    kept = {key: commits[outstanding[key]].kept_of(me) for key in absorbed}
     is_related = applier.history.includes(version, digest)
     following = applier.ledger.state.version + 1
     if not is_related and following <= min(version, head.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)):
         # this peer left in the middle of a round, too long ago for anybody to remember whether that round had it
         absorbed += [key for key, made in outstanding.items() if made == following][-1:]
     return Reconciliation(
-        known=frozenset(recent), absorbed=tuple(absorbed),
+        known=frozenset(recent), absorbed=tuple(absorbed), kept=kept,
         lost=tuple(key for key, made in recent.items() if made > version and not has(key, made)),
         common=version if is_related else None,
         commits=tuple(commits[number] for number in sorted(commits) if number > version),

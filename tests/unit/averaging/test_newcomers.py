@@ -1,13 +1,14 @@
 """What keys that join a run of format 3 in the ordinary way cannot do, and that honest peers are not held up."""
 
 import asyncio
+import dataclasses
 import math
 
 import pytest
 import torch
 
 from swarm.averaging.round import reducer
-from swarm.averaging.state import result_size
+from swarm.averaging.state import result_size, standing
 from swarm.events import Round
 from tests.unit.averaging.live_swarm import ROUND_TOKENS, applier_of, play_live, state_of, warnings_of
 
@@ -135,3 +136,26 @@ def test_sizes_do_not_depend_on_the_order_of_the_blocks_and_a_minority_cannot_ra
     blocks[:400] *= 1e29
     assert result_size.usual_size(0.0, blocks.view(-1)) < 1.3 * usual
     assert 1e28 < result_size.size_of(blocks.view(-1)) < math.inf
+
+
+def test_tokens_that_come_with_zeros_soon_bring_on_no_more_rounds():
+    async def story(swarm):
+        [first, *_] = await swarm.begin(2, seconds=25)
+        swarm.add(tokens=2 * ROUND_TOKENS, learns=0.0)
+        await asyncio.sleep(35)
+        version = state_of(first).version
+        await asyncio.sleep(20)
+        assert 1 <= state_of(first).version - version <= 2, "two honest peers need 16 s for a round"
+
+    play_live(story)
+
+
+def test_zeros_neither_begin_a_run_nor_count_for_more_than_its_end_lacks():
+    async def story(swarm):
+        claimed = dict.fromkeys(("a", "b"), 50_000)
+        start = swarm._around.starts[0]
+        assert standing.counted_tokens(swarm.run, start, claimed, used=()) == {}
+        late = dataclasses.replace(start, tokens=99_000)
+        assert standing.counted_tokens(swarm.run, late, claimed, used=()) == {"a": 500, "b": 500}
+
+    play_live(story, total_tokens=100_000)
