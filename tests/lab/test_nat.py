@@ -1,5 +1,6 @@
 """A swarm behind real routers: three public peers, two behind cone NAT, one behind symmetric NAT. All train and
-average; the two behind cone NAT are linked directly, by hole punching."""
+average; the two behind cone NAT are linked directly, by hole punching, and a public peer forwards
+their links to the one behind symmetric NAT."""
 
 from __future__ import annotations
 
@@ -53,6 +54,7 @@ def test_all_six_train_and_average(tmp_path: Path, folder: Path) -> None:
                 lambda one=one, other=other: lab.public_ip(other) in established(lab, one), timeout_s=60,
                 what="a hole through both routers",
             )
+        swarm.wait(lambda: peers["s1"].last("progress", "peers") == 6, timeout_s=60, what="forwarded links")
         for host in CONE:  # nobody can, and nobody tries for long
             assert lab.public_ip("s1") not in established(lab, host)
         for host in (*CONE, *SYMMETRIC):

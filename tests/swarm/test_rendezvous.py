@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.swarm.support import QUICK, InProcessPeer, peers_in_process, wait_until, write_run
+from swarm.cli import finish, limits, pause, resume, status
+from swarm.units import format_bytes
+from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
 
 ROUND_S = 60.0
 
@@ -57,3 +59,24 @@ def test_trainers_meet_at_a_rendezvous_peer_that_never_contributes(tmp_path: Pat
             peer.participant.leave()
         assert max(rounds(one) + rounds(two) + rounds(newcomer)) == 2, "it is never a contributor"
         assert not list((tmp_path / "rendezvous" / "runs").glob("*/checkpoints/*"))
+
+
+@pytest.mark.slow
+def test_a_rendezvous_peer_without_a_run_obeys_its_owner(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with Swarm(tmp_path) as swarm:
+        peer = swarm.start_peer("--role", "rendezvous")
+        home = ["--home", str(peer.home)]
+
+        def wait_for(state: str) -> None:
+            swarm.wait_for(lambda: peer.last("activity", "state") == state, timeout_s=ROUND_S, what=state)
+
+        wait_for("serving")
+        assert peer.last("ready", "join").split()[3:] == ["--new-swarm", "--rendezvous", *peer.last("ready", "maddrs")]
+        assert status.main(home) == limits.main([*home, "--max-upload", "1MB"]) == pause.main(home) == 0
+        out = capsys.readouterr().out
+        assert "serving 0 peers, and forwarding 0 links" in out and f"{format_bytes(10**6)}/s" in out
+        wait_for("paused")
+        assert resume.main(home) == 0
+        wait_for("serving")
+        assert finish.main(home) == 0 and peer.process.wait(ROUND_S) == 0
+        assert not (peer.home / "runs").exists() and not list(peer.home.glob("p2p-*"))
