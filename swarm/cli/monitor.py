@@ -89,9 +89,10 @@ def summary(
     from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
 
     alive = [peer for peer in seen if peer.alive]
+    following = [peer for peer in alive if not peer.status.is_dormant]  # the others only keep old states
     fragments, tokens = [], []
     for index in range(num_fragments):
-        heads = [head for peer in alive if (head := peer.status.head(index)) is not None]
+        heads = [head for peer in following if (head := peer.status.head(index)) is not None]
         newest = rank_heads(heads)[0] if heads else None
         tokens.append(newest.tokens if newest else 0)
         fragments.append({

@@ -49,7 +49,7 @@ class Daemon:
     ) -> Daemon:
         """Start p2pd with its sockets below `folder`. Raises NetworkError with p2pd's reason, such as a port in use.
 
-        `share_contacts`: answer in libp2p's own DHT, which tells every caller of the other connected peers."""
+        `share_contacts`: join libp2p's own DHT, in which daemons tell each other of their peers and dial those."""
         for maddr in listen if accept_incoming else []:
             _check_port_is_free(maddr)
         try:
@@ -62,7 +62,6 @@ class Daemon:
         arguments = {
             "listen": f"/unix{runtime}/control",
             "id": str(key_file),
-            "dhtServer" if accept_incoming and share_contacts else "dhtClient": "1",
             "connManager": "1",
             "natPortMap": "0",  # never change a stranger's router
             "autonat": "1",
@@ -71,6 +70,8 @@ class Daemon:
             "idleTimeout": "0s",
             "tls": "1",
         }
+        if share_contacts:
+            arguments["dhtServer" if accept_incoming else "dhtClient"] = "1"
         if accept_incoming:
             arguments["hostAddrs"] = ",".join(listen)
             if announce:
