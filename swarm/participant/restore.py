@@ -21,6 +21,7 @@ from swarm.network.network import Network
 from swarm.train.holding import held_model
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage import checkpoint
+from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
@@ -87,6 +88,8 @@ def restore_state(
         averager.keep_spares(disk, layouts)
         averager.set_valid_starts(trusted)
         averager.synchroniser.departures.keep = partial(keep_left_history, folder, run.fragments)
+        context.colleagues.add(load_colleagues(folder))
+        context.spawn(save_colleagues_forever(folder, context.colleagues))
         averager.remember(saved.commits if saved is not None else {})
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
