@@ -5,7 +5,9 @@
     scripts/faults.py --count 100000     more
     scripts/faults.py --protected        in runs in which those who have trained decide (format 2)
     scripts/faults.py --liar             the same, with a stranger who tells lies
-    scripts/faults.py --long             absences that outlast what peers remember; up to 40 peers, all formats
+    scripts/faults.py --long             absences that outlast what peers remember, amendments, up to 40 peers, all
+                                         formats; every third schedule has liars, and with --liar all have
+    scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
     scripts/faults.py --seed 42          one, with a log of what happened
 
 After each it is checked that all peers agree (I1), that every token is in one commit, in its peer's drift, or died with
@@ -21,8 +23,9 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from swarm.errors import ConfigError
 from swarm.host.program import guarded, start
 
 if TYPE_CHECKING:
@@ -97,8 +100,9 @@ def _outcome(seed: int, *, places: int, protected: bool, liar: bool, long: bool,
     from swarm.testing.faults.schedule import draw
     from swarm.testing.faults.story import outcome_of
 
-    schedule = draw_long(seed, liar=liar) if long else draw(seed, places=places, protected=protected, liar=liar)
-    return outcome_of(schedule, notes=notes)
+    if long:
+        return outcome_of(draw_long(seed, liar=liar or seed % 3 == 2), notes=notes)
+    return outcome_of(draw(seed, places=places, protected=protected, liar=liar), notes=notes)
 
 
 def play_one(
@@ -137,6 +141,22 @@ def play_many(
     return 1 if total.failed else 0
 
 
+def play_without(name: str, first: int, count: int, **kind: Any) -> int:
+    """Returns 0 if a schedule finds that the safeguard is missing."""
+    from swarm.testing.faults.reverts import REVERTS
+
+    if name not in REVERTS:
+        raise ConfigError(f"there is no safeguard {name!r}", do=f"choose one of: {', '.join(REVERTS)}")
+    _quiet()
+    with REVERTS[name]():
+        for number in range(count):
+            if problem := play_one(first + number, **kind).problem:
+                print(f"without {name}, schedule {number + 1} fails (seed {first + number}): {problem}")
+                return 0
+    print(f"without {name}, none of {count} schedules fails")
+    return 1
+
+
 def play_with_log(seed: int, *, places: int, protected: bool, liar: bool, long: bool = False) -> int:
     _quiet()
     outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long, notes=True)
@@ -158,6 +178,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if options.long and (options.protected or options.places != MOST_PLACES):
         parser.error("--long draws the format and the places itself: leave out --protected and --places")
     kind = {"places": options.places, "protected": options.protected, "liar": options.liar, "long": options.long}
+    if options.without is not None:
+        first, count = (options.first, options.count) if options.seed is None else (options.seed, 1)
+        return guarded(lambda: play_without(options.without, first, count, **kind))
     if options.seed is not None:
         return guarded(lambda: play_with_log(options.seed, **kind))
     return guarded(lambda: play_many(options.first, options.count, processes=options.processes, **kind))
@@ -173,6 +196,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--protected", action="store_true", help="runs in which those who have trained decide")
     parser.add_argument("--liar", action="store_true", help="the same, with a stranger who tells lies")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")
+    parser.add_argument("--without", metavar="NAME", help="take a safeguard out, and stop at the first failure")
     parser.add_argument("--seed", type=_natural, help="only this one, with a log")
     return parser
 

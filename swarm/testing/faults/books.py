@@ -9,6 +9,9 @@ With them the invariants can be checked exactly, at each commit and at the end (
         lose tokens, and even then it counts none twice
         no peer leaves a long history for one with fewer tokens that fewer peers have worked on, and a peer keeps on its
         disk every history that it leaves
+        a rollback discards drifts; what is trained after it is accounted for exactly again
+
+Of peers that lie, only the offers and commits are noted.
 
 Every history is known here, since every commit is noted when the first process applies it, also by one that then dies.
 """
@@ -29,8 +32,8 @@ from swarm.averaging.commits.long_forks import SHORT_FORK_VERSIONS
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.reduce import reduce_part
-from swarm.averaging.state import policy
-from swarm.averaging.state.contribution import Contribution, OfferedContribution, SentContribution
+from swarm.averaging.state import outer_step, policy
+from swarm.averaging.state.contribution import Contribution, KeptShares, OfferedContribution, SentContribution
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
@@ -65,6 +68,8 @@ class Offer:
     tokens: int
     held_back: torch.Tensor | None = None
     """what its reducers did not use, and so stayed in the drift (format 3)"""
+    kept: KeptShares | None = None
+    """the shares that its ledger has taken off the drift"""
 
 
 @dataclass(frozen=True)
@@ -96,16 +101,27 @@ class Books:
     """(process, fragment) -> when its state last changed"""
     forgone: dict[tuple[str, int], int] = field(default_factory=dict)
     """(process, fragment) -> its tokens that stayed behind in a history, after a fork longer than it remembers"""
+    discarded_at: dict[tuple[str, int], int] = field(default_factory=dict)
+    """(process, fragment) -> the version at which it last discarded its drift"""
+    liars: set[str] = field(default_factory=set)
+    is_exact: bool = False
+    """see `Schedule.is_exact`"""
+    on_step: Callable[[GlobalState, GlobalState], None] = lambda base, state: None
+    """further checks of each new commit"""
     log: list[str] = field(default_factory=list)
 
     def watch(self, peer: Peer) -> None:
         self.peers.append(peer)
+        if not peer.is_honest:
+            self.liars.add(peer.id)
         for index in peer.holds:
             fragment = peer.averager._fragments[index]
             self._watch_offers(peer, fragment.ledger)
             self._watch_steps(peer, fragment.applier)
-            self._watch_commits(peer, fragment.applier)
-            self._watch_moves(peer, fragment.ledger)
+            if peer.is_honest:
+                self._watch_commits(peer, fragment.applier)
+                self._watch_moves(peer, fragment.ledger)
+                self._watch_discards(peer, fragment.ledger)
 
     def say(self, peer: Peer | None, text: str) -> None:
         self.note(peer.process.name if peer is not None else "", text)
@@ -133,7 +149,8 @@ class Books:
         def noted_absorbed(contribution: Contribution) -> None:
             absorb(contribution)
             held_back = contribution.all_values() - contribution.absorbed_values()
-            self.offers[contribution.opening_id, peer.id].held_back = held_back if held_back.any() else None
+            offer = self.offers[contribution.opening_id, peer.id]
+            offer.held_back, offer.kept = held_back if held_back.any() else None, contribution.kept
 
         ledger.contribute, ledger.mark_sent = noted, noted_sent  # type: ignore[method-assign]
         ledger._absorb = noted_absorbed  # type: ignore[method-assign]
@@ -151,6 +168,7 @@ class Books:
                 raise Broken(f"I1: {peer.process.name} makes {new.digest[:6]} of a commit that made {known[:6]}")
             if new.digest not in self.steps:
                 self.steps[new.digest] = self._step(peer, commit, state, new)
+                self.on_step(state, new)
             return new
 
         applier._step = noted  # type: ignore[method-assign]
@@ -176,6 +194,31 @@ class Books:
 
         ledger.adopt = noted  # type: ignore[method-assign]
 
+    def _watch_discards(self, peer: Peer, ledger: Ledger) -> None:
+        discard, trained, fragment = ledger.discard_drift, ledger.trained, ledger.state.fragment
+
+        def noted_discard() -> None:
+            rollback = peer.averager.changes().rollback_number
+            if not rollback:
+                raise Broken(f"I2: {peer.process.name} discards its drift without a rollback")
+            discard()
+            self.say(peer, "discards its drift")
+            self.discarded_at[peer.account, fragment] = ledger.state.version
+            self._write_off(peer, ledger)
+
+        def noted_tokens(tokens: int, gradients: Any = None) -> None:
+            peer.trained[fragment] += tokens == 1  # the opener of a rollback makes up one token
+            trained(tokens, gradients)
+
+        ledger.discard_drift, ledger.trained = noted_discard, noted_tokens  # type: ignore[method-assign]
+
+    def _write_off(self, peer: Peer, ledger: Ledger) -> None:
+        """Whatever is missing now is lost for a good reason. Tokens that count twice still break `check`."""
+        step, fragment = self.steps.get(ledger.state.digest), ledger.state.fragment
+        counted = ledger.pending_tokens + (step.own.get(peer.account, 0) if step is not None else 0)
+        if counted < peer.trained[fragment] or (peer.account, fragment) in self.forgone:
+            self.forgone[peer.account, fragment] = max(0, peer.trained[fragment] - counted)
+
     def _moved(self, peer: Peer, ledger: Ledger, left: GlobalState) -> None:
         new, name = ledger.state, peer.account
         before, after = self._path_to(left.digest), self._path_to(new.digest)
@@ -186,9 +229,11 @@ class Books:
         ))
         if (
             rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS
-            and new.tokens < left.tokens and len(_contributors(theirs)) < len(_contributors(ours))
+            and new.tokens < left.tokens and len(self._workers(theirs)) < len(self._workers(ours))
         ):
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which fewer have worked on")
+        if self._workers(ours) and theirs and not self._workers(theirs):
+            raise Broken(f"{name} leaves its history for one on which only liars have worked")
         if abandoned and not any(abandoned & digests for digests in peer.disk.left):
             raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")
         mine = [self.offers[share.opening, peer.id] for commit in ours if (share := commit.contributions.get(peer.id))]
@@ -197,11 +242,13 @@ class Books:
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
         is_forgotten = max(len(ours), len(theirs)) >= remembered or len(mine) > (ledger._absorbed.maxlen or 0)
         is_forgotten |= bool(mine) and peer.account != peer.process.name  # a pause keeps no committed contributions
+        discarded_at = self.discarded_at.get((name, new.fragment), -1)
+        is_forgotten |= any(commit.opening.version <= discarded_at + 1 for commit in [*ours, *theirs])
         if is_forgotten or (name, new.fragment) in self.forgone:
-            step = self.steps.get(new.digest)
-            counted = ledger.pending_tokens + (step.own.get(name, 0) if step is not None else 0)
-            if counted < peer.trained[new.fragment] or (name, new.fragment) in self.forgone:
-                self.forgone[name, new.fragment] = max(0, peer.trained[new.fragment] - counted)
+            self._write_off(peer, ledger)
+
+    def _workers(self, commits: list[Commit]) -> set[str]:
+        return {peer_id for commit in commits for peer_id in commit.contributions} - self.liars
 
     def _path_to(self, digest: str) -> dict[str, Commit]:
         """Digest -> the commit that made it, of all versions up to this one."""
@@ -217,6 +264,8 @@ class Books:
             f"{len(commit.contributions)}, base {commit.opening.base[:6]} -> {state.digest[:6]}, "
             f"pending {applier.ledger.pending_tokens}"
         ))
+        if state.version <= self.discarded_at.get((peer.account, applier.fragment), -1) + 1:
+            self._write_off(peer, applier.ledger)  # the commit may have a contribution from before the discard
         self.check(peer, applier.fragment)
 
     def _step(self, peer: Peer, commit: Commit, base: GlobalState, state: GlobalState) -> Step:
@@ -234,24 +283,25 @@ class Books:
             offers[peer_id] = offer
         counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         if rules_of(peer.around.run).requires_standing:
-            counting = commit.counted_tokens(peer.around.run, base)
+            counting = commit.counted_tokens(base.course.changes.applied_to(peer.around.run), base)
             if any(tokens > offers[peer_id].tokens for peer_id, tokens in counting.items()):
                 raise Broken(f"I2: version {state.version} counts more tokens than were offered")
+        counting = dict(outer_step.progress_of_commit(peer.around.run, counting))
         counted = Counter(before.counted if before is not None else {}) + Counter(counting)
         if state.tokens != counted.total():
             raise Broken(f"I2: version {state.version} counts {state.tokens} tokens, and has {counted.total()}")
-        if peer.around.run.averaging.bits == 32 and not opening.crowded:  # no feedback, and no mean of means
-            self._check_results(commit, offers)
+        if self.is_exact and not opening.crowded:  # no feedback, and no mean of means
+            self._check_results(commit, offers, [peer_id for peer_id in offers if peer.around.run.trusts(peer_id)])
         return Step(commit, opening.base, state.digest, own, openings, counted)
 
-    def _check_results(self, commit: Commit, offers: dict[str, Offer]) -> None:
+    def _check_results(self, commit: Commit, offers: dict[str, Offer], trusted: list[str]) -> None:
         tokens = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         for part, result in zip(commit.opening.parts, commit.results, strict=True):
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             values = {peer_id: offer.contribution.absorbed_values()[span] for peer_id, offer in offers.items()}
             data, _ = reduce_part(
                 values, tokens, torch.zeros(span.stop - span.start), num_fine=0, bits=32,
-                weighting=robust.plain(policy.contribution_shares(tokens)),
+                weighting=robust.plain(policy.contribution_shares(tokens, {}, trusted)),
             )
             if hashlib.sha256(data).hexdigest() != result.hash:
                 raise Broken(f"I2: version {commit.opening.version} is not the average of what its members offered")
@@ -270,8 +320,23 @@ class Books:
                 f"I2: {peer.process.name} has trained {trained} tokens; {committed} are in its history at version "
                 f"{ledger.state.version}, {ledger.pending_tokens} pending"
             )
-        if weights and forgone is None and not peer.has_estimated_drift:
+        if weights:
+            self._check_kept(peer, ledger.state)
+        is_whitened = peer.around.run.averaging.adaptive  # then what is sent is not what was learnt
+        is_discarded = (peer.account, fragment) in self.discarded_at
+        if weights and forgone is None and not (peer.has_estimated_drift or is_whitened or is_discarded):
             self._check_weights(peer, fragment, step)
+
+    def _check_kept(self, peer: Peer, state: GlobalState) -> None:
+        """What reducers did not use of a contribution is still in the drift, unless they used none for many rounds."""
+        for commit in self._path_to(state.digest).values():
+            share = commit.contributions.get(peer.id)
+            offer = self.offers[share.opening, peer.id] if share is not None else None
+            if offer is not None and offer.process == peer.process.name and offer.kept is not None:
+                used = {one for one in commit.kept_of(peer.id) if 0 < one.share < 1}
+                if used != {one for one in offer.kept if 0 < one.share < 1}:
+                    version = commit.opening.version
+                    raise Broken(f"I2: {offer.process} has taken more off its drift than version {version} has used")
 
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
         """What was learnt = what commits have said of it + what the next contribution would say."""
@@ -321,7 +386,3 @@ class Books:
         wanted = Counter(step.counted if step is not None else {})
         if wanted != Counter(state.credit):
             raise Broken(f"{peer.process.name} gives credit for {dict(state.credit)}; committed: {dict(wanted)}")
-
-
-def _contributors(commits: list[Commit]) -> set[str]:
-    return {peer_id for commit in commits for peer_id in commit.contributions}

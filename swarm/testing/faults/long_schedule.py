@@ -1,7 +1,8 @@
-"""Long schedules: absences and partitions that outlast everything that peers remember.
+"""Long schedules: absences and partitions that outlast everything that peers remember, amendments, and liars.
 
 Peers keep 12 commits and 48 digests instead of 256 and 1,024, so a minute or two of simulated time passes every limit.
-One peer starts the run and the others join through it, as in a real swarm.
+One peer starts the run and the others join through it, as in a real swarm. A round costs its members times its parts,
+so most swarms are small and most fragments have two blocks.
 """
 
 from __future__ import annotations
@@ -9,34 +10,59 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule, Storm
+from swarm.testing.faults.schedule import (
+    CRUMBS,
+    LIES,
+    Amend,
+    Crash,
+    Cut,
+    Fault,
+    Freeze,
+    Infiltrate,
+    Join,
+    Schedule,
+    Storm,
+)
 
 KEPT_COMMITS = 12
-ROUND_S, CROWD_ROUND_S = 1.2, 5.0
-FIRST_FAULT_S = 25.0
+ROUND_S, CROWD_ROUND_S = 1.5, 5.0
+FIRST_FAULT_S = 18.0
 """by then every peer has joined and contributed"""
 MAX_PEERS = 40
+STEP_TOKENS = 10_000
+"""so that one token is next to nothing"""
 
 
 def draw_long(seed: int, *, liar: bool = False) -> Schedule:
-    """The same seed gives the same schedule, on every machine."""
+    """The same seed gives the same schedule, on every machine. `liar`: a stranger (liar.py), or peers that lie
+    (insiders.py), which only format 3 withstands."""
     dice = random.Random(f"long schedule {seed}")
-    count = dice.choices((2, 3, 4, 5, 8, 20, MAX_PEERS), (20, 30, 30, 10, 6, 2, 2))[0]
-    is_crowd = count > 8  # a round costs the square of its members, so crowds get one short fault
+    lie = dice.choice(("stranger", *LIES)) if liar else ""
+    count = dice.choices((2, 3, 4, 5, 8, 20, MAX_PEERS), (30, 40, 20, 6, 2.5, 0.75, 0.75))[0]
+    if lie in LIES:
+        count = min(max(count, 2 if lie == CRUMBS else 3), 8)
+    is_crowd = count > 8
+    format = 3 if lie in LIES else dice.choice((2, 3) if liar else (1, 2, 3, 3, 3))
     faults: list[Fault] = [Join(dice.uniform(2.0, 6.0), peer) for peer in range(1, count)]
-    at_s = FIRST_FAULT_S
-    for _ in range(1 if is_crowd else dice.choice((1, 1, 2, 3))):
-        for_s = 20.0 if is_crowd else dice.choice((dice.uniform(5, 20), dice.uniform(20, 60), dice.uniform(70, 100)))
-        faults += _episode(dice, count, at_s, for_s)
-        at_s += for_s + dice.uniform(25.0, 45.0)
-    format = dice.choice((2, 3) if liar else (1, 2, 2, 3, 3))
+    if lie in LIES:
+        keys = count + 1 if lie == CRUMBS else max(1, count * 3 // 7)
+        faults += [Infiltrate(dice.uniform(7.0, 12.0), lie, dice.uniform(5.0, 40.0)) for _ in range(keys)]
+    is_amended, at_s = format == 3 and dice.random() < 0.5, FIRST_FAULT_S
+    for _ in range(1 if is_crowd else dice.choice((1, 1, 1, 2, 2, 3))):
+        for_s = 20.0 if is_crowd else dice.uniform(*dice.choices(((5, 20), (20, 45), (75, 90)), (3, 3, 1))[0])
+        faults += _episode(dice, count, at_s, for_s, has_insiders=lie in LIES)
+        if is_amended:
+            faults += _amendments(dice, at_s + dice.uniform(-3.0, for_s + 5.0))
+        at_s += for_s + dice.uniform(10.0, 40.0)
     schedule = Schedule(
         seed=seed, holds=((0,),) * count, little=tuple(dice.random() < 0.1 for _ in range(count)),
-        every_s=tuple(dice.choice((0.1, 0.5, 0.5, 1.0, 3.0)) for _ in range(count)), bits=dice.choice((4, 4, 8, 32)),
-        loss=0.0 if is_crowd else dice.choice((0.0, 0.0, 0.0, 0.005)), twice=dice.choice((0.0, 0.02)),
-        delay_s=dice.choice((0.01, 0.05)), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
-        protected=format > 1, newest_format=format == 3, liar=liar,
-        large=dice.random() < 0.25, kept_commits=KEPT_COMMITS, round_s=ROUND_S,
+        every_s=tuple(dice.choice((0.1, 0.5, 0.5, 1.0, 1.0, 3.0)) for _ in range(count)),
+        bits=dice.choice((4, 8, 32, 32)), loss=0.0 if is_crowd else dice.choice((0.0, 0.0, 0.0, 0.005)),
+        twice=dice.choice((0.0, 0.02)), delay_s=dice.choice((0.01, 0.05)),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_s)), protected=format > 1, newest_format=format == 3,
+        liar=lie == "stranger", large=dice.random() < 0.25, kept_commits=KEPT_COMMITS, round_s=ROUND_S,
+        rows=(dice.choice((6, 6, 6, 24)),), step_tokens=STEP_TOKENS, has_owner=is_amended,
+        ends_with_stop=is_amended and dice.random() < 0.5, adaptive=format == 3 and dice.random() < 0.4,
     )
     if not is_crowd:
         return schedule
@@ -45,13 +71,15 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
     return replace(schedule, places=8, kept_contributors=16, round_s=CROWD_ROUND_S)  # like 320 peers with 64 places
 
 
-def _episode(dice: random.Random, count: int, at_s: float, for_s: float) -> list[Fault]:
+def _episode(dice: random.Random, count: int, at_s: float, for_s: float, *, has_insiders: bool) -> list[Fault]:
     """Some peers are away for `for_s`. Half of the time the founder is among them."""
     away = set(dice.sample(range(count), dice.randint(1, max(1, count // 2))))
     if dice.random() < 0.5 and 0 not in away:
         away = {0, *sorted(away)[1:]}
     side = tuple(sorted(away))
     kind = dice.choice(("partition", "partition", "off", "paused", "paused", "asleep", "storm"))
+    if has_insiders and dice.random() < 0.4:  # they make a history of their own, or join the smaller side
+        return [Cut(at_s, dice.choice(((), side)), for_s, with_insiders=True)]
     if kind == "partition":
         return [Cut(at_s, side, for_s)]
     if kind == "storm":  # rounds fail half-way as the partition begins
@@ -64,3 +92,11 @@ def _episode(dice: random.Random, count: int, at_s: float, for_s: float) -> list
     if dice.random() < 0.6:  # they are back before their network is
         faults.append(Cut(at_s + for_s - 1.0, side, dice.uniform(10.0, 25.0)))
     return faults
+
+
+def _amendments(dice: random.Random, at_s: float) -> list[Fault]:
+    """One change, often followed by another before all peers can have heard of it. A stopped run is continued."""
+    kind, later_s = dice.choice(("set", "rollback", "rollback", "stop")), at_s + dice.choice((0.5, 3.0, 10.0))
+    if kind == "stop":
+        return [Amend(at_s, kind), Amend(later_s, "set")]
+    return [Amend(at_s, kind), *([Amend(later_s, dice.choice(("set", "rollback")))] if dice.random() < 0.3 else [])]

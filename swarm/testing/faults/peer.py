@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,6 +18,7 @@ import torch
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
+from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.unfinished import UnfinishedWork
@@ -38,9 +40,10 @@ BOUNDARY_S = 0.2
 """until the training thread passes by"""
 MEET_S = 5.0
 AGAIN_S = 1.0
-CHECKPOINT_S = 6.0
+CHECKPOINT_S, KEPT_CHECKPOINTS = 6.0, 8
+AMENDMENT_S = 1.0
 GOSSIP = 2
-ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_live"}
+ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_keep_amendments_forever", "_live"}
 """what a peer does that has nothing else to do"""
 STEP = 0.01
 """an inner step changes each weight by about this much"""
@@ -63,6 +66,11 @@ class Disk:
     """digests of the states in each history that it has left"""
     paused: tuple[Peer, dict[int, UnfinishedWork]] | None = None
     """the process that has paused, and its drift by fragment"""
+    checkpoints: deque[dict[int, GlobalState]] = field(default_factory=lambda: deque(maxlen=KEPT_CHECKPOINTS))
+    colleagues: list[str] = field(default_factory=list)
+    amendment: Amendment | None = None
+    earlier_states: dict[int, GlobalState] = field(default_factory=dict)
+    """at the owner: the checkpoint to which its newest rollback returns"""
 
     def keep_left_history(self, states: Sequence[GlobalState], tokens: int) -> Path:
         self.left.append({state.digest for state in states})
@@ -85,6 +93,7 @@ class Surroundings:
 
 class Peer(Endpoint):
     reach = ""
+    is_honest = True
 
     def __init__(
         self, around: Surroundings, key: Keypair, disk: Disk, *, name: str, holds: tuple[int, ...], keep: Retention,
@@ -142,6 +151,8 @@ class Peer(Endpoint):
             trusted=self.disk.trusted, chance=random.Random(self.id),
         )
         self.averager = Averager(context, layouts, states, self.parameters)
+        context.colleagues.add(self.disk.colleagues)
+        context.colleagues.on_new = lambda: setattr(self.disk, "colleagues", list(context.colleagues))
         self.averager.remember(self.disk.commits)
         self.averager.synchroniser.departures.keep = self.disk.keep_left_history
         if self.disk.paused is not None:
@@ -172,12 +183,15 @@ class Peer(Endpoint):
                 break
             except StateError:
                 await asyncio.sleep(AGAIN_S)  # a person starts it again
+        if self.around.run.access is not None:
+            await self.averager.amendment_exchange.ask_some()
+            self._spawn(self._keep_amendments_forever())
         self.averager.start()
         self._spawn(self._save_forever())
         dice = random.Random(f"{self.id}/{self.process.name}")
         while True:
             await asyncio.sleep(self._every_s * dice.uniform(0.5, 1.5))
-            if self.training:
+            if self.training and not self.averager.changes().is_stopped:
                 self._train(dice.choice(self.holds))
 
     def is_unanswered(self) -> bool:
@@ -200,10 +214,25 @@ class Peer(Endpoint):
             await asyncio.sleep(CHECKPOINT_S)
             self.save()
 
+    async def _keep_amendments_forever(self) -> None:
+        """As participant/amendment_keeper.py does with real files."""
+        known, disk = self.averager.context.amendments, self.disk
+        while True:
+            if disk.amendment is not None:
+                self.averager.amendment_exchange.take(disk.amendment)
+            if not self.process.dead and known.newest is not None:
+                disk.amendment = known.newest
+            for state in self.averager.states():
+                earlier = disk.earlier_states.get(state.fragment)
+                if earlier is not None and earlier.digest == known.missing_digest(state):
+                    known.earlier_states[state.fragment] = earlier
+            await asyncio.sleep(AMENDMENT_S)
+
     def save(self) -> None:
         if not self.process.dead:  # a coroutine that is told to end may still come by here
             states = self.averager.states()
             self.disk.states |= {state.fragment: state for state in states}
+            self.disk.checkpoints.append(dict(self.disk.states))
             self.disk.commits |= self.averager.commits(states)
 
     def save_for_pause(self) -> None:

@@ -11,6 +11,8 @@ from swarm.averaging.state.policy import MAX_MEMBERS
 
 QUIET_S = 2.0
 """after the last fault has been drawn"""
+WRONG_RESULTS, ZEROS, CRUMBS = LIES = "wrong results", "zeros", "crumbs"
+"""see insiders.py"""
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,8 @@ class Cut:
     at_s: float
     side: tuple[int, ...]
     for_s: float | None
+    with_insiders: bool = False
+    """all insiders are on this side; otherwise they are with the others"""
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,26 @@ class Join:
     peer: int
 
 
-Fault = Crash | Freeze | Cut | Storm | Join
+@dataclass(frozen=True)
+class Infiltrate:
+    """A peer that lies joins like any other."""
+
+    at_s: float
+    lie: str
+    honest_s: float = 0.0
+    """until its results become wrong"""
+
+
+@dataclass(frozen=True)
+class Amend:
+    """The owner, the first peer, changes the run, whether its peer is running or not."""
+
+    at_s: float
+    kind: str
+    """set (which also continues a stopped run), rollback or stop"""
+
+
+Fault = Crash | Freeze | Cut | Storm | Join | Infiltrate | Amend
 
 
 @dataclass(frozen=True)
@@ -96,6 +119,16 @@ class Schedule:
     """of the matrix of each fragment, which has 40 columns"""
     round_s: float = 3.5
     """the swarm trains the tokens of a round in about this time"""
+    step_tokens: int = 100
+    adaptive: bool = False
+    has_owner: bool = False
+    ends_with_stop: bool = False
+    """the owner stops the run once it has recovered from all faults"""
+
+    @property
+    def is_exact(self) -> bool:
+        """Results are plain averages of unquantised values, so the books can say to the bit what they must be."""
+        return self.bits == 32 and not self.adaptive and not any(isinstance(one, Infiltrate) for one in self.faults)
 
     @property
     def format(self) -> int:
@@ -129,6 +162,10 @@ class Schedule:
             what.append(f"  format {self.format}: those who have trained decide")
         if self.kept_commits < KEPT_COMMITS:
             what.append(f"  peers keep {self.kept_commits} commits")
+        if self.adaptive:
+            what.append("  the run is adaptive")
+        if self.ends_with_stop:
+            what.append("  in the end the owner stops the run")
         if self.liar:
             what.append("  there is a liar")
         return "\n".join([*what, *(f"  {fault}" for fault in self.faults)])
@@ -145,7 +182,7 @@ class Schedule:
 def _lasts_s(fault: Fault) -> float:
     if isinstance(fault, Crash):
         return fault.back_s or 0.0
-    return 0.0 if isinstance(fault, Join) else fault.for_s or 0.0
+    return 0.0 if isinstance(fault, (Join, Infiltrate, Amend)) else fault.for_s or 0.0
 
 
 def _touches(fault: Crash | Freeze | Cut, peer: int) -> bool:

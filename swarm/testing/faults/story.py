@@ -17,26 +17,27 @@ from functools import partial
 from unittest import mock
 
 from swarm.averaging.commits import history
-from swarm.averaging.state import contributor_history, policy
+from swarm.averaging.state import contributor_history, outer_step, policy
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.codec import compress
-from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.books import BROKEN, Books, Broken
+from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
 from swarm.testing.faults.liar import Liar
 from swarm.testing.faults.long_schedule import MAX_PEERS
 from swarm.testing.faults.loop import START_S, StepLoop, play, running
 from swarm.testing.faults.network import Network
+from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Peer, Surroundings
-from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule, Storm
+from swarm.testing.faults.schedule import Amend, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
+from swarm.testing.faults.shortcuts import shortcuts
 from swarm.testing.simulated_swarm import start_of
 
-TOKENS = 100
-"""of an inner step"""
 MAX_ROUND_S = 8.0
 GO_ON_S = 60.0
 SETTLE_S = 120.0
@@ -54,8 +55,8 @@ def layouts_with(rows: tuple[int, ...]) -> tuple[FragmentLayout, ...]:
     )
 
 
-def starts_of(layouts: tuple[FragmentLayout, ...]) -> tuple[GlobalState, ...]:
-    return tuple(initial_state(index, start_of(layout), 1) for index, layout in enumerate(layouts))
+def starts_of(layouts: tuple[FragmentLayout, ...], num_buffers: int = 1) -> tuple[GlobalState, ...]:
+    return tuple(initial_state(index, start_of(layout), num_buffers) for index, layout in enumerate(layouts))
 
 
 LAYOUTS = layouts_with(Schedule.rows)
@@ -87,12 +88,13 @@ class Story:
     def __init__(self, loop: StepLoop, schedule: Schedule, outcome: Outcome) -> None:
         self.loop, self.schedule, self.outcome = loop, schedule, outcome
         self.dice = random.Random(f"story {schedule.seed}")
-        self.books = Books(log=outcome.log)
+        self.books = Books(log=outcome.log, is_exact=schedule.is_exact)
         self.network = Network(
             loop, self.dice, loss=schedule.loss, twice=schedule.twice, delay_s=schedule.delay_s
         )
         fragments = 1 + max(index for holds in schedule.holds for index in holds)
-        is_exact = schedule.bits == 32  # so that the books can say to the bit what a result must be
+        is_exact, speeds = schedule.is_exact, [schedule.step_tokens / step_s for step_s in schedule.every_s]
+        speed = max(speeds) if schedule.adaptive else sum(speeds)
         run = RunConfig(
             name="faults", fragments=fragments, format=schedule.format,
             model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
@@ -100,16 +102,21 @@ class Story:
             averaging=AveragingConfig(
                 bits=schedule.bits, max_round_s=MAX_ROUND_S, robust=not is_exact,
                 warm_steps=0 if is_exact else AveragingConfig.warm_steps,
-                tokens_per_round=int(schedule.round_s / fragments * sum(TOKENS / step for step in schedule.every_s)),
+                tokens_per_round=int(schedule.round_s / fragments * speed), adaptive=schedule.adaptive,
             ),
+            access=AccessConfig(KEYS[0].peer_id, "open") if schedule.has_owner else None,
         )
         layouts = layouts_with(schedule.rows[:fragments])
-        self.around = Surroundings(loop, self.network, run, layouts, starts_of(layouts), self.dice, self.books.watch)
+        starts = starts_of(layouts, outer_step.num_buffers(run))
+        self.around = Surroundings(loop, self.network, run, layouts, starts, self.dice, self.books.watch)
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""
         self.coming_back = 0
         """processes that died and are about to be followed by others"""
         self.disks = [Disk() for _ in schedule.holds]
+        self.insiders: list[Insider] = []
+        self.owner = Owner(run, KEYS[0], self.disks[0], self.dice)
+        self.books.on_step = self.owner.check_step
 
     # -- a swarm and its faults -------------------------------------------------------------------------------------
 
@@ -129,7 +136,11 @@ class Story:
             peer.process.thaw()
         self.network.loss = self.network.twice = 0.0
         await self.go_on()
+        if self.schedule.ends_with_stop:
+            await self.stop_run()
         await self.settle()
+        for insider in self.insiders:
+            insider.kill()
         if liar is not None:
             liar.process.kill()
             self.network.dies(liar)
@@ -140,7 +151,7 @@ class Story:
         schedule = self.schedule
         self.peers[number] = Peer(
             self.around, KEYS[number], self.disks[number], name=f"p{number}", holds=schedule.holds[number],
-            keep=self.keep(number), tokens=TOKENS, every_s=schedule.every_s[number],
+            keep=self.keep(number), tokens=schedule.step_tokens, every_s=schedule.every_s[number],
             newcomer=number in schedule.late and not self.disks[number].processes,
         )
         self.books.say(self.peers[number], "begins")
@@ -163,8 +174,17 @@ class Story:
             through, disk = self.dice.choice(living), self.disks[fault.peer]
             disk.known, disk.trusted = {through.id}, through.disk.trusted | {through.id}
             self.begin(fault.peer)
+        elif isinstance(fault, Infiltrate):
+            self.insiders.append(Insider(
+                self.around, len(self.insiders), fault.lie, through=self.dice.choice(self.alive()),
+                tokens=self.schedule.step_tokens, honest_s=fault.honest_s,
+            ))
+        elif isinstance(fault, Amend):
+            self.books.say(None, f"{fault}")
+            self.owner.amend(fault.kind)
         elif isinstance(fault, Cut):
             side = {KEYS[number].peer_id for number in fault.side}
+            side |= {insider.id for insider in self.insiders if fault.with_insiders}
             self.books.say(None, f"{fault}")
             self.network.cut(side)
             if fault.for_s is not None:
@@ -216,6 +236,7 @@ class Story:
         for peer in self.alive():
             for fragment in peer.averager.held():
                 self.books.check(peer, fragment)
+            check_guards(peer, self.insiders)
 
     async def wait(self, condition: Callable[[], bool], *, limit_s: float, what: Callable[[], str]) -> float:
         """Seconds until it holds. Raises Broken."""
@@ -246,12 +267,26 @@ class Story:
                 key for key, digest in self.heads().items() if first.get(key) != digest or key[0] in stranded
             )
             joined = all(peer.averager.is_serving or peer.process.name in stranded for peer in self.alive())
-            return joined and moved >= self.heads().keys()
+            return joined and moved >= self.heads().keys() and all(map(self.is_amended, self.alive()))
 
         self.outcome.going_on_s = await self.wait(
             all_have_moved, limit_s=GO_ON_S,
-            what=lambda: f"a new commit at {sorted(self.heads().keys() - moved)}, or those who join do not get in",
+            what=lambda: f"a new commit at {sorted(self.heads().keys() - moved)}, a join, or an amendment",
         )
+
+    async def stop_run(self) -> None:
+        self.happens(Amend(0.0, "stop"))
+        await self.wait(
+            lambda: all(peer.averager.is_complete() for peer in self.alive()), limit_s=GO_ON_S,
+            what=lambda: f"the stop at {[peer.name for peer in self.alive() if not peer.averager.is_complete()]}",
+        )
+
+    def is_amended(self, peer: Peer) -> bool:
+        """Whether the owner's changes hold. A stop needs no commit, but all others get one while peers train."""
+        wanted = self.owner.changes
+        if wanted.is_stopped:
+            return all(one.course.changes.rollback_number == wanted.rollback_number for one in peer.averager.states())
+        return all(state.course.changes == wanted for state in peer.averager.states())
 
     def introduce(self) -> None:
         """Who knows nobody alive is told of somebody by a friend."""
@@ -271,12 +306,12 @@ class Story:
 
     async def settle(self) -> None:
         self.books.say(None, "nobody trains any more")
-        for peer in self.alive():
+        for peer in [*self.alive(), *self.insiders]:
             peer.training = False
             peer.averager.leaving = True
 
         def is_settled() -> bool:
-            if any(any(peer.averager.pending()) for peer in self.alive()):
+            if any(any(peer.averager.pending()) or not self.is_amended(peer) for peer in self.alive()):
                 return False
             return all(
                 len({peer.averager._fragments[index].ledger.state.digest for peer in side if index in peer.holds}) <= 1
@@ -286,7 +321,8 @@ class Story:
         def where() -> str:
             return "; ".join(
                 f"{peer.process.name} at {[(s.version, s.digest[:6], s.tokens) for s in peer.averager.states()]} with "
-                f"{peer.averager.pending()} pending" for peer in self.alive()
+                f"{peer.averager.pending()} pending{'' if self.is_amended(peer) else ', not amended'}"
+                for peer in self.alive()
             )
 
         self.outcome.settling_s = await self.wait(is_settled, limit_s=SETTLE_S, what=where)
@@ -355,6 +391,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
         mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
+        wrong_reducers(), shortcuts(),
     ):
         loop = play(told, random.Random(f"loop {schedule.seed}"))
     [story] = stories
@@ -365,8 +402,9 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     outcome.commits, outcome.simulated_s = len(books.steps), loop.time() - START_S
     outcome.versions = max((state.version for state in states), default=0)
     outcome.left_histories = sum(len(disk.left) for disk in story.disks)
-    trained = {peer.account: sum(peer.trained.values()) for peer in books.peers}
+    trained = {peer.account: sum(peer.trained.values()) for peer in books.peers if peer.is_honest}
     outcome.tokens_trained = sum(trained.values())
-    newest = {state.fragment: state.tokens for state in sorted(states, key=lambda state: state.tokens)}
-    outcome.tokens_lost = outcome.tokens_trained - sum(newest.values())
+    newest = {state.fragment: books.steps.get(state.digest) for state in sorted(states, key=lambda one: one.tokens)}
+    committed = sum(step.own.get(account, 0) for step in newest.values() if step is not None for account in trained)
+    outcome.tokens_lost = outcome.tokens_trained - committed
     return outcome

@@ -75,16 +75,16 @@ def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
     assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
 
 
-@pytest.mark.parametrize("seed", some(range(30), always=2))
+@pytest.mark.parametrize("seed", some(range(30), always=3))
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2
     outcome = outcome_of(draw_long(seed, liar=liar))
-    assert not outcome.problem, f"scripts/faults.py --long{' --liar' * liar} --seed {seed}: {outcome.problem}"
+    assert not outcome.problem, f"scripts/faults.py --long --seed {seed}: {outcome.problem}"
     assert outcome.versions > 1
 
 
 def test_drawn_schedules_cover_all_formats_sizes_and_limits() -> None:
-    schedules = [draw_long(seed) for seed in range(200)]
+    schedules = [draw_long(seed) for seed in range(1000)]
     assert schedules[7] == draw_long(7)
     assert {schedule.format for schedule in schedules} == {1, 2, 3}
     assert max(len(schedule.holds) for schedule in schedules) == MAX_PEERS

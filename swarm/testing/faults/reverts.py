@@ -1,0 +1,47 @@
+"""Takes one safeguard out of the product, to show that the schedules find the bug that it prevents."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Any
+from unittest import mock
+
+from swarm.averaging.commits import long_forks
+from swarm.averaging.commits.colleagues import Colleagues
+from swarm.averaging.commits.voters import Voters
+from swarm.averaging.round.member import Member
+from swarm.averaging.state import policy, rules, standing
+from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.sync.departure import Departures
+
+_adopt, _distrusts = Ledger.adopt, Member._distrusts
+
+
+def _follows_the_founder(voters: Voters, own: Any, state: Any, head: Any, found: Any) -> bool:
+    return not voters.standing_at({head.digest}).isdisjoint(voters._context.trusted)
+
+
+def _expects_all_to_reduce(member: Member, opening: Any) -> str | None:
+    with mock.patch.object(policy, "most_reducers", lambda num_blocks: policy.MAX_PARTS):
+        return _distrusts(member, opening)
+
+
+REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
+    "no-rollback": lambda: mock.patch.object(Voters, "_prefers_after_long_fork", _follows_the_founder),
+    "one-history": lambda: mock.patch.object(long_forks, "yields", return_value=False),
+    "left-history": lambda: mock.patch.object(Departures, "before_leaving", mock.AsyncMock()),
+    "few-reducers": lambda: mock.patch.object(Member, "_distrusts", _expects_all_to_reduce),
+    "committee": lambda: mock.patch.object(Voters, "committee", lambda voters, state, holders: list(holders)),
+    "result-size": lambda: mock.patch.dict(
+        rules.FORMAT_RULES, {3: replace(rules.FORMAT_RULES[3], bounds_results=False)}
+    ),
+    "used-tokens": lambda: mock.patch.object(standing, "counted_tokens", lambda run, state, claimed, used: claimed),
+    "negligible-keys": lambda: mock.patch.object(standing, "negligible", lambda tokens, tokens_per_round: set()),
+    "idle-keys": lambda: mock.patch.object(long_forks, "idle_keys", lambda *arguments: set()),
+    "colleagues": lambda: mock.patch.object(Colleagues, "add", lambda colleagues, peers: None),
+    "kept-shares": lambda: mock.patch.object(
+        Ledger, "adopt", lambda ledger, state, kept=None, **options: _adopt(ledger, state, **options)
+    ),
+}
