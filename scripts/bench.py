@@ -26,6 +26,7 @@
     scripts/bench.py count      the monitor's count of 1,000 to 40,000 peers, and the DHT's busiest key (simulated)
     scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
     scripts/bench.py poison     loss with poisoners among the peers, with and without the defence (an hour)
+    scripts/bench.py liars      loss and credit when 30 % of the keys lie, through real rounds (simulated, minutes)
     scripts/bench.py recipe     GPT-JT's recipe in small, in a swarm of four, against causal only (about 20 minutes)
     scripts/bench.py finetune   right answers after a chat fine-tune, by three peers and by one process (half an hour)
     scripts/bench.py first-tune DATA   README's fine-tune with one and three real peers, beside PEFT (an hour)
@@ -54,6 +55,7 @@ from benches import (
     first_tune,
     join,
     large,
+    liars,
     loss,
     many,
     memory,
@@ -88,7 +90,7 @@ BENCHES = {
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
         throughput,
         gpu,
-        soak,
+        soak, liars,
     )
 }
 
