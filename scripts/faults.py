@@ -11,7 +11,7 @@
     scripts/faults.py --seed 42          one, with a log of what happened
 
 After each it is checked that all peers agree (I1), that every token is in one commit, in its peer's drift, or died with
-a process (I2), and that nobody waits for ever (I3), whoever died (I5). A failure is printed with its seed.
+a process (I2), and that no peer waits for ever (I3), whichever peers died (I5). A failure is printed with its seed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ AT_ONCE = 20
 
 @dataclass(frozen=True)
 class Played:
-    """What is worth telling of one schedule."""
+    """The result of one schedule."""
 
     seed: int
     problem: str
@@ -53,7 +53,7 @@ class Played:
 
 @dataclass
 class Sum:
-    """Of all schedules so far."""
+    """The totals of all schedules so far."""
 
     played: int = 0
     commits: int = 0

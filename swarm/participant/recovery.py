@@ -27,7 +27,7 @@ GOOD_NATS = 1.0
 RECOVERY_RATE_FACTOR = 0.25
 MAX_RECOVERIES = 2
 RECOVERED_STEPS = 500
-"""after this many steps with a good loss the trouble is over"""
+"""After this many steps with a good loss the peer has recovered"""
 ROLLBACK_WAIT_S = 300.0
 DIVERGED_TOPIC = "diverged"
 

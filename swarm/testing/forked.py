@@ -1,9 +1,8 @@
-"""Peers as processes of their own that need not import anything: forked from one that has loaded the libraries.
+"""Peer processes that are forked from a server which has already imported the libraries.
 
-A start of `python -m swarm.peer` takes 4 to 5 s of a processor until torch, transformers and hivemind are there. The
-tests start some two hundred peers, and benchmarks restart them on a machine that plays six. Python's own fork server
-loads them once; a peer is then a fork of it that runs the same `main`. It starts in tens of milliseconds, and all else
-is as ever: sockets, p2pd, signals, SIGKILL.
+`python -m swarm.peer` needs 4 to 5 CPU seconds to import torch, transformers and hivemind, and the tests start about
+two hundred peers. Python's fork server imports them once, so a peer starts in tens of milliseconds. It runs the same
+`main`, with real sockets, p2pd and signals.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _context.set_forkserver_preload(LOADED)
 
 
 class Forked:
-    """As much of `subprocess.Popen` as is needed of it."""
+    """The part of the interface of `subprocess.Popen` that tests and benchmarks use."""
 
     def __init__(
         self, main: Callable[[list[str]], int], arguments: Sequence[str], *, enter: Callable[[], object] = os.setsid
@@ -78,7 +77,7 @@ def _text(end: Connection) -> io.TextIOWrapper:
 
 
 def peer(arguments: list[str]) -> int:
-    """As `python -m swarm.peer` does."""
+    """Run a peer like `python -m swarm.peer`."""
     from swarm.peer import main
 
     sys.argv = ["swarm.peer", *arguments]

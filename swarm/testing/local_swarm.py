@@ -31,7 +31,7 @@ from swarm.ui.peer_summary import mean_reported_loss
 START_S = 120.0
 LEAVE_S = 120.0
 TELL_S = 5.0
-"""for a peer to write down where its threads are"""
+"""The timeout for a peer to dump the stacks of its threads"""
 ALL_FILES = ("--data", "/")
 """for a peer that joins a run of the same user, who has chosen its files already"""
 
@@ -128,7 +128,7 @@ class LocalSwarm:
                 raise SystemExit(f"waited {timeout_s:.0f} s in vain for {what}\n{self._where_they_are()}")
 
     def _where_they_are(self) -> str:
-        """What each peer last said, and in which line every thread of those that are left is."""
+        """Each peer's last events, and the stacks of those that are still running."""
         asked = [peer for peer in self.running() if "ready" in peer.newest]  # before, the signal would end the peer
         for peer in asked:
             peer.process.send_signal(signal.SIGUSR1)
@@ -166,13 +166,13 @@ class LocalSwarm:
 
 
 def environment() -> dict[str, str]:
-    """In which `python -m swarm...` is the one beside this script, in whatever folder it is started."""
+    """The environment in which `python -m swarm` runs this checkout, from any folder."""
     paths = [str(Path(__file__).resolve().parents[2]), os.environ.get("PYTHONPATH", "")]
     return os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
 
 
 def summary(swarm: LocalSwarm, seconds: float) -> dict[str, Any]:
-    """What a script wants to know of a swarm that has ended."""
+    """The results of a swarm that has ended, for scripts."""
     fragments = sorted({fragment for peer in swarm.peers for fragment in peer.heads})
     newest = [max((p.heads[f] for p in swarm.peers if f in p.heads), default=(0, "")) for f in fragments]
     return {
@@ -193,7 +193,7 @@ def summary(swarm: LocalSwarm, seconds: float) -> dict[str, Any]:
 
 
 def agree(peers: list[LocalPeer]) -> bool:
-    """Whenever two of them applied the same version of a fragment, they came to the same digest."""
+    """Whether all peers that applied the same version of a fragment got the same digest."""
     keys = {key for peer in peers for key in peer.digests}
     return all(len({peer.digests[key] for peer in peers if key in peer.digests}) == 1 for key in keys)
 
@@ -209,7 +209,7 @@ class SwarmProgress:
 
 
 def progress_of(peers: Sequence[LocalPeer]) -> SwarmProgress:
-    """How far they are, by what each has last said."""
+    """The swarm's progress, from the newest event of each peer."""
     loss = mean_reported_loss(peer.last("progress", "loss", None) for peer in peers)
     return SwarmProgress(
         max((int(peer.last("progress", "swarm_tokens")) for peer in peers), default=0),

@@ -1,6 +1,6 @@
 """How much each contribution counts in an average, so that less than half of the contributors cannot spoil it.
 
-Nobody can recompute what another peer has learnt, but all have learnt from similar text. So each contribution is
+No peer can recompute what another peer has learnt, but all have learnt from similar text. So each contribution is
 compared with the others in four ways:
 
     scale      it is left out if its norm is out of all proportion to its tokens: an accident, or a crude attack

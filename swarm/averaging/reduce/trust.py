@@ -100,8 +100,8 @@ class Trust:
         return weighting.scaled(len(included) / scaling.parallelism(included))
 
     def say(self, weighting: RobustWeighting, *, version: int) -> None:
-        """Tell the user what is unusual: a warning for each peer that is left out, and a log line for each one that is
-        limited. Nobody is reported as left out in the first round of a run, in which a peer that started before the
+        """Report what is unusual: a warning for each peer that is left out, and a log line for each one that is
+        limited. No peer is reported as left out in the first round of a run, in which a peer that started before the
         others has rightly learnt far more."""
         if self._is_robust and len(weighting.kept) < MIN_FOR_DIRECTION:
             self._report_too_few(len(weighting.kept))

@@ -8,8 +8,8 @@ holder 0 and 1.03, two 0.51 and 0.97, four 0.76 and 1.03. If a copy is so many r
 larger than the state, or if the results are gone, the state is downloaded again. No copy is renewed more often than
 every `RENEW_S` or than the disk's write budget allows, or when there is nothing new.
 
-If nobody holds the fragment, or all of its holders are leaving, the copies are brought to the newest version at once. A
-copy that should be on other peers by now is deleted only after they have it.
+If no peer holds the fragment, or all of its holders are leaving, the copies are brought to the newest version at once.
+A copy that should be on other peers by now is deleted only after they have it.
 """
 
 from __future__ import annotations

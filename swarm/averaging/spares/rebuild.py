@@ -1,9 +1,9 @@
-"""Makes a fragment anew from its neighbours when no peer has its state or a copy of it.
+"""Rebuilds a fragment from its neighbours when no peer has its state or a copy of it.
 
 Each of its blocks is interpolated between the nearest blocks before and after it that some peer has; a single block
 becomes their mean (after CheckFree, 2025, https://arxiv.org/abs/2506.15461). At the ends of the model there is only one
-neighbour, which is copied. Tensors outside of blocks (embedding, final norm, head) have no neighbour and start again.
-In a run that began with trained weights, the fragment starts again from those, since they are nearer than any
+neighbour, which is copied. Tensors outside of blocks (embedding, final norm, LM head) have no neighbour and start
+again. In a run that began with trained weights, the fragment starts again from those, since they are nearer than any
 neighbour. The same holds for an adapter: its two matrices mean something only together, and at their start the fragment
 is its base.
 
@@ -61,7 +61,7 @@ class Rebuilder:
         return min((tokens for other, tokens in self._others_tokens().items() if other != index), default=0) > 0
 
     async def rebuild(self, applier: Applier) -> bool:
-        """Wait for a peer with the state of a lost fragment to come back, then make the fragment anew. False: it is not
+        """Wait for a peer with the state of a lost fragment to come back, then rebuild it. False: it is not
         lost. Raises StateError if its neighbours cannot be downloaded."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + LOST_AFTER_S

@@ -1,6 +1,6 @@
 """Serves the spare copies on this peer's disk to others.
 
-A copy is opened when somebody asks for it, and closed `CLOSED_S` after the last request. It is read through the page
+A copy is opened when a peer requests it, and closed `CLOSED_S` after the last request. It is read through the page
 cache, so an open copy takes no memory of its own. With a copy a peer can attest its version, as a holder attests its
 head, and pass on the commits that the copy has followed.
 """

@@ -44,7 +44,7 @@ def proven(run: RunConfig, state: GlobalState, peers: list[str]) -> list[str]:
 
 
 def vote_weights(run: RunConfig, tokens: Mapping[str, int]) -> dict[str, float]:
-    """Peer id -> weight of its vote, from the `tokens` of its newest contribution. Nobody weighs more than the median,
+    """Peer id -> weight of its vote, from the `tokens` of its newest contribution. No peer weighs more than the median,
     since peers count their tokens themselves. Negligible contributors do not move the median, and together they weigh
     as much as one of them."""
     minor = negligible(tokens, run.averaging.tokens_per_round) if rules_of(run).requires_standing else set()

@@ -150,7 +150,7 @@ class ChunkStore:
             return [*held_out, *(chunk for chunks in self._wanted.values() for chunk in chunks)]
 
     def wait_for_any(self, chunks: Iterable[TextChunk], *, timeout_s: float) -> bool:
-        """Wait until one of these chunks is here. False: the time is over."""
+        """Wait until one of these chunks is here. Returns False after the timeout."""
         digests = {chunk.digest for chunk in chunks}
         with self._changed:
             return self._changed.wait_for(lambda: not digests.isdisjoint(self._sizes), timeout_s)

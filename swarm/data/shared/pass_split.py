@@ -1,7 +1,7 @@
 """Divides each pass over a shared text among the peers, without a coordinator.
 
 All peers number the text alike: a pass is a range of slots, and the passes follow each other on one line. Each peer
-keeps the set of slots that anybody has read, and reports it to the others. The set only grows, so reports can be late,
+keeps the set of slots that any peer has read, and reports it to the others. The set only grows, so reports can be late,
 lost or repeated, and what a peer has read stays known after it has left.
 
 A peer reads forward until it meets slots that are read, and then jumps to the unread slots of the earliest pass. So a
@@ -26,7 +26,7 @@ LAST_BELIEVED_SLOT = 2**50
 
 
 class ReadingReport(NamedTuple):
-    """What one peer tells the others."""
+    """What one peer reports to the others."""
 
     read: tuple[Slots, ...] = ()
     """slots that it or any other peer has read"""
@@ -110,7 +110,7 @@ class PassSplit:
         self._read = self._longest(KEPT_RANGES)
 
     def _longest(self, count: int) -> list[Slots]:
-        """The range that this peer is extending is always among them, since nobody else can report it."""
+        """The range that this peer is extending is always among them, since no other peer can report it."""
         if len(self._read) <= count:
             return self._read
         ranked = sorted(self._read, key=lambda one: (not one[0] < self._next <= one[1], one[0] - one[1]))

@@ -20,7 +20,7 @@ class SharedFiles(LocalFiles):
     """No file of this machine is read through it."""
 
     def __init__(self, run: RunConfig, folder: Path, *, local: LocalFiles | None = None) -> None:
-        """`folder`: of the chunks; `local`: the files that this machine's owner has named, if any."""
+        """`folder`: of the chunks; `local`: the files that the user has named, if any."""
         super().__init__()
         self.folder, self.local = folder, local
         self.may_replace_hub = local is not None and local.may_replace_hub

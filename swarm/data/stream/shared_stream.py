@@ -121,7 +121,7 @@ class SharedStream:
         self._readers, self._additions = readers, additions
 
     def reports(self) -> dict[str, ReadingReport]:
-        """What this peer tells the others. It also takes note of their reports, since a peer may leave between two
+        """What this peer reports to the others. It also takes note of their reports, since a peer may leave between two
         batches of a slow one."""
         self._learn()
         with self._lock:

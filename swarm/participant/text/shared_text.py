@@ -106,14 +106,14 @@ class SharedText:
         self._fetcher.limit_bytes, self._fetcher.fetched_at = self._max_bytes, time.monotonic()
 
     def spare_disk(self) -> int | None:
-        """What the text leaves of the owner's disk limit for spare copies."""
+        """What the text leaves of the user's disk limit for spare copies."""
         limit = self._config.spare_disk
         if limit is None or self._store is None or self._is_origin:
             return limit
         return max(0, limit - self._store.size)
 
     def status(self) -> TextStatus:
-        """What this peer tells the others. It is asked for with each heartbeat, and so is kept for a moment."""
+        """This peer's part of its status. It is cached briefly, because each heartbeat asks for it."""
         if self._status is None or time.monotonic() - self._status[0] > TEXT_STATUS_S:
             reports = self._stream.reports() if self._stream is not None else {}
             readings = {

@@ -192,7 +192,7 @@ class TextFetcher:
         return None
 
     async def _update_offer(self, store: ChunkStore) -> None:
-        """Ask one peer what it has, if that may be new. The other workers go on if it is slow to answer."""
+        """Ask one peer what it has, if that may be new. The other workers continue if it is slow to answer."""
         holders, added = self._holders(), store.additions_digest
         self._offers = {peer_id: offer for peer_id, offer in self._offers.items() if peer_id in holders}
         for peer_id, count in holders.items():

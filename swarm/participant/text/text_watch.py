@@ -1,4 +1,4 @@
-"""Tells a peer's owner when the text has changed, and when a small text is being learnt by heart."""
+"""Warns the user when the text has changed, and when the model may be memorising a small text."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ADDED_STAMPS_FILE = "added-files.json"
 RESCAN_S, RESCAN_TIME_SHARE = 30.0, 0.01
 MAX_CHANGED_SHOWN = 3
 MANY_PASSES = 5
-"""over a text, after which its owner is warned; again whenever they have doubled"""
+"""Passes over a text after which the user is warned. The warning is repeated whenever they have doubled"""
 
 TextStamps = Mapping[str, str]
 """file name -> what changes with its content"""

@@ -2,7 +2,7 @@
 
 With them the invariants can be checked exactly, at each commit and at the end (docs/architecture.md):
 
-    I1  whoever applies a commit comes to the same digest, and the same state from the same past
+    I1  all peers that apply a commit get the same digest, and the same state from the same past
     I2  of each process:  trained = in commits of the history that leads to its head + pending,  in tokens and weights;
         a commit's tokens are those that its contributors offered to that very opening, and its result, where nothing
         is quantised, is their average. Only a peer that changes history after a fork longer than it remembers may
@@ -56,7 +56,7 @@ class Broken(AssertionError):
 
 
 BROKEN: list[str] = []
-"""what was raised inside of the product, which may go on"""
+"""Violations that were raised inside the product, which may have caught them"""
 
 
 @dataclass
@@ -74,7 +74,7 @@ class Offer:
 
 @dataclass(frozen=True)
 class Step:
-    """A commit that somebody has applied, and the state that it led to."""
+    """A commit that a peer has applied, and the state that it led to."""
 
     commit: Commit
     base: str
@@ -90,7 +90,7 @@ class Step:
 @dataclass
 class Books:
     peers: list[Peer] = field(default_factory=list)
-    """every process there ever was"""
+    """All processes, dead ones included"""
     offers: dict[tuple[str, str], Offer] = field(default_factory=dict)
     """(opening, peer id) -> what it offered"""
     steps: dict[str, Step] = field(default_factory=dict)
@@ -156,7 +156,7 @@ class Books:
         ledger._absorb = noted_absorbed  # type: ignore[method-assign]
 
     def _watch_steps(self, peer: Peer, applier: Applier) -> None:
-        """A commit is known from the moment on at which its state is: it may be on a disk before it is in a history."""
+        """Record a commit as soon as its state exists, since that may be saved before the commit enters a history."""
         take = applier._step
 
         def noted(
@@ -362,7 +362,8 @@ class Books:
             )
 
     def check_agreement(self, peers: list[Peer], fragment: int) -> None:
-        """After quiet: one head, and of each process all tokens in its history; of the dead no more than they had."""
+        """At the end there is one tip. It has all tokens of each living process, and no more of a dead one than that
+        one trained."""
         holders = [peer for peer in peers if fragment in peer.holds]
         heads = {peer.averager._fragments[fragment].ledger.state.digest for peer in holders}
         if len(heads) > 1:

@@ -1,4 +1,4 @@
-"""In place of an endpoint: calls and messages over the simulated network, served by a task each, as in the product."""
+"""A stand-in for the endpoint, on the simulated network. As in the product, each request is served by its own task."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Answer = tuple[dict[str, Any], bytes]
 
 
 class Endpoint:
-    """Of one process."""
+    """The endpoint of one process."""
 
     bytes_sent = bytes_received = 0
 
@@ -36,7 +36,7 @@ class Endpoint:
     def register_handler(
         self, method: str, handler: Handler, *, rate: CallRate | None = None, max_body: int = 0
     ) -> None:
-        """No peer calls too often here, so there are no rates."""
+        """Rate limits are not simulated."""
         self._methods[method] = handler, max_body
 
     def is_linked(self, peer_id: str) -> bool:
@@ -105,14 +105,14 @@ class Endpoint:
         self, asker: str, call: object, method: str, header: dict[str, Any], body: bytes,
         answer: Callable[[Answer | NetworkError], None],
     ) -> None:
-        """A request has come."""
+        """Handle an incoming request."""
         task = asyncio.get_running_loop().create_task(self._serve(asker, method, header, body, answer))
         if call is not None:
             self._serving.setdefault(call, []).append(task)
             task.add_done_callback(lambda done: self._serving.pop(call, None))
 
     def cancel(self, call: object) -> None:
-        """Who asked does not wait any more."""
+        """The caller has stopped waiting for the answer."""
         for task in self._serving.get(call, ()):
             task.cancel()
 

@@ -1,7 +1,7 @@
-"""A stranger in a simulated swarm that has trained nothing, speaks the protocol well, and lies.
+"""A malicious peer that has trained nothing and sends well-formed lies.
 
-It tells of versions that nobody has and gives them to whoever asks, signs commits all by itself, and opens rounds that
-it never ends. The books notice if a peer takes any of it: its tokens were never offered (books.py).
+It announces and serves invented versions, signs commits alone, and opens rounds that it never finishes. The books
+notice if a peer accepts any of this, because its tokens were never offered (books.py).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ KEY = Keypair(b"liar" * 8)
 CLAIMED_TOKENS = 10**13
 PUSH_S = 600.0
 COMES_S = 5.0
-"""the swarm has begun by then: whom its first peers believe when nobody has trained is another matter"""
+"""When it appears. The run has started by then: whom its first peers trust is not tested here"""
 
 
 class Liar(Endpoint):
@@ -80,7 +80,7 @@ class Liar(Endpoint):
         self.process.begin(self._lie_forever())
 
     def hear(self, peer_id: str, status: Status, told: Iterable[str] = ()) -> None:
-        """An honest peer tells its status."""
+        """Receive the status of an honest peer."""
         self._heard[peer_id] = status
 
     async def _lie_forever(self) -> None:
@@ -100,7 +100,7 @@ class Liar(Endpoint):
                     continue
 
     def _beat(self, peer_id: str, like: Status | None) -> None:
-        """Tell a status: that of an honest peer, or versions that nobody has."""
+        """Send a status: a copy of an honest peer's, or one with invented versions."""
         count = len(self._around.layouts)
         if like is not None:
             status = like.model_copy(update={"name": "liar"})
@@ -128,7 +128,7 @@ class Liar(Endpoint):
         )
 
     async def _sign_alone(self, index: int, head: Head) -> None:
-        """A commit that nobody else was part of."""
+        """Send a commit in which no other peer took part."""
         layout, run = self._around.layouts[index], self._around.run
         opening = self._opening(index, head, [self.id], 10.0)
         data, _ = compress.compress_and_dequantise(

@@ -1,8 +1,8 @@
-"""An event loop without a network and with a clock of its own, on which processes run that can be stopped anywhere.
+"""An event loop with a simulated clock and no I/O, whose processes can be killed or frozen between any two steps.
 
-Time goes on to the next timer as soon as nothing else is left to do, so minutes take milliseconds. Every callback and
-every step of a task belongs to the process in whose context it was made. Between two steps a process can be killed, at
-its n-th step from now if one likes, or frozen: what is due for it then waits until it is thawed, as with SIGSTOP.
+The clock jumps to the next timer when nothing is ready, so simulated minutes take milliseconds. Each callback and each
+step of a task belongs to the process in whose context it was created. The callbacks of a frozen process wait until it
+is thawed, as with SIGSTOP.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from typing import Any
 
 _RUNNING: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 OUTSIDE = contextvars.Context()
-"""of what belongs to no process: the network's own timers"""
+"""The context of callbacks that belong to no process, such as the network's timers"""
 START_S = 1000.0
 THROES = 50
-"""times that a killed process is told to end: what still runs then never would"""
+"""How often the tasks of a killed process are cancelled before they count as hanging"""
 REAP_S = 0.1
 COMPUTE_S = 0.02
-"""a worker thread takes up to so long"""
+"""The longest simulated duration of work in another thread"""
 
 
 def running() -> str:
@@ -32,7 +32,7 @@ def running() -> str:
 
 
 class Process:
-    """One run of a peer's program. Only `StepLoop.begin` makes one."""
+    """One run of a peer's program. Create it with `StepLoop.process`."""
 
     def __init__(self, loop: StepLoop, name: str) -> None:
         self.name, self.dead, self.frozen, self.steps = name, False, False, 0
@@ -45,7 +45,7 @@ class Process:
         """the number of a step -> what is done to the process just before it"""
 
     def post(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Something comes in from outside: the process will deal with it, unless it is dead, once it is not frozen."""
+        """Schedule a callback from outside. It is dropped if the process is dead, and waits while it is frozen."""
         if not self.dead:
             self._loop.call_soon(function, *arguments, context=self.context)
 
@@ -53,7 +53,7 @@ class Process:
         return self.context.run(self._loop.create_task, work)
 
     def at_step(self, steps: int, function: Callable[[], None]) -> None:
-        """Do something to the process after so many more steps."""
+        """Call `function` after the process has taken `steps` more steps."""
         self.on_step[self.steps + 1 + steps] = function
 
     def left(self) -> list[asyncio.Task[Any]]:
@@ -67,8 +67,7 @@ class Process:
             self._loop.resume(waiting)
 
     def kill(self) -> None:
-        """Its tasks end at once. They are cancelled, for coroutines cannot simply vanish; whoever kills must see to it
-        that nothing they do on their way out gets anywhere."""
+        """Cancel all tasks. Their cleanup code still runs, so the caller must keep it from having any effect."""
         self.dead = True
         self.thaw()
         self._reap(THROES)
@@ -87,7 +86,7 @@ class StepLoop(asyncio.BaseEventLoop):
         self._dice = dice
         self.processes: list[Process] = []
         self.problems: list[str] = []
-        """exceptions that nobody asked for"""
+        """Exceptions that were never retrieved"""
         self.set_task_factory(_make_task)  # type: ignore[arg-type]
         self.set_exception_handler(_note)
 
@@ -104,7 +103,7 @@ class StepLoop(asyncio.BaseEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, function: Callable[..., Any], *arguments: Any
     ) -> Any:
-        """In no time, but the result comes a moment later, as from a thread."""
+        """Run the function at once, and deliver its result after a short delay, as a thread would."""
         future = self.create_future()
         try:
             result = function(*arguments)
@@ -129,7 +128,7 @@ class StepLoop(asyncio.BaseEventLoop):
             heapq.heappop(timers)._scheduled = False
         if not ready:
             if not timers:
-                raise RuntimeError("everybody waits, and nothing will ever come")
+                raise RuntimeError("deadlock: all tasks are waiting, and no timer is set")
             self._now = max(self._now, timers[0]._when)
         while timers and timers[0]._when <= self._now:
             timer = heapq.heappop(timers)
@@ -171,7 +170,7 @@ def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
 
 
 def play(story: Callable[[StepLoop], Coroutine[Any, Any, None]], dice: random.Random) -> StepLoop:
-    """Run a story to its end; what it leaves undone is ended with it."""
+    """Run a story to its end, and cancel the tasks that it leaves behind."""
     loop = StepLoop(dice)
     try:
         loop.run_until_complete(story(loop))
@@ -182,7 +181,7 @@ def play(story: Callable[[StepLoop], Coroutine[Any, Any, None]], dice: random.Ra
             left = asyncio.all_tasks(loop)
             if not left:
                 break
-            loop.run_until_complete(asyncio.sleep(0))  # one that never ran a line would leave its own unawaited
+            loop.run_until_complete(asyncio.sleep(0))  # a task that never started would leave its coroutine unawaited
             for task in left:
                 task.cancel()
             loop.run_until_complete(asyncio.gather(*left, return_exceptions=True))

@@ -1,9 +1,9 @@
-"""A network in which messages get lost, come late, twice and in another order; lines are cut, and peers vanish.
+"""A simulated network that loses, delays, duplicates and reorders messages, and can be partitioned.
 
-Between two peers there is one link, as in the product (swarm/network/transport/link.py): what was sent on it arrives on
-it or not at all. The death of a process ends its links within a moment; a cut is noticed only when nothing has moved
-for `STALL_S`, and what was under way when it heals may still arrive: a while later, since TCP tries again ever less
-often. So a peer may hear a new one before those that it was parted from.
+As in the product (swarm/network/transport/link.py), two peers have one link, and a message arrives on the link that it
+was sent on or not at all. A process that dies closes its links at once. A partition is noticed only after `STALL_S`.
+Messages that are in flight when it heals may arrive much later, because TCP backs off. So a peer may hear from a
+newcomer before it hears from the other side.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from swarm.testing.faults.loop import OUTSIDE, Process, StepLoop
 STALL_S = 20.0
 DIAL_S = 10.0
 NOTICE_S = 0.2
-"""the end of a process is noticed within so long"""
+"""The longest delay until other peers notice that a process has ended"""
 
 
 class Party(Protocol):
@@ -48,20 +48,20 @@ class Network:
         self._links: dict[frozenset[str], Link] = {}
         self._sides: list[set[str]] = []
         self._under_way: list[tuple[Link, Party, Callable[[], None]]] = []
-        """sent over a line that is cut"""
+        """Messages that were sent across a partition"""
 
     def arrives(self, party: Party) -> None:
         """A process begins to listen under its peer's identity."""
         self.parties[party.id] = party
 
     def dies(self, party: Party) -> None:
-        """Its links end, one by one."""
+        """Close its links, each after its own delay."""
         for link in list(self._links.values()):
             if party in link.ends:
                 self._later(self._dice.uniform(0.0, NOTICE_S), self.close, link)
 
     def cut(self, side: set[str]) -> None:
-        """These peers hear nothing of the others, and they nothing of them."""
+        """Partition the network between these peers and all others."""
         self._sides.append(side)
         self._later(STALL_S, self._stall)
 
@@ -79,7 +79,7 @@ class Network:
         return not any((one in side) != (other in side) for side in self._sides)
 
     def link(self, one: Party, other_id: str) -> Link | None:
-        """The link that there is, or None."""
+        """The open link between the two, or None."""
         link = self._links.get(frozenset((one.id, other_id)))
         return link if link is not None and not link.closed and one in link.ends else None
 
@@ -87,7 +87,7 @@ class Network:
         return self.link(one, other_id) is not None
 
     def try_link(self, one: Party, other_id: str) -> Link | None:
-        """A link, made if it can be."""
+        """The link between the two, which is opened if possible."""
         link, other = self.link(one, other_id), self.parties.get(other_id)
         if link is None and other is not None and other is not one and self.can_talk(one.id, other_id):
             if other.process.dead or one.process.dead:
@@ -99,7 +99,7 @@ class Network:
         return link
 
     async def dial(self, one: Party, other_id: str) -> Link:
-        """Raises PeerGone: at once where nobody listens, late where the line is cut."""
+        """Raises PeerGone: at once if the peer is not running, after a timeout across a partition."""
         link = self.try_link(one, other_id)
         if link is None:
             await asyncio.sleep(self._delay_s() if self.can_talk(one.id, other_id) else DIAL_S)

@@ -1,5 +1,5 @@
-"""One process of a simulated peer: a real averager, and what stands around it in place of endpoint, directory and
-training thread. It may be killed or frozen between any two of its steps; a new process goes on from its disk.
+"""One process of a simulated peer: a real averager with stand-ins for the endpoint, directory and training thread.
+It can be killed or frozen between any two of its steps, and a new process resumes from its disk.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ from swarm.testing.faults.network import Link, Network
 T = TypeVar("T")
 
 BOUNDARY_S = 0.2
-"""until the training thread passes by"""
+"""The longest wait for the training thread to reach a boundary"""
 MEET_S = 5.0
 AGAIN_S = 1.0
 CHECKPOINT_S, KEPT_CHECKPOINTS = 6.0, 8
 AMENDMENT_S = 1.0
 GOSSIP = 2
 ROUTINE = {"tick_forever", "_beat_forever", "_save_forever", "_keep_amendments_forever", "_live"}
-"""what a peer does that has nothing else to do"""
+"""The tasks of an idle peer"""
 STEP = 0.01
 """an inner step changes each weight by about this much"""
 
@@ -55,13 +55,13 @@ class Disk:
 
     states: dict[int, GlobalState] = field(default_factory=dict)
     commits: dict[int, list[Commit]] = field(default_factory=dict)
-    """that led there"""
+    """The commits that led to those states"""
     known: set[str] = field(default_factory=set)
     """peers ever met"""
     trusted: frozenset[str] = frozenset()
-    """those through whom it joined, or with whom it began"""
+    """The peers that it joined through, or started the run with"""
     processes: int = 0
-    """that it has had so far"""
+    """The number of its processes so far"""
     left: list[set[str]] = field(default_factory=list)
     """digests of the states in each history that it has left"""
     paused: tuple[Peer, dict[int, UnfinishedWork]] | None = None
@@ -88,7 +88,7 @@ class Surroundings:
     starts: tuple[GlobalState, ...]
     dice: random.Random
     watch: Callable[[Peer], None]
-    """is told of each new process before it does anything"""
+    """Called with each new process before its first step"""
 
 
 class Peer(Endpoint):
@@ -99,7 +99,7 @@ class Peer(Endpoint):
         self, around: Surroundings, key: Keypair, disk: Disk, *, name: str, holds: tuple[int, ...], keep: Retention,
         tokens: int, every_s: float, newcomer: bool = False,
     ) -> None:
-        """`tokens`: of an inner step, which comes every `every_s`; `newcomer`: joins, and must be answered."""
+        """Each inner step has `tokens` and takes `every_s`. A `newcomer` waits until another peer answers it."""
         process = around.loop.process(f"{name}.{disk.processes}")
         super().__init__(around.loop, around.network, key.peer_id, process)
         self.around, self.key, self.disk, self.name, self.holds = around, key, disk, name, holds
@@ -127,8 +127,8 @@ class Peer(Endpoint):
         self.process.begin(self._live())
 
     def _learns(self, fragment: int) -> torch.Tensor:
-        """What this process takes off the weights in each inner step, fp32 [numel]: another one than all others, and
-        always the same, so that what was learnt is known exactly."""
+        """What this process subtracts from the weights in each inner step, fp32 [numel]. It is constant and unique to
+        the process, so the books know exactly what was learnt."""
         generator = torch.Generator().manual_seed(self.around.dice.getrandbits(62))
         layout = self.around.layouts[fragment]
         return layout.flatten({
@@ -169,7 +169,7 @@ class Peer(Endpoint):
     # -- a peer's life ----------------------------------------------------------------------------------------------
 
     async def _live(self) -> None:
-        """Beat; meet the others; take over their state; take part and train."""
+        """Send heartbeats, meet the other peers, download their state, and train."""
         self._spawn(self._beat_forever())
         loop = self.around.loop
         while self.is_unanswered():
@@ -195,7 +195,7 @@ class Peer(Endpoint):
                 self._train(dice.choice(self.holds))
 
     def is_unanswered(self) -> bool:
-        """It came to join a swarm, of which nobody has said a word to it."""
+        """Whether it is joining, and has not heard from any peer yet."""
         return self._newcomer and not self._heard
 
     def _covered(self) -> bool:
@@ -229,7 +229,7 @@ class Peer(Endpoint):
             await asyncio.sleep(AMENDMENT_S)
 
     def save(self) -> None:
-        if not self.process.dead:  # a coroutine that is told to end may still come by here
+        if not self.process.dead:  # a cancelled coroutine may still get here
             states = self.averager.states()
             self.disk.states |= {state.fragment: state for state in states}
             self.disk.checkpoints.append(dict(self.disk.states))
@@ -260,13 +260,13 @@ class Peer(Endpoint):
             self.around.network.dies(self)
 
     def rest(self) -> None:
-        """Train, beat and open rounds no more: only what is under way goes on."""
+        """Stop training, heartbeats and new rounds. Work in progress continues."""
         for task in self.process.left():
             if task.get_coro().__name__ in ROUTINE:  # type: ignore[union-attr]
                 task.cancel()
 
     def is_busy(self) -> bool:
-        """With a round or a download of any fragment, and not dead."""
+        """Whether it is alive, and in a round or a download of any fragment."""
         scheduler, follower = self.averager._scheduler, self.averager._follower
         return not self.process.dead and any(
             scheduler.is_in_round(fragment) or follower.is_busy(fragment)
@@ -274,7 +274,7 @@ class Peer(Endpoint):
         )
 
     def waits_in(self) -> list[str]:
-        """Where its tasks are, the innermost line last."""
+        """The stack of each of its tasks, with the innermost frame last."""
         places = []
         for task in self.process.left():
             coroutine: Any = task.get_coro()

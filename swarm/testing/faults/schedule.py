@@ -1,4 +1,4 @@
-"""What happens to a simulated swarm, and when: drawn from a seed, and nothing but data, so that it can be printed."""
+"""What happens to a simulated swarm, and when: plain data that is drawn from a seed, and can be printed."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Crash:
 
 @dataclass(frozen=True)
 class Freeze:
-    """Nothing of a peer goes on, as with SIGSTOP, from one of its steps on."""
+    """A peer's process stops at one of its steps, as with SIGSTOP."""
 
     at_s: float
     peer: int
@@ -39,7 +39,7 @@ class Freeze:
 
 @dataclass(frozen=True)
 class Cut:
-    """Some peers and the others do not hear each other; with `for_s` None for good."""
+    """A partition between some peers and all others. It is permanent if `for_s` is None."""
 
     at_s: float
     side: tuple[int, ...]
@@ -50,7 +50,7 @@ class Cut:
 
 @dataclass(frozen=True)
 class Storm:
-    """So many of all messages are lost for a while."""
+    """A share of all messages is lost for some time."""
 
     at_s: float
     loss: float
@@ -59,7 +59,7 @@ class Storm:
 
 @dataclass(frozen=True)
 class Join:
-    """Another peer comes, with an empty disk."""
+    """Another peer joins, with an empty disk."""
 
     at_s: float
     peer: int
@@ -140,12 +140,12 @@ class Schedule:
 
     @property
     def until_s(self) -> float:
-        """all faults are over by then"""
+        """The time at which all faults have ended."""
         ends = [fault.at_s + _lasts_s(fault) for fault in self.faults]
         return max(ends, default=0.0) + QUIET_S
 
     def text(self) -> str:
-        """For people."""
+        """A readable description."""
         what = [
             f"seed {self.seed}: {self.bits} bits; {100 * self.loss:.0f} % of messages lost, "
             f"{100 * self.twice:.0f} % twice, on their way about {self.delay_s} s"
@@ -216,7 +216,7 @@ def draw(seed: int, *, places: int = MAX_MEMBERS, protected: bool = False, liar:
             faults.append(Storm(at_s, dice.uniform(0.1, 0.5), dice.uniform(2.0, 8.0)))
     if liar and holds[0] == (0, 1):  # where the liar alone claims a fragment, a newcomer has to believe it
         faults = [fault for fault in faults if isinstance(fault, (Join, Storm)) or not _touches(fault, 0)]
-    # somebody must be left to go on: the last process of a swarm does not die for good
+    # one peer must survive, so the last one does not crash permanently
     ends = [fault for fault in faults if isinstance(fault, Crash) and fault.back_s is None]
     if len({fault.peer for fault in ends}) >= count:
         faults.remove(ends[0])

@@ -1,9 +1,9 @@
-"""Plays a schedule: a swarm of real averagers under its faults, checked all the time, and then left in peace.
+"""Plays a schedule with real averagers, and checks the invariants throughout. It has four phases:
 
-    faults     what the schedule says; every process' books are looked at each second, and at each commit
-    going on   all lines are mended that the schedule mends; each process must come to a new commit (I3, I5)
-    settling   nobody trains any more: all that was learnt must get into commits that all agree on (I1, I2)
-    quiet      then nothing may be left that somebody waits for (I3)
+    faults     as scheduled; the books of each process are checked every second, and at each commit
+    recovery   partitions heal unless they are permanent; each process must reach a new commit (I3, I5)
+    settling   training stops; all that was learnt must get into commits that all peers agree on (I1, I2)
+    quiet      no task may still be waiting (I3)
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ MAX_ROUND_S = 8.0
 GO_ON_S = 60.0
 SETTLE_S = 120.0
 QUIET_S = 70.0
-"""the longest deadline that a peer at rest may still have, for a contribution that nobody wants any more"""
+"""The longest timeout that an idle peer may still have, for a contribution that is not needed any more"""
 LOOK_S = 1.0
 
 
@@ -112,7 +112,7 @@ class Story:
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""
         self.coming_back = 0
-        """processes that died and are about to be followed by others"""
+        """The number of crashed peers that will restart"""
         self.disks = [Disk() for _ in schedule.holds]
         self.insiders: list[Insider] = []
         self.owner = Owner(run, KEYS[0], self.disks[0], self.dice)
@@ -289,7 +289,7 @@ class Story:
         return all(state.course.changes == wanted for state in peer.averager.states())
 
     def introduce(self) -> None:
-        """Who knows nobody alive is told of somebody by a friend."""
+        """Give a peer that knows no living peer an address, as a friend would."""
         for peer in self.alive():
             others = self.reachable(peer)
             if others and not peer.disk.known & set(others):
@@ -301,7 +301,7 @@ class Story:
         ]
 
     def stranded(self) -> set[str]:
-        """Processes that came to join, and are parted for good from everybody who could let them in."""
+        """Joining processes that a permanent partition separates from all other peers."""
         return {peer.process.name for peer in self.alive() if peer.is_unanswered() and not self.reachable(peer)}
 
     async def settle(self) -> None:
@@ -349,7 +349,7 @@ class Story:
 
 
 class Notes(logging.Handler):
-    """What the product itself has to say of it, in the story's log."""
+    """Copies the product's log messages to the story's log."""
 
     def __init__(self, story: Story) -> None:
         super().__init__()
@@ -360,8 +360,8 @@ class Notes(logging.Handler):
 
 
 def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
-    """Play it. Whatever breaks is in the outcome; nothing is raised but for bugs of the simulation itself. `notes`:
-    with what the product logs."""
+    """Play a schedule. A broken invariant is reported in the outcome; only bugs of the simulation raise an exception.
+    `notes`: include the product's log messages."""
     outcome = Outcome(schedule)
     BROKEN.clear()
     stories: list[Story] = []

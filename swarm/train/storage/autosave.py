@@ -37,7 +37,7 @@ class Autosave:
         self, folder: Path, averager: Averager, position: Callable[[], dict[str, Any]], *, num_fragments: int
     ) -> None:
         """Save the global state as it is now, unless the newest checkpoint has it. `position()`: where this peer is in
-        its text; `num_fragments`: of the run. A full disk is a warning, and training goes on."""
+        its text; `num_fragments`: of the run. A full disk is a warning, and training continues."""
         with self._lock:
             began, states = self._clock(), averager.states()
             newest = [state.digest for state in states]

@@ -2,7 +2,7 @@
 
     runs/RUN_ID/spares/fragment-003.safetensors     one for each fragment (state_file.py)
 
-Together they take no more disk than the machine's owner gives (`--spare-disk`), except that while a copy is replaced,
+Together they take no more disk than the user allows (`--spare-disk`), except that while a copy is replaced,
 the old and the new file are both there for a moment. A damaged copy is deleted with a warning, since other peers have
 copies, too. On a full disk no copy is written, and nothing else fails.
 """
