@@ -111,7 +111,7 @@ def write(
 def evaluate_export(
     config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None
 ) -> dict[str, Any]:
-    """Loads the export as anybody would, and writes its held-out loss into its card."""
+    """Loads the export with plain transformers, and writes its held-out loss into its card."""
     from swarm.evaluation import evaluation_report
 
     model, tokenizer = reload(out)
@@ -125,10 +125,11 @@ def evaluate_export(
 
 def reload(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     """Load an export on the CPU with transformers alone, as any user would."""
-    from swarm.inference.model_placement import plain_model
+    from swarm.inference.model_placement import plain_model, warn_if_too_large
     from swarm.inference.opened_model import load_export
     from swarm.train.holding.held_model import CPU
 
+    warn_if_too_large(folder.expanduser(), say)
     model, tokenizer = load_export(folder)
     return plain_model(model, CPU), tokenizer
 
@@ -184,13 +185,13 @@ def make_parser() -> argparse.ArgumentParser:
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR",
-        help="home folder of a peer, running or stopped, or one of its checkpoints (~/.swarm)",
+        help="home folder of a running or stopped peer, or one of its checkpoints (~/.swarm)",
     )
     source.add_argument("--initial-peers", nargs="+", metavar="MADDR", help="peers of a live swarm: from a join line")
-    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument(
         "--base", metavar="DIR",
-        help="folder with the frozen model of a run with adapters, where it is neither on the hub nor known to --home",
+        help="folder with the frozen model of a run with adapters, if it is neither on the hub nor known to --home",
     )
     add_checkpoint_options(parser)
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""Any task of lm-evaluation-harness on an export (`pip install "swarm-train[eval]"`).
+"""Runs tasks of lm-evaluation-harness on an export (`pip install "swarm-train[eval]"`).
 
 The harness scores answers by their likelihood in one causal pass over prompt and answer. What a model has learnt from a
 prefix objective shows only when it writes its answers, as in RAFT (task_accuracy.py).
@@ -10,6 +10,8 @@ import importlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from swarm.errors import ConfigError, one_line
 
@@ -28,10 +30,12 @@ def run_lm_eval(
             "tasks of lm-evaluation-harness cannot be run", why=str(error),
             do='install it: pip install "swarm-train[eval]", or pip install "lm_eval[hf]>=0.4.9"',
         ) from None
+    model_args = {"pretrained": str(folder)}
+    if device == "cpu" or (device == "auto" and not torch.cuda.is_available()):
+        model_args["dtype"] = "float32"  # most CPUs are many times slower in 16 bits
     try:
         found = harness.simple_evaluate(
-            model="hf", model_args={"pretrained": str(folder)}, tasks=list(tasks), num_fewshot=num_fewshot, limit=limit,
-            device=device,
+            model="hf", model_args=model_args, tasks=list(tasks), num_fewshot=num_fewshot, limit=limit, device=device
         )
     except Exception as error:  # the code of hundreds of tasks may raise anything
         raise ConfigError(

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from transformers import PreTrainedTokenizerBase
+from transformers import AutoModelForImageTextToText, PreTrainedTokenizerBase
 
 from swarm.host.device import choose_device
 from swarm.host.installation import require
@@ -20,6 +20,8 @@ from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import Which
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import load_export
+from swarm.model.architecture import architecture
+from swarm.model.support.extras import composite_prefixes
 
 
 def load_current_model(
@@ -41,6 +43,8 @@ def load_current_model(
         run_export.export_run(found, folder, dtype=dtype, with_adapters=not as_peft, say=say)
         model: Any
         model, tokenizer = load_export(folder)
+        if as_peft and composite_prefixes(architecture(found.run)):  # the adapters are named for the multimodal model
+            model = AutoModelForImageTextToText.from_pretrained(folder)
         model.name_or_path = model.config.name_or_path = found.run.model.source or ""
         if as_peft:
             run_export.export_adapter(found, adapters)

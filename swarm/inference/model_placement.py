@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,6 +18,7 @@ from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.fragments import frozen_counts
 from swarm.model.lora import cast_frozen_parameters, merge_adapters
 from swarm.train.holding.held_model import CPU
+from swarm.units import format_bytes
 
 FP32_MEMORY_SHARE = 0.5
 """a CPU computes fastest with plain fp32 weights, so it gets them if they take at most this share of free memory"""
@@ -59,6 +61,16 @@ def plain_model(model: Any, device: torch.device) -> PreTrainedModel:
         model.float()
     assert isinstance(model, PreTrainedModel)
     return model
+
+
+def warn_if_too_large(folder: Path, say: Callable[[str], None]) -> None:
+    """Call before an export is loaded: the system may end a process that needs more main memory than there is."""
+    size, free = sum(file.stat().st_size for file in folder.glob("model*.safetensors")), available_bytes()
+    if size > free:
+        say(
+            f"the weights take {format_bytes(size)}, and {format_bytes(free)} of main memory are free, so loading them"
+            " may fail. The home folder of a run with adapters on an nf4 base needs about a third of that"
+        )
 
 
 @contextlib.contextmanager

@@ -27,6 +27,7 @@ from swarm.inference.model_placement import (
     explained_memory_errors,
     place_model,
     plain_model,
+    warn_if_too_large,
 )
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
@@ -58,7 +59,7 @@ class OpenedModel:
     folder: Path | None = None
     """folder of an export"""
     files: LocalFiles = field(default_factory=LocalFiles)
-    """of this machine, which the run may read as text"""
+    """the files on this machine that the run may read as text"""
     facts: dict[str, Any] = field(default_factory=dict)
     """further fields for --json"""
 
@@ -103,7 +104,7 @@ def open_model(
         if is_checkpoint:
             yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), place)
         else:
-            yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place)
+            yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place, say)
 
 
 def is_hub_id(path: Path) -> bool:
@@ -137,7 +138,8 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
     )
 
 
-def _export(folder: Path, place: Placer) -> OpenedModel:
+def _export(folder: Path, place: Placer, say: Callable[[str], None]) -> OpenedModel:
+    warn_if_too_large(folder, say)
     model, tokenizer = load_export(folder)
     model = place(partial(plain_model, model))
     vocabulary, run = embedding_rows(model), run_of_export(folder)
@@ -162,7 +164,7 @@ def _from_hub(name: str, place: Placer) -> OpenedModel:
 
 
 def _usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> PromptFormat:
-    """For a model that is from no known run."""
+    """The prompt format of a model that is not from a known run."""
     length = max_positions(model.config) or SEQUENCE_LENGTH_DEFAULT
     return make_prompt_format(
         tokenizer, sequence_length=length, objective=CAUSAL, vocabulary=embedding_rows(model), is_chat=True

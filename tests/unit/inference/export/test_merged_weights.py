@@ -85,6 +85,14 @@ def test_a_cpu_without_memory_to_spare_answers_from_the_compact_base(folder, log
         torch.testing.assert_close(opened.model.next_logits(IDS[0].tolist()), logits[0, -1])
 
 
+def test_an_export_that_is_larger_than_the_free_memory_is_announced(folder, monkeypatch):
+    monkeypatch.setattr(model_placement, "available_bytes", lambda: 1000)
+    said = []
+    with open_model(folder / "base", device="cpu", say=said.append) as opened:
+        assert opened.model._model.dtype == torch.bfloat16
+    assert len(said) == 1 and "loading them may fail" in said[0]
+
+
 @pytest.mark.parametrize("as_peft", [False, True])
 def test_the_current_model_computes_what_was_trained(folder, logits, as_peft):
     model, tokenizer = load_current_model(folder / "home", as_peft=as_peft, dtype=torch.float32)

@@ -5,6 +5,7 @@ import math
 import os
 import shutil
 
+import families
 import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
@@ -13,6 +14,7 @@ from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.model.base import tables
 from swarm.model.skeleton import named_tensors
+from swarm.model.support.extras import persistent_buffers
 from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model
@@ -162,3 +164,16 @@ def test_a_disk_that_is_nearly_full_costs_only_the_cache(start, said, monkeypatc
     monkeypatch.setattr(base_cache, "free_bytes", lambda folder: 10)
     assert math.isfinite(start().model(input_ids=torch.tensor([[1]])).logits.sum().item())
     assert len(said) == 1 and "quantises it again" in said[0] and not list(start.folder.iterdir())
+
+
+@pytest.mark.slow
+def test_a_cached_base_gets_the_buffers_of_its_checkpoint(tmp_path):
+    model = families.make("glm4_moe")
+    for buffer in persistent_buffers(model).values():
+        buffer.uniform_(-0.5, 0.5)
+    model.save_pretrained(tmp_path / "model")
+    run = dataclasses.replace(lora_run(), model=ModelConfig(source=str(tmp_path / "model"), lora=LoraConfig(rank=2)))
+    first, again = (build_held_model(run, cache=BaseCache(tmp_path)) for _ in range(2))
+    assert persistent_buffers(model) and len(list(tmp_path.glob("cache/bases/*"))) == 2
+    torch.testing.assert_close(persistent_buffers(again.model), persistent_buffers(model))
+    assert_same(again, first)
