@@ -4,8 +4,8 @@
     swarm chat my-model --prompt "Who are you?"      one answer
     swarm chat --initial-peers /ip4/203.0.113.7/...  a swarm that is training
 
-A model that has learnt chats answers you as in those, with its tokenizer's chat template. For any other, your lines and
-the answers are one text, which it continues; --plain does so with every model. /new begins anew, Ctrl+C ends an answer.
+A model that was trained on chats uses its tokenizer's chat template. Any other model continues one text that consists
+of your lines and its answers, as every model does with --plain. /new starts over, and Ctrl+C ends an answer.
 A live swarm computes each token with its peers. That is slow, but nothing is downloaded. Peers that hold the first or
 the last fragment see your text.
 """
@@ -132,7 +132,7 @@ class AnswerPrinter:
         self._shown = 0
 
     def show(self, text: str, *, is_all: bool = False) -> None:
-        """`text`: all of it so far. The end waits while it may be an incomplete character."""
+        """`text`: the whole answer so far. A trailing incomplete character is held back."""
         known = text if is_all else text.rstrip("\ufffd")
         new = known[self._shown:].expandtabs()
         self._shown = max(self._shown, len(known))

@@ -24,7 +24,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def make_whole_parser() -> argparse.ArgumentParser:
-    """One parser that has those of all commands. Files and folders are completed as such."""
+    """A parser with a subparser for each command. Path arguments complete to files and folders."""
     import shtab
 
     files = {"FILE": shtab.FILE, "DIR": shtab.DIRECTORY, "FOLDER": shtab.DIRECTORY, "TARGET": shtab.DIRECTORY}
@@ -41,5 +41,5 @@ def make_whole_parser() -> argparse.ArgumentParser:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("completion", __doc__)
-    parser.add_argument("shell", choices=SHELLS, help="for which shell")
+    parser.add_argument("shell", choices=SHELLS, help="the shell that will read the script")
     return parser

@@ -1,7 +1,7 @@
 """swarm demo: three peers on this machine train a small GPT-J together, then the model is exported and tried.
 
 The peers are real ones (`python -m swarm.peer`), and the first is open to others. The run ends by itself after about
-two minutes on two idle cores, or earlier with Ctrl+C. Everything is in one folder, made afresh each time.
+two minutes on two idle cores, or earlier with Ctrl+C. All files are in one folder, which is recreated each time.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from swarm.testing.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, progress
 
 PEER_START_S = 180.0
 SILENCE_S = 120.0
-"""no peer has said anything for this long: something is wrong"""
+"""timeout for the next event from any peer"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -60,13 +60,13 @@ def run(options: argparse.Namespace) -> int:
                     swarm.finish()
                 print("stopped before the end; the same command starts afresh")
                 return 130
-            except SystemExit as failure:  # of LocalSwarm: a peer ended with an error, or nothing happened for long
+            except SystemExit as failure:  # from LocalSwarm: a peer has failed, or a wait has timed out
                 print(f"\nthe demo failed: {failure}", file=sys.stderr)
                 print("try again; if it fails again, please report the lines above", file=sys.stderr)
                 return 1
         clock.say("exporting the model and trying it")
         result(root, max(swarm.peers, key=lambda peer: int(peer.last("progress", "swarm_tokens"))))
-        print("\nNow you can talk to it, or start a run that goes on and that friends can join:\n")
+        print("\nNow you can talk to it, or start a longer run that friends can join:\n")
         print(f"  {start_words('chat')} {shlex.quote(str(root / 'model'))}\n  {start_words('peer')} --new-swarm")
     return 0 if agree else 1
 
@@ -115,7 +115,7 @@ def train(swarm: LocalSwarm, options: argparse.Namespace, clock: Clock, total: i
 
 
 def progress(swarm: LocalSwarm, until: int, left_s: float) -> str:
-    """`left_s`: when it ends at the latest."""
+    """`left_s`: the time until the demo's deadline."""
     from swarm.units import format_count, format_seconds
 
     peers = swarm.running()
@@ -129,7 +129,7 @@ def progress(swarm: LocalSwarm, until: int, left_s: float) -> str:
 
 
 def sent(peer: LocalPeer) -> str:
-    """In words, where there is something to say."""
+    """The peer's traffic beside that of data parallelism, if there is any."""
     from swarm.units import format_bytes
 
     bytes_sent, otherwise = peer.last("progress", "bytes_sent"), peer.last("progress", "data_parallel_bytes")
@@ -139,7 +139,7 @@ def sent(peer: LocalPeer) -> str:
 
 
 def result(root: Path, peer: LocalPeer) -> None:
-    """Export the peer's checkpoint, load it as anybody would, compare it with the untrained model, let it write."""
+    """Export the peer's checkpoint, load it, compare it with the untrained model, and print a sample."""
     import torch
 
     from swarm.data.text.tokenizer import load_tokenizer
@@ -176,10 +176,10 @@ class Clock:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("demo", __doc__)
     home = default_home() / "quickstart"
-    parser.add_argument("--home", type=Path, default=home, metavar="DIR", help=f"where everything goes ({home})")
-    parser.add_argument("--peers", type=int, choices=range(1, 17), default=3, metavar="N", help="how many (3)")
+    parser.add_argument("--home", type=Path, default=home, metavar="DIR", help=f"folder for all files ({home})")
+    parser.add_argument("--peers", type=int, choices=range(1, 17), default=3, metavar="N", help="number of peers (3)")
     parser.add_argument("--run", type=Path, metavar="FILE", help="run config: a YAML file, or a ready-made one (demo)")
-    parser.add_argument("--until-tokens", type=int, metavar="N", help="end after N tokens (those of the run)")
+    parser.add_argument("--until-tokens", type=int, metavar="N", help="stop after N tokens (the run's total)")
     parser.add_argument("--max-seconds", type=float, default=300.0, metavar="S", help="train at most this long (300)")
     parser.add_argument("--interval", type=float, default=10.0, metavar="S", help="seconds between two lines (10)")
     return parser

@@ -189,7 +189,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:
-    """The files that the run of a model may read: those below `folder`, or without it those that the model says. Raises
+    """The files that a model's run may read: those below `folder`, or by default the model's own `files`. Raises
     ConfigError for a run from the network that asks for files: a live swarm would get to see them."""
     from swarm.data.files.local_files import FilesBelow
     from swarm.errors import ConfigError
@@ -247,7 +247,7 @@ def make_parser() -> argparse.ArgumentParser:
     add_options(parser)
     parser.add_argument(
         "--sequences", type=positive, default=DEFAULT_SEQUENCES, metavar="N",
-        help=f"of the held-out text of each source, at most ({DEFAULT_SEQUENCES})",
+        help=f"limit on the held-out sequences of each source ({DEFAULT_SEQUENCES})",
     )
     parser.add_argument(
         "--objectives", nargs="+", default=[], metavar="NAME", help="measure these: causal, prefix, ul2 (the run's own)"
@@ -262,7 +262,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--no-held-out", action="store_true", help="leave out the loss on held-out text")
     parser.add_argument("--tasks", action="store_true", help="ask held-out examples of the run's tasks and chats")
     parser.add_argument(
-        "--examples", type=positive, default=EXAMPLES, metavar="N", help=f"of each source of tasks ({EXAMPLES})"
+        "--examples", type=positive, default=EXAMPLES, metavar="N", help=f"examples per task source ({EXAMPLES})"
     )
     parser.add_argument(
         "--raft", metavar="FOLDER", help="ask RAFT as HELM does: a folder with its files, or ought/raft for the hub"
@@ -271,7 +271,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--lm-eval", nargs="+", metavar="TASK", help="tasks of lm-evaluation-harness, on an export")
     parser.add_argument("--shots", type=int, metavar="N", help="examples that lm-evaluation-harness shows")
     parser.add_argument(
-        "--questions", type=positive, metavar="N", help="only N of each trial of RAFT, or of lm-eval's task, to try it"
+        "--questions", type=positive, metavar="N", help="ask only N questions of each RAFT trial or lm-eval task"
     )
     parser.add_argument("--card", action="store_true", help="write the table into the model card of TARGET, an export")
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")

@@ -1,4 +1,4 @@
-"""swarm finish: end the peer on this machine as Ctrl+C does, and wait until it has handed over its work."""
+"""swarm finish: stop the peer on this machine as Ctrl+C does, and wait until it has handed over its work."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def run(options: argparse.Namespace) -> int:
         try:
             ask_peer(options.home, "status")
         except NotRunning:
-            print("it has finished; swarm peer goes on from here")
+            print("it has finished; swarm peer resumes from here")
             return 0
     raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"end it at once: kill {pid}")
 

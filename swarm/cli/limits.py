@@ -3,8 +3,7 @@
     swarm limits --max-upload 8mbit --on-battery pause
     swarm limits --hours off
 
-`off` takes a limit away. A change also holds after a restart, unless the peer is started with another
-value than before.
+`off` removes a limit. A change persists after a restart, unless the peer is started with a different value than before.
 """
 
 from __future__ import annotations

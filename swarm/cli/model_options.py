@@ -23,7 +23,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--initial-peers", nargs="+", metavar="MADDR", help="or peers of a live swarm: from a join line"
     )
-    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument("--base", metavar="DIR", help=BASE)
     parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda | cuda:N | mps (auto)")
     parser.add_argument(
@@ -41,7 +41,7 @@ def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
 
 
 def chosen_checkpoint(options: argparse.Namespace) -> Which:
-    """Callers may pass options of their own making, which lack the newer ones."""
+    """Callers may build their own options, which lack the newer ones."""
     return "best" if getattr(options, "best", False) else "newest" if getattr(options, "newest", False) else "auto"
 
 

@@ -1,4 +1,4 @@
-"""swarm pause: let the peer on this machine hand over its work, and give back GPU and memory.
+"""swarm pause: pause the peer on this machine. It hands over its work and frees its GPU and memory.
 
     swarm pause       until swarm resume
     swarm pause 2h    for two hours

@@ -16,7 +16,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     reason = ask_peer(options.home, "resume")["pause"]
-    print(f"still paused {reason}; swarm limits changes that" if reason else "it goes on")
+    print(f"still paused {reason}; swarm limits changes that" if reason else "resumed")
     return 0
 
 

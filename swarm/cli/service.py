@@ -1,4 +1,4 @@
-"""swarm service: let the system start your peer whenever you log in, and again if it fails.
+"""swarm service: start your peer automatically when you log in, and restart it if it fails.
 
     swarm service install --hours 22:00-07:00
     swarm service remove
@@ -47,7 +47,7 @@ def run(options: argparse.Namespace) -> int:
     if not is_rendezvous_without_run(config):
         saved_run(Home.open(folder, exclusive=False), config.run_id)
     if not service.file.exists():
-        Home.open(folder).close()  # says so if a peer runs there, beside which the service could not start
+        Home.open(folder).close()  # raises if a peer is running there, since the service could not start
     service.install(peer_command(dataclasses.replace(resume_config(config), home=str(folder))), Path.cwd())
     print(f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}")
     if sys.platform == "linux":
@@ -58,5 +58,5 @@ def run(options: argparse.Namespace) -> int:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("service", __doc__)
     parser.add_argument("action", choices=("install", "remove"), help="installing again replaces the options")
-    parser.add_argument("options", nargs=argparse.REMAINDER, help="of swarm peer, such as --home DIR")
+    parser.add_argument("options", nargs=argparse.REMAINDER, help="options of swarm peer, such as --home DIR")
     return parser

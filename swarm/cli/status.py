@@ -1,4 +1,4 @@
-"""swarm status: what the peer on this machine is doing. The exit code is 1 if none is running."""
+"""swarm status: show what the peer on this machine is doing. The exit code is 1 if none is running."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def run(options: argparse.Namespace) -> int:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("status", __doc__)
-    parser.add_argument("--json", action="store_true", help="print all that its page shows, as one JSON object")
+    parser.add_argument("--json", action="store_true", help="print everything on the peer's page as one JSON object")
     parser.add_home()
     return parser

@@ -17,7 +17,7 @@ _ANSWER = re.compile(r"\banswer is\b[:\s]*", re.IGNORECASE)
 
 
 def normal_form(text: str) -> str:
-    """Lower case, without punctuation (removed, not made a space), articles, and more than one space."""
+    """Lower-case the text, delete punctuation and articles, and collapse white space."""
     return " ".join(_ARTICLES.sub(" ", text.lower().translate(_NO_MARKS)).split())
 
 
@@ -31,7 +31,7 @@ def macro_f1(answers: Sequence[str], rights: Sequence[str], *, labels: Iterable[
     """Mean over the labels of their F1 (harmonic mean of precision and recall), 0 to 1.
 
     The labels are those in `rights` and `labels`, in normal form. A label that neither occurs nor is answered does not
-    count. An answer that is not a label is a miss for the right label, and a false alarm for none.
+    count. An answer that is not a label is a false negative for the right label, and no false positive.
     Raises ValueError if there are not as many answers as `rights`, or none.
     """
     if len(answers) != len(rights) or not rights:

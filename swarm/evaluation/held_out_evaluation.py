@@ -27,7 +27,7 @@ from swarm.model.compute.segment_attention import IGNORED, targets_of
 from swarm.model.loss import mean_loss, perplexity
 
 DEFAULT_ROWS_PER_SOURCE = 256
-"""they are spread over the text; if fewer are wanted, the first of them are taken"""
+"""these are spread over the text; a smaller number takes the first of them"""
 Batches = Mapping[tuple[str, str], Batch]
 """(source, objective) -> its held-out rows"""
 
@@ -40,7 +40,7 @@ class Loss:
     objective: str
     nats_per_token: float
     nats_per_byte: float
-    """over the bytes of text that the targets stand for"""
+    """per byte of the text that the targets encode"""
     targets: int
     sequences: int
 
@@ -50,7 +50,7 @@ def held_out_report(
     objectives: Sequence[str] = (), sequences: int = DEFAULT_ROWS_PER_SOURCE, files: LocalFiles | None = None,
     on_progress: Callable[[str, int, int], None] = lambda what, done, total: None,
 ) -> dict[str, Any]:
-    """The loss over all of it, and that of each source and objective, as plain data. Raises ConfigError."""
+    """The overall loss and that of each source and objective, as plain data. Raises ConfigError."""
     batches = make_held_out_batches(
         run, tokenizer, vocabulary=vocabulary, objectives=objectives, sequences=sequences, files=files
     )
@@ -107,7 +107,7 @@ def losses(
         if not batch.num_targets:
             raise ConfigError(
                 f"nothing of {source} can be predicted under {objective}", why="its rows are padding or prompts only",
-                do="hold more of it out",
+                do="hold out more of that source",
             )
 
         def tell(done: int, total: int, what: str = f"{source}, {objective}") -> None:
@@ -120,7 +120,7 @@ def losses(
 
 
 def target_bytes(batch: Batch, tokenizer: PreTrainedTokenizerBase) -> int:
-    """Bytes of text that the targets stand for."""
+    """The number of bytes of text that the targets encode."""
     targets = targets_of(batch.tokens, batch.segments)[:, 1:]
     return sum(text_bytes(tokenizer, row[row != IGNORED].tolist()) for row in targets)
 

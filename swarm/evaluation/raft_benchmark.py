@@ -49,7 +49,7 @@ OVERLAP = (
 @dataclass(frozen=True)
 class RaftRow:
     text: str
-    """"Field: value" lines"""
+    """lines of the form `Field: value`"""
     label: str
 
 

@@ -83,7 +83,7 @@ def _task(name: str, table: Table, fields: Sequence[str], instructions: str) -> 
             )
         if not isinstance(values[LABEL], str) or values[LABEL] in ("", UNLABELLED):
             raise ConfigError(
-                f"row {number} of RAFT's {name} has no label", why="the test rows are published without",
+                f"row {number} of RAFT's {name} has no label", why="the test rows are published without labels",
                 do="use the labelled rows: the split that is called train",
             )
         found.append(RaftRow(row_text(fields, values), values[LABEL]))

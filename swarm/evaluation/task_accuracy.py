@@ -113,7 +113,7 @@ def ask_chats(
     target: OpenedModel, chats: Mapping[str, Sequence[dict[str, Any]]], *,
     on_progress: OnProgress = lambda what, done, total: None,
 ) -> list[Score]:
-    """One score for each source of chats. The model gives the last answer of each, after all that was said before."""
+    """One score for each source of chats. The model generates the last answer of each chat from the earlier turns."""
     found, choose = [], make_token_sampler(target.prompt_format)
     for name, held_out in chats.items():
         questions, answers = list(_last_turns(target.tokenizer, held_out)), []
@@ -131,7 +131,7 @@ def ask_chats(
 def _last_turns(
     tokenizer: PreTrainedTokenizerBase, chats: Sequence[dict[str, Any]]
 ) -> Iterator[tuple[list[int], list[int]]]:
-    """Token ids of (all before the last answer, that answer). Chats that the template refuses are left out."""
+    """Token ids of (the earlier turns, the last answer). Chats that the template refuses are left out."""
     template = ChatTemplate(tokenizer)
     for chat in chats:
         if "completion" in chat:

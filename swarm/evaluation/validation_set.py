@@ -1,4 +1,4 @@
-"""A little held-out text, on which a model is measured again and again while it is trained.
+"""The validation set: a small part of the held-out text, on which a model is measured during training.
 
 The rows are those of `swarm evaluate`, so both give the same loss unless there is more held-out text than is used here.
 An answer is right if each of its tokens is the likeliest one after those before it. That is what greedy generation
@@ -39,7 +39,7 @@ FEWEST_TOKENS, MOST_TOKENS, RUN_SHARE = 2_048, 16_384, 0.025
 """tokens to measure, of all sources together: this share of the run's, within these bounds. Eleven forward passes over
 that share take about a tenth of the time of the training"""
 CHARS_READ_PER_TOKEN = 32
-"""of a continuous text, so that the rows come from more than its first document"""
+"""read from a continuous text, so that the rows come from more than its first document"""
 NUM_PROMPTS, PROMPT_TOKENS, WRITTEN_TOKENS, SHOWN_PROMPT_CHARS = 3, 24, 40, 200
 
 
@@ -51,7 +51,7 @@ class ValidationRow(NamedTuple):
 
 class ValidationSet:
     def __init__(self, run: RunConfig, *, files: LocalFiles, base: str | None, cache: Path | None) -> None:
-        """Raises SwarmError where this machine has no held-out text."""
+        """Raises SwarmError if this machine has no held-out text."""
         vocabulary, sources = architecture(run).get_text_config().vocab_size, run.named_sources()
         self._tokenizer = load_tokenizer(run, rows=vocabulary, base=base)
         self._format = prompt_format_of_run(run, self._tokenizer, vocabulary)
@@ -73,7 +73,7 @@ class ValidationSet:
         self._rows.sort(key=lambda row: not row.answers)
         ids = torch.cat([row.batch.tokens[0] for row in self._rows])
         self.digest = hashlib.sha256(ids.numpy().tobytes()).hexdigest()[:32]
-        """results can be compared as long as it is the same"""
+        """results with the same digest are comparable"""
 
     def _windows(self, run: RunConfig, sequences: int, *, files: LocalFiles, cache: Path | None) -> dict[str, Batch]:
         length = run.train.sequence_length

@@ -49,21 +49,21 @@ MILESTONES = 10
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
 """for measurements between two milestones"""
 SAMPLE_TIME_SHARE, SAMPLES_S = 0.015, 3.0
-"""for samples between the first and the last measurement; after which no further sample of a measurement begins"""
+"""share of the time for intermediate samples; time limit for starting the samples of one measurement"""
 GUEST_TIME_SHARE = 0.1
-"""a peer that has joined others skips milestones while measuring has taken more of its time"""
+"""a peer that has joined others skips milestones while validation has taken more than this share of its time"""
 BEST_BYTES_PER_S = 50e3
 """limits how often a measurement between two milestones writes a best checkpoint: 4.3 GB a day"""
 MAX_WAITING_BYTES = 1_000_000_000
 BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
-"""after training: for milestones that still wait, and for the final weights; when closing: for the thread"""
+"""timeouts: for pending milestones and for the final weights after training, and for the thread when closing"""
 OVERFITTING = "overfitting"
 
 log = logging.getLogger(__name__)
 
 
 class _Abandoned(Exception):
-    """The peer ends."""
+    """The peer is shutting down."""
 
 
 class _Snapshot(NamedTuple):
@@ -77,7 +77,7 @@ class _Snapshot(NamedTuple):
 
 
 class Validator:
-    """From the start of a peer's training to `close`. Does nothing at a peer that cannot measure the model."""
+    """Runs from the start of a peer's training until `close`. Does nothing if the peer cannot measure the model."""
 
     def __init__(self, participant: Participant) -> None:
         self._peer = participant
@@ -105,7 +105,7 @@ class Validator:
         self._thread.start()
 
     def finish(self) -> None:
-        """Training is over: measure once more, and wait for it."""
+        """Measure the final weights after training, and wait for the result."""
         self._finished_at = time.monotonic()
         self._wake.set()
         if self._thread.is_alive():
@@ -188,7 +188,7 @@ class Validator:
             del snapshot
 
     def _next(self, pause_s: float) -> tuple[_Snapshot, bool, bool]:
-        """Waits for the next weights to measure: (they, whether only the pause is over, whether they are the last)."""
+        """Waits for the next weights to measure: (weights, whether between milestones, whether final)."""
         deadline = time.monotonic() + pause_s
         while True:
             self._wake.clear()
@@ -215,7 +215,7 @@ class Validator:
         return dataclasses.replace(result, samples=samples, weights_time=snapshot.time)
 
     def _measure_best_again(self, held_out: HeldOutSet) -> None:
-        """Results on different texts cannot be compared. So if the text has changed, the record begins anew with the
+        """Results on different texts cannot be compared. So if the text has changed, the record restarts with the
         best checkpoint, which stays until a later one does better on the new text."""
         folder, record = self._peer.entry.folder, read_validations(self._peer.entry.folder)
         if record is not None and record.held_out == held_out.digest:
@@ -274,7 +274,7 @@ def _state_bytes(states: list[GlobalState]) -> int:
 def keep_if_best(
     folder: Path, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
 ) -> ValidationRecord | None:
-    """Note a result in a run's folder, with its `states` if it is the best so far. Without `states` it is only noted.
+    """Record a result in a run's folder, and save its `states`, if given, when it is the best so far.
     Returns the new record, or None for a loss that is not finite. Raises HomeError.
 
     The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach."""

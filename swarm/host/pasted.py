@@ -13,7 +13,7 @@ _NEW_ADDRESS = re.compile(r"/(ip[46]|dns\w*)/")
 
 
 def plain_arguments(arguments: Iterable[str]) -> list[str]:
-    """With `--` for a long dash before an option. An option and its value that a no-break space joins are parted."""
+    """With `--` for a long dash before an option. Splits an option and a value that a no-break space joins."""
     found: list[str] = []
     for argument in arguments:
         plain = _LONG_DASH.sub("--", argument)
@@ -30,7 +30,7 @@ def plain_word(text: str) -> str:
 
 
 def plain_addresses(words: Iterable[str]) -> list[str]:
-    """The addresses of peers in these words, of which one may hold several addresses, or a piece of one."""
+    """The peer addresses in these words. A word may contain several addresses, or part of one."""
     found: list[str] = []
     for piece in filter(None, map(plain_word, re.split(r"[\s,]+", " ".join(words)))):
         if found and not _NEW_ADDRESS.match(piece) and maddr_problem(found[-1], needs_peer_id=True):

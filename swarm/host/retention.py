@@ -1,11 +1,11 @@
 """How many old states, contributions and results a peer keeps, and how many rounds it takes part in at the same time.
 
-- The last version of a fragment: for going back to, when a better commit of the same version arrives, and for newcomers
+- The last version of a fragment: to roll back when a better commit of the same version arrives, and for newcomers
   that are downloading it.
-- Own contributions: for the case that two halves of a swarm that were cut off from each other meet again.
+- Own contributions: to reconcile the two sides of a network partition when it heals.
 - Results of rounds: for members that missed them.
 
-No round needs any of these. A peer with little memory keeps less, downloads a state where another peer would go back,
+No round needs any of these. A peer with little memory keeps less, downloads a state where another peer would roll back,
 and its newcomers start their downloads again after each round. In every case each token is in exactly one commit, or
 still in the drift.
 """
@@ -51,4 +51,4 @@ MINIMAL_RETENTION = Retention(
     max_rounds=1, name="little",
 )
 RETENTION_LEVELS = (FULL_RETENTION, REDUCED_RETENTION, MINIMAL_RETENTION)
-"""the one that takes most memory first"""
+"""in descending order of memory use"""

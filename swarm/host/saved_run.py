@@ -1,4 +1,4 @@
-"""The config of a run in the home folder, with which a start without arguments resumes."""
+"""Stores run configs in the home folder, so that a start without arguments can resume a run."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""A conversation with a model. One that has learnt chats answers messages, written with its tokenizer's chat template.
-Any other only continues texts: all that was said is the text that it continues.
+"""A conversation with a model. A chat model answers messages that are rendered with its tokenizer's chat template.
+Any other model continues a text that consists of the whole conversation.
 
 The user's lines and the model's answers follow each other. The oldest are forgotten if they and the next answer would
 not fit into the model's sequence length. Input and output are in chat.py.
@@ -28,16 +28,15 @@ class Conversation:
 
     @property
     def turns(self) -> list[tuple[str, str]]:
-        """What is remembered, oldest first: each line with its answer."""
+        """The history, oldest first: each line with its answer."""
         return list(self._turns)
 
     def forget(self) -> None:
         self._turns = []
 
     def reply(self, line: str, *, goes_on: bool = False) -> Iterator[str]:
-        """The answer to a line as it grows: each time all of it so far. It is remembered as far as it was written, also
-        if the caller stops early. `goes_on`: a model that continues texts continues the line itself, and does not begin
-        a new one."""
+        """Yields the whole answer so far after each token. It is added to the history even if the caller stops early.
+        `goes_on`: a model without a chat template continues the line itself instead of starting a new one."""
         asked = line if goes_on or self._template is not None else line + "\n"
         self.ids, text = [], ""
         prompt = self._prompt(asked)
@@ -58,7 +57,7 @@ class Conversation:
             self._turns.append((asked, text))
 
     def _prompt(self, asked: str) -> list[int]:
-        """Token ids of what is remembered and the new line. Forgets the oldest turns until these fit."""
+        """Token ids of the history and the new line. Drops the oldest turns until these fit."""
         prompt_format = self._target.prompt_format
         room = prompt_format.sequence_length - len(prompt_format.leading_ids)
         room -= min(self._max_tokens, room // 2)

@@ -24,8 +24,6 @@ from swarm.errors import ConfigError, HomeError, StateError
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.model.fragments import fragments_of
-from swarm.model.lora import merge_adapters
-from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
 from swarm.model.skeleton import build_skeleton
 from swarm.model.stage import Stage
@@ -59,7 +57,7 @@ class GlobalWeights:
     names: list[str] = field(default_factory=list)
     """names of the peers that trained, as far as they are known"""
     chosen_names: Mapping[str, str] = field(default_factory=dict)
-    """peer id -> name, of those of whom both are known"""
+    """peer id -> name, for the peers whose names are known"""
     files: LocalFiles = field(default_factory=LocalFiles)
     """where the peer whose folder this is finds the run's text"""
     base: str | None = None
@@ -68,10 +66,6 @@ class GlobalWeights:
     """this is the checkpoint that did best on held-out text"""
     cache: BaseCache | None = None
     """of the home folder, read-only"""
-
-    def model(self) -> CausalModel:
-        """A plain transformers model in fp32; adapters are merged into the layers that they adapt."""
-        return merge_adapters(self.load().model)
 
     @property
     def tokens(self) -> int:
@@ -157,8 +151,8 @@ def from_swarm(
 
 
 def fetch_model(observer: Observer, base: str | None, *, with_base: bool, say: Say) -> str | None:
-    """The folder with the run's tokenizer and frozen base, where it needs one: `base`, or one with what the peers send,
-    which lasts as long as this program. Raises SwarmError."""
+    """The folder with the run's tokenizer and frozen base, where it needs one: `base`, or a temporary one with what
+    the peers send, which is deleted at exit. Raises SwarmError."""
     temporary = tempfile.mkdtemp(prefix="swarm-")
     atexit.register(shutil.rmtree, temporary, ignore_errors=True)
     run = observer.run
@@ -175,7 +169,7 @@ def given_names(observer: Observer) -> list[str]:
 
 
 def journal_names(path: Path) -> list[str]:
-    """Names of those who trained, from the `Contributors` events in a peer's journal."""
+    """Names of the contributors, from the `Contributors` events in a peer's journal."""
     names: set[str] = set()
     with contextlib.suppress(OSError), path.open(encoding="utf-8", errors="replace") as lines:
         for line in lines:

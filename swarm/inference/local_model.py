@@ -68,11 +68,11 @@ class LocalModel:
     def next_logits(self, ids: Sequence[int], *, prefix: int = 0) -> torch.Tensor:
         """If `ids` continue those of the last call, only the new ones are computed."""
         ids, known = list(ids), len(self._asked)
-        goes_on = 0 < known < len(ids) and self._prefix == prefix <= known and ids[:known] == self._asked
-        goes_on = goes_on and self._cache is not None
-        inputs = torch.tensor([ids[known:] if goes_on else ids], device=self._model.device)
-        how: dict[str, Any] = {self._cache_name: self._cache} if goes_on else {}
-        if prefix and not goes_on:
+        is_continued = 0 < known < len(ids) and self._prefix == prefix <= known and ids[:known] == self._asked
+        is_continued = is_continued and self._cache is not None
+        inputs = torch.tensor([ids[known:] if is_continued else ids], device=self._model.device)
+        how: dict[str, Any] = {self._cache_name: self._cache} if is_continued else {}
+        if prefix and not is_continued:
             how |= model_inputs(self._model, [[(prefix, len(ids))]])
         if self._skips_logits:
             how["logits_to_keep"] = 1

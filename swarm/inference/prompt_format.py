@@ -30,7 +30,7 @@ def make_prompt_format(
     kind = objective.partition(":")[0]
     special = special_tokens_of(tokenizer, vocabulary)
     taken, num_tokens = {*special.modes, *special.sentinels}, min(len(tokenizer), vocabulary)
-    while num_tokens - 1 in taken:  # some tokenizers have names for them, but they stand for no text
+    while num_tokens - 1 in taken:  # some tokenizers name these tokens, but they decode to nothing
         num_tokens -= 1
     return PromptFormat(
         sequence_length=sequence_length, end=end, num_tokens=num_tokens,

@@ -98,7 +98,7 @@ def model_card_facts(
 
 
 def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> list[str]:
-    """What other programs than transformers cannot do with this model, or would do wrong without a word."""
+    """What programs other than transformers cannot do with this model, or would silently get wrong."""
     found, family = [], str(model.config.model_type)
     if run.tokenizer == BYTES and not exported_tokenizer.is_gguf_byte_model(
         run, model_type=family, rows=embedding_rows(model)

@@ -25,7 +25,7 @@ from swarm.pipeline.routing import Router
 from swarm.train.holding.microbatches import microbatch_sequences
 
 MAX_MICROBATCHES = 4
-"""microbatches at a time, so that all stages have work"""
+"""microbatches in flight, so that all stages have work"""
 
 
 class SwarmModel:

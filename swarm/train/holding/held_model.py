@@ -44,7 +44,7 @@ class HeldModel:
     states: dict[int, GlobalState]
     """at version 0: initial weights, drawn from the run's seed or read from a folder or the hub"""
     base_digests: dict[int, str] = field(default_factory=dict)
-    """of the frozen base model; empty where the run has none"""
+    """of the frozen base model; empty if the run has none"""
 
 
 def build_held_model(
@@ -102,13 +102,13 @@ def load_states(held: HeldModel, states: Iterable[GlobalState]) -> None:
 
 
 def check_model(run: RunConfig) -> None:
-    """Raises ConfigError where the run has an objective with prefixes, and its model cannot compute them."""
+    """Raises ConfigError if the run has an objective with prefixes, and its model cannot compute them."""
     if run.phases:
         check_objectives(run, architecture(run))
 
 
 def matches_start(run: RunConfig, held: HeldModel) -> dict[int, bool]:
-    """Fragment -> whether this machine's initial weights are those that the run config names. Where it names none, only
+    """Fragment -> whether this machine's initial weights are those that the run config names. If it names none, only
     weights that follow from its seed count: others could be from a folder of this machine, and would be sent to peers.
     """
     named, is_drawn = run.initial_digests, run.model.source is None

@@ -4,7 +4,7 @@
     tokenizer   {name, start}            ->  some bytes of one file
 
 The run config has the digests of both, so it does not matter who sends them. All of a fragment comes from one peer,
-since a wrong digest then says whom not to ask again. Runs of format 1 give nothing away.
+so that a wrong digest identifies the sender. Runs of format 1 share neither.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class ModelSender:
 
 
 class ModelReceiver:
-    """Fills a folder with what this machine lacks, on the network's event loop. Where no peer sends it, `say` gets the
+    """Downloads missing files into a folder, on the network's event loop. If no peer sends one, `say` gets the
     reasons, and the code that needs it later tries the run's own source."""
 
     def __init__(self, run: RunConfig, network: Network, folder: Path, *, say: Callable[[str], None]) -> None:

@@ -130,7 +130,7 @@ def test_a_peer_measures_the_loss_that_evaluate_reports(tmp_path, has_tasks, voc
     """From 1024 tokens on, logits are computed for targets only."""
     changes = {**recipe(tmp_path), "phases": [{"objective": "answers"}]} if has_tasks else {}
     weights = make_weights(tmp_path, model={"config": {**GPTJ, "vocab_size": vocabulary}}, **changes)
-    run, model = weights.run, weights.model()
+    run, model = weights.run, weights.load().model
     held_out = ValidationSet(run, files=LocalFiles(), base=None, cache=None)
     found = held_out.measure(model, swarm_tokens=0, between=lambda: None)
     report = held_out_report(run, LocalModel(model), load_tokenizer(run), vocabulary=vocabulary)
