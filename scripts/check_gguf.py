@@ -38,12 +38,16 @@ ANSWER_TOKENS, TIMEOUT_S = 32, 600.0
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("export", type=Path, help="a folder that swarm export has written")
     parser.add_argument("--source", type=Path, required=True, help="llama.cpp's source, for its converter")
     parser.add_argument("--server", default="llama-server", help="the program (llama-server)")
-    options = parser.parse_args(argv)
-    return guarded(lambda: run(options))
+    return parser
 
 
 def run(options: argparse.Namespace) -> int:
