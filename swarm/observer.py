@@ -1,8 +1,8 @@
 """Watches a swarm without taking part in it; the commands that monitor, export and ask a running swarm are built on it.
 
 An observer has a temporary identity and no home folder. It asks its initial peers for the run, then each peer directly
-for its status, because entries of the DHT may be a minute old. Peers do not count an observer or tell others of it, and
-it serves nothing.
+for its status, because entries of the DHT may be a minute old. Peers do not count an observer or pass on its address,
+and it serves nothing.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Seen:
     status: Status
     heard_s_ago: float
     alive: bool
-    """False: it has been silent for some seconds, or its connection ended, so it does not count"""
+    """False if it has been silent for some seconds, or its connection ended, so it does not count"""
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class Observer:
         self._counting: concurrent.futures.Future[None] | None = None
         self._recount_at = 0.0
         self.notes: list[str] = []
-        """what the user should know about the states that were fetched"""
+        """notes for the user about the fetched states"""
         self._network = Network(Keypair(secrets.token_bytes(32)))
         self._network.membership.ticket = guest_ticket(home or default_home(), run_id, self._network.peer_id)
         try:

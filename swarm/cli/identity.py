@@ -1,11 +1,11 @@
-"""swarm identity: save who you are to a file, and bring it back on a new machine or after reinstalling.
+"""swarm identity: save your peer's identity to a file, and restore it on a new machine or after reinstalling.
 
     swarm identity export me.json
     swarm identity import me.json
 
-The file has the secret key of your peer and its tickets for runs that only invited people can enter. Whoever has it is
-you: keep it like a password. Two machines must not run with it at the same time, since others could not tell them
-apart.
+The file has the secret key of your peer and its tickets for runs that only invited people can enter. Anyone who has it
+can act as you: keep it like a password. Two machines must not run with it at the same time, since others could not tell
+them apart.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 IDENTITY_VERSION = 1
 MAX_IDENTITY_BYTES = 1_000_000
-ADVICE = "Whoever has this file is you: keep it like a password. Never run two machines with it at the same time."
+ADVICE = "Anyone with this file can act as you: keep it like a password. Never run two machines with it at once."
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -124,7 +124,8 @@ def summary(
 
 
 def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> list[str]:
-    """The same for people. Names are chosen by strangers, so they are made harmless. `ids`: with the peers' ids."""
+    """The summary as text. Names come from other peers, so control characters are replaced. `ids`: with the peers'
+    ids."""
     from swarm.units import format_count, printable
 
     loss = "?" if view["loss"] is None else f"{view['loss']:.3f}"
@@ -171,7 +172,7 @@ def span(held: Iterable[int], num_fragments: int) -> str:
     if len(known) == num_fragments:
         return "all"
     first, last = known[0], known[-1]
-    if last - first + 1 > len(known):  # no peer of ours does so; strangers may say anything
+    if last - first + 1 > len(known):  # honest peers hold consecutive fragments, but a status may claim anything
         return f"{len(known)} of them"
     return f"{first}-{last}" if last > first else f"{first}"
 

@@ -81,7 +81,7 @@ def check_owner(config: RunConfig, peer_id: str) -> None:
 
 
 def find_peer(text: str, seen: Iterable[Seen]) -> str:
-    """The id of the peer with this id or name. Raises ConfigError where there is none, or more than one."""
+    """The id of the peer with this id or name. Raises ConfigError if there is none, or more than one."""
     if re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
         return text
     names = [(peer.status.name, peer.peer_id) for peer in seen]
@@ -100,7 +100,7 @@ def check_other(key: str, keypair: Keypair) -> None:
 
 
 def keep(home: Home, config: RunConfig, members: Membership) -> None:
-    """In the home folder, for the next start of a peer that does not run now. One that runs has been told."""
+    """Save the notice for the next start of a stopped peer. A running peer has received the notice."""
     from swarm.participant.access_file import save_access
 
     try:

@@ -113,7 +113,7 @@ class Network:
         """Start the daemon and join the DHT; returns the peer ids that answered.
 
         Raises NetworkError (cannot listen) or JoinError (nobody answers, clock off, identity in use).
-        `ask_initial_peers` False: try them once, and start without them where none answers, as after a restart of the
+        `ask_initial_peers` False: try them once, and start without them if none answers, as after a restart of the
         whole swarm from its checkpoints. `introduce`: help peers behind routers to connect with each other, and forward
         their links. `rendezvous`: addresses of rendezvous peers, besides those that `initial_peers` lead through.
         """
@@ -219,7 +219,7 @@ class Network:
         return hasattr(self, "directory") and self.directory.has_spoken(peer_id)
 
     async def _find_maddrs(self, peer_id: str, maddrs: list[str]) -> list[str]:
-        """Where to dial a peer now, with the address that an introduction opens where it is behind a router."""
+        """Where to dial a peer now, with the address that an introduction opens if it is behind a router."""
         if not hasattr(self, "directory"):
             return maddrs
         theirs, punched = self.directory.reach_of(peer_id), None
@@ -261,7 +261,7 @@ class Network:
         return self._daemon is not None and self._daemon.is_alive()
 
     def stop(self) -> None:
-        """End everything that `start` began, also where it failed or has not finished. It may be called twice, and from
+        """End everything that `start` began, even if it failed or has not finished. It may be called twice, and from
         any thread but the network's own."""
         if threading.current_thread() is self._thread:
             raise RuntimeError("the network cannot stop itself from its own thread")
@@ -276,7 +276,7 @@ class Network:
             finally:
                 self._loop.call_soon_threadsafe(self._loop.stop)
                 self._thread.join(timeout=10)
-                if self._daemon is not None:  # also where the loop does not react
+                if self._daemon is not None:  # even if the loop does not react
                     self._daemon.end()
                 if not self._thread.is_alive():
                     self._loop.close()

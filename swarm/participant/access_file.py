@@ -1,4 +1,4 @@
-"""What a peer keeps on its disk of the access to a run: its ticket, whom it has met, whom the owner has removed."""
+"""A peer's stored access data for a run: its ticket, the peers that it has admitted, and the removal notice."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ACCESS_FILE = "access.json"
 
 
 def load_access(folder: Path) -> AccessMemory:
-    """`folder`: of the run. Raises HomeError where the file is damaged."""
+    """`folder`: of the run. Raises HomeError if the file is damaged."""
     file = folder / ACCESS_FILE
     try:
         return AccessMemory.model_validate_json(file.read_bytes())
@@ -38,7 +38,7 @@ def save_access(folder: Path, memory: AccessMemory) -> None:
 
 
 def save_news(folder: Path, members: Membership) -> None:
-    """Write down what is new, if the run has an owner. Where the disk is full, the next call tries again."""
+    """Save changes, if the run has an owner. If the disk is full, the next call tries again."""
     if members.has_news and members.owner is not None:
         members.has_news = False
         try:
@@ -54,7 +54,7 @@ def save_ticket(home: Home, ticket: Ticket) -> None:
 
 
 def own_ticket(run: RunConfig, home: Home, peer_id: str) -> Ticket:
-    """The ticket with which this peer takes part in a run that has an owner. Raises NotAdmitted where it has none, or
+    """The ticket with which this peer takes part in a run that has an owner. Raises NotAdmitted if it has none, or
     does not belong to the run any more."""
     members = Membership()
     members.enter(run, load_access(home.run_folder(run.run_id, make=False)))
@@ -67,7 +67,7 @@ def own_ticket(run: RunConfig, home: Home, peer_id: str) -> Ticket:
 
 def guest_ticket(home_folder: Path, run_id: str | None, key: str) -> str:
     """A ticket for a command of this peer that looks at a run with another `key`: the run `run_id`, or the last one.
-    Empty where it needs none, or where the home folder has none to offer."""
+    Empty if it needs none, or if the home folder has none to offer."""
     with contextlib.suppress(SwarmError):
         home = Home.open(home_folder, exclusive=False)
         run, keypair = saved_run(home, run_id), Keypair(home.key_bytes())
@@ -80,10 +80,10 @@ def guest_ticket(home_folder: Path, run_id: str | None, key: str) -> str:
 def prepare_membership(
     members: Membership, home: Home, keypair: Keypair, *, word: str | None, run: RunConfig | None, run_id: str | None
 ) -> str | None:
-    """What a peer knows of its access before it starts networking. Returns the id of the run to look for.
+    """Set up admission from local data, before networking starts. Returns the id of the run to look for.
 
     `word`: the ticket that its user has given; `run`: the one that it starts or resumes, if that is known; `run_id`:
-    the one that the user has named. Raises SwarmError where the peer may not take part."""
+    the one that the user has named. Raises SwarmError if the peer may not take part."""
     ticket = accept_ticket(word, home, keypair, now=time.time()) if word else None
     run_id = run.run_id if run is not None else run_id
     if ticket is not None and run_id not in (None, ticket.run_id):
@@ -105,7 +105,7 @@ def prepare_membership(
 
 def accept_ticket(word: str, home: Home, keypair: Keypair, *, now: float) -> Ticket:
     """This peer's ticket, from the word that its user was given. With an invitation the peer signs one for itself, or
-    uses the one that it has signed before. Raises ConfigError where the word is of no use to it."""
+    uses the one that it has signed before. Raises ConfigError if the word is of no use to it."""
     try:
         ticket, secret = decode(word.strip().lower())
         if ticket.owner == keypair.peer_id:

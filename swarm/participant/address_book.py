@@ -30,7 +30,7 @@ class AddressBook:
         return others
 
     def remember(self, peers: Iterable[list[str]]) -> None:
-        """Write down the addresses of each of these peers. From the event loop, which does not wait for the disk."""
+        """Save the addresses of each of these peers. From the event loop, which does not wait for the disk."""
         for maddrs in peers:
             self._new += [maddr for maddr in ranked(maddrs) if not is_forwarded(maddr)][:ADDRESSES_PER_PEER]
             # a forwarder with a location would count as a rendezvous peer that the user has named

@@ -1,7 +1,7 @@
 """Entering a swarm: start networking, link to known peers, find the run, and meet the run's other peers.
 
 A peer that joins needs an answer from its initial peers. A peer that resumes asks every peer that it has ever met, and
-goes on alone where none answers, so that a swarm that was switched off comes back in any order of its peers (I5).
+continues alone if none answers, so that a swarm that was switched off comes back in any order of its peers (I5).
 """
 
 from __future__ import annotations
@@ -55,13 +55,13 @@ class SwarmEntry:
     files: LocalFiles
     """of this computer, which the run may read as text"""
     trusted: Sequence[str]
-    """whom this peer believes before it has a history of its own"""
+    """the peers that this one trusts before it has a history of its own"""
     connection: SwarmConnection
 
 
 @dataclass(frozen=True)
 class Meeting:
-    """What a peer has found out when it has met the others."""
+    """The result of meeting the other peers."""
 
     num_others: int
     reachability: Reachability
@@ -71,7 +71,7 @@ class Meeting:
 
 
 def enter_swarm(config: PeerConfig, home: Home, network: Network, choice: RunChoice) -> SwarmEntry:
-    """Start networking, ask the swarm for its run where none was chosen, and save the run. Raises SwarmError."""
+    """Start networking, ask the swarm for its run if none was chosen, and save the run. Raises SwarmError."""
     run_id = prepare_membership(
         network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
     )
@@ -90,7 +90,8 @@ def enter_swarm(config: PeerConfig, home: Home, network: Network, choice: RunCho
 
 
 class SwarmConnection:
-    """A peer's way into the swarm, and other peers' way to it. On the network's event loop, except for `connect`."""
+    """Connects a peer to the swarm, and tracks how others can reach it. On the network's event loop, except for
+    `connect`."""
 
     def __init__(self, config: PeerConfig, home: Home, network: Network) -> None:
         self._config, self._home, self._network = config, home, network
@@ -163,13 +164,13 @@ class SwarmConnection:
         )
 
     async def trusted_by_others(self) -> list[str]:
-        """Whom the peers in the join line trusted when they joined; none where there is no join line."""
+        """The peers that the initial peers trusted when they joined; none if there is no join line."""
         named = {peer_id_of(maddr) for maddr in self._config.initial_peers}
         return await join.trusted_by(self._network.endpoint, [one for one in self._answered if one in named])
 
     async def meet_peers(self, run: RunConfig, my_status: Callable[[], Status], trusted: Sequence[str]) -> Meeting:
         """Start the directory, wait a moment for the other peers' statuses, and ask them whether they can dial this
-        peer. Both at the same time, because this peer does not train while it waits. Raises JoinError where this
+        peer. Both at the same time, because this peer does not train while it waits. Raises JoinError if this
         machine's clock is off."""
         network = self._network
         join.serve_run(network.endpoint, run, trusted)
@@ -230,7 +231,7 @@ class SwarmConnection:
         return list(directory.alive())
 
     def _ask(self, peer_ids: Iterable[str]) -> None:
-        """Exchange statuses with these peers, except where an exchange is under way."""
+        """Exchange statuses with these peers, except if an exchange is under way."""
         self._asking = {peer_id: task for peer_id, task in self._asking.items() if not task.done()}
         for peer_id in peer_ids:
             if peer_id not in self._asking:
@@ -256,7 +257,7 @@ class SwarmConnection:
         reach this one?" has changed.
 
         A peer that is alone looks for all peers that it has ever met, since they may be back. Otherwise it asks the
-        others again, where its own addresses have changed (a laptop moves) or a peer farther away can be asked."""
+        others again, if its own addresses have changed (a laptop moves) or a peer farther away can be asked."""
         network, alive = self._network, self._network.directory.alive()
         before = self._found.reach, self._forwarders.has_rendezvous
         await network.look_at_addresses()

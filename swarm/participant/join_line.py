@@ -1,4 +1,4 @@
-"""The line with which a friend joins, told at the start and whenever this peer's addresses change."""
+"""The command with which a friend joins, emitted at the start and whenever this peer's addresses change."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class JoinLine:
         self._told: set[str] = set()
 
     def tell(self) -> None:
-        """Emit the line, unless it is the one that was told last."""
+        """Emit the command if it has changed."""
         run, network, maddrs = self._entry.run, self._network, self._entry.connection.join_maddrs()
         join = join_command(maddrs)
         if set(join.split()) == self._told:

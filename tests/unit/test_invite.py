@@ -165,7 +165,7 @@ def test_an_identity_comes_back_with_its_tickets(tmp_path, capsys):
     keep(old, invitation.grant(Keypair(secret), "peer", friend.peer_id, date=time.time()))
     assert identity.main(["export", str(file), "--home", str(old)]) == 0
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
-    assert "Whoever has this file is you" in (said := capsys.readouterr()).err and friend.peer_id in said.out
+    assert "Anyone with this file can act as you" in (said := capsys.readouterr()).err and friend.peer_id in said.out
     new = tmp_path / "new"
     assert identity.main(["import", str(file), "--home", str(new)]) == 0
     with Home.open(new) as home:

@@ -2,13 +2,13 @@
 
     run without `access`    everybody
     join: open              everybody whom the run's owner has not removed
-    join: invite            whoever shows a ticket (tickets.py), on links that this peer dialled, too
+    join: invite            every peer that shows a ticket (tickets.py), on links that this peer dialled, too
 
 The owner removes people with a signed notice. The one with the highest number counts. Peers keep it and pass it
 on (removal_notices.py), so it also holds while the owner is away.
 
-Nobody counts for all peers how often an invitation was used. Each peer admits the first ones that it meets with it, as
-many as the invitation says, and remembers them. So a line that was passed on can let in more people than it says, but
+There is no global count of an invitation's uses. Each peer admits the first ones that it meets with it, as
+many as the invitation says, and remembers them. A shared invitation can therefore admit more people than its limit, but
 each of them only at peers that have not met the others before. A peer remembers the last `MAX_MET` people, so a run
 can have any number of them.
 """
@@ -39,7 +39,7 @@ UNSAVED_SHARE = 0.01
 """The people that were met are saved once this share of them is new, so that the writes for each stay constant"""
 MAX_NOTICE_BYTES = 256 * 1024
 NOT_ADMITTED = "not admitted"
-"""begins what a peer is told whose hello is refused here"""
+"""prefix of the error that a peer gets if its hello is refused"""
 REMOVED = "removed from this run by its owner"
 NOT_INVITED = "this run is only for people who were invited"
 
@@ -47,7 +47,7 @@ People = Annotated[list[PeerIdText], Field(max_length=MAX_PEOPLE)]
 
 
 class Notice(Strict):
-    """Whom the owner of a run has removed."""
+    """The peers and invitations that the run's owner has removed."""
 
     run_id: RunId
     number: Annotated[int, Field(ge=1, lt=2**53)]
@@ -58,7 +58,7 @@ class Notice(Strict):
 
 
 class AccessMemory(Strict):
-    """What a peer keeps on its disk of the access to one run."""
+    """A peer's stored access data for one run."""
 
     ticket: str = ""
     """its own"""
@@ -71,7 +71,7 @@ class AccessMemory(Strict):
 
 
 class Membership:
-    """As one peer knows it. On the network's event loop."""
+    """One peer's view of who is admitted. Lives on the network's event loop."""
 
     def __init__(self, *, ticket: str = "", clock: Callable[[], float] = time.time) -> None:
         """`ticket`: of this peer, if it has one. Until the run is known, everybody is admitted."""
@@ -80,21 +80,21 @@ class Membership:
         self.is_open = True
         """nobody needs a ticket"""
         self.owner: str | None = None
-        """None: the run has none, or is not known yet"""
+        """None if the run has none, or is not known yet"""
         self.notice: Notice | None = None
         self.signed_notice = b""
-        """the same as its owner signed it, to be passed on; empty: there is none"""
+        """the same as its owner signed it, to be passed on; empty if there is none"""
         self._removed, self._staying = frozenset[str](), frozenset[str]()
         self._met: dict[str, list[str]] = {}
         """the oldest first"""
         self._uses, self._crowd_invitations, self._num_unsaved = Counter[str](), set[str](), 0
         self.has_news = False
-        """there is something new in `memory`; whoever keeps it sets this back"""
+        """`memory` has unsaved changes; the caller that saves it resets this"""
         self.removed_by: set[str] = set()
-        """peers that have told this one that it was removed"""
+        """peers that have refused this one because it was removed"""
 
     def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
-        """From now on the rules of this run apply. `memory`: of it, from an earlier start."""
+        """Apply this run's rules from now on. `memory` is what an earlier start has saved."""
         memory = memory or AccessMemory()
         self.ticket = next((word for word in (self.ticket, memory.ticket) if run_of_ticket(word) == run.run_id), "")
         if run.access is None or run.access.owner is None:
@@ -108,7 +108,7 @@ class Membership:
             self.take(memory.notice.encode())
 
     def expect(self, ticket: Ticket) -> None:
-        """This peer joins a run of which it knows only its own ticket: admit nobody else than people of that run."""
+        """This peer joins a run of which it knows only its own ticket: admit only members of that run."""
         self._set_rules(ticket.run_id, ticket.owner, is_open=False)
 
     def _set_rules(self, run_id: str, owner: str, *, is_open: bool) -> None:
@@ -116,7 +116,7 @@ class Membership:
 
     @property
     def memory(self) -> AccessMemory:
-        """To be kept on the disk, and given to the next start."""
+        """The data to save for the next start."""
         return AccessMemory(
             ticket=self.ticket, notice=self.signed_notice.decode(), met=dict(self._met),
             crowd_invitations=sorted(key for key in list(self._crowd_invitations) if self._uses[key]),
@@ -163,8 +163,8 @@ class Membership:
             return False
 
     def reason_to_leave(self, me: str, *, is_alone: bool) -> str:
-        """Why this peer does not belong to the run any more. Empty: it does. The owner's notice is signed; a refusal by
-        another peer is not, so it counts only where nobody else is there."""
+        """Why this peer does not belong to the run any more. Empty if it does. The owner's notice is signed; a refusal
+        by another peer is not, so it counts only if nobody else is there."""
         if self.notice is not None and (reason := self.admit(me, self.ticket)):
             return reason
         return REMOVED if is_alone and self.removed_by else ""
@@ -175,7 +175,7 @@ class Membership:
             self.removed_by.add(peer_id)
 
     def _count_uses(self, ticket: Ticket) -> str:
-        """Remember who has come with which invitation. Returns why it is one too many."""
+        """Record which invitation each peer has used. Returns the reason to refuse if one is used up."""
         for peer_id, invitation, signers in ticket.entries():
             if self._met.get(peer_id) != signers:
                 if self._uses[invitation.key] >= invitation.uses:
@@ -199,7 +199,7 @@ class Membership:
             self._num_unsaved, self.has_news = 0, True
 
     def take(self, signed: bytes) -> bool:
-        """Keep a notice where it is newer than the one that is known; returns whether it is. Raises BadMessage where
+        """Keep a notice if it is newer than the one that is known; returns whether it is. Raises BadMessage if
         the run's owner has not signed it."""
         notice = self._read(signed)
         if self.notice is not None and notice.number <= self.notice.number:
@@ -248,7 +248,7 @@ class Membership:
 
 
 def run_of_ticket(word: str) -> str:
-    """The id of the run that a ticket is for; empty where that is none."""
+    """The id of the run that a ticket is for; empty if the ticket is invalid."""
     try:
         return decode(word)[0].run_id
     except BadMessage:

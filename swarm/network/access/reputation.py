@@ -1,9 +1,9 @@
-"""What this peer has found out about the work of others, by doing a small part of it again.
+"""The results of this peer's spot checks, in which it recomputes a small part of other peers' work.
 
-Each peer goes by its own checks alone. What others say of a peer only makes this one check it more often, so a false
-accusation costs some computing and nothing else. Checks decide with whom this peer works: whom it invites, whose
-invitations it takes, and who gets its microbatches. They never decide which commits are valid, so peers that have found
-different things still agree on the weights.
+Each peer relies only on its own checks. An accusation by another peer only increases the check rate, so a false
+accusation costs some computing and nothing else. Checks decide which peers this one invites, accepts invitations from,
+and sends microbatches to. They never decide which commits are valid, so peers with different results still agree on the
+weights.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from swarm.network.wire.records import MAX_CAUGHT
 FAILURES = 2
 """failed checks after which a peer is caught. One alone may be an accident, unless others have caught that peer too"""
 EVASIONS = 5
-"""times in a row that a living peer does not show its work, after which it is caught. It may have started again"""
+"""times in a row that a living peer does not show its work, after which it is caught. It may just have restarted"""
 CLEARED = 8
-"""checks in a row that a suspect passes until it counts as any other peer"""
+"""consecutive checks that a suspect must pass to be cleared"""
 ACCUSED_RATE = 0.5
-"""the least part of its work that is checked of a peer that others have caught"""
+"""minimum share of work that is checked for a peer that others have caught"""
 CAUGHT_S = 24 * 3600.0
 """after this time a peer gets another chance: its memory may have been faulty, and replaced"""
 KEPT_RECORDS = 1024
@@ -31,7 +31,7 @@ KEPT_RECORDS = 1024
 
 @dataclass
 class _Record:
-    """Of one peer."""
+    """The check results of one peer."""
 
     failures: int = 0
     passed: int = 0
@@ -48,18 +48,18 @@ class Reputation:
         self._emit, self._clock = emit, clock
         self._records: OrderedDict[str, _Record] = OrderedDict()
         self._accusations: OrderedDict[str, frozenset[str] | None] = OrderedDict()
-        """accuser -> whom its last status named. None: somebody whom it had named passed all checks, so its word counts
-        no more. These are apart from the records, or a crowd of accusers could make this peer forget whom it caught"""
+        """accuser -> the peers that its last status named, or None if it is ignored because a peer that it accused was
+        cleared. Kept apart from the records, so that many accusers cannot evict caught peers"""
 
     def check_rate(self, peer_id: str, usual: float) -> float:
-        """The part of a peer's work to check, from 0 to 1."""
+        """The share of a peer's work to check, from 0 to 1."""
         record = self._records.get(peer_id)
         if record is not None and (record.failures or record.evasions):
             return 1.0
         return max(usual, ACCUSED_RATE) if self._accusers(peer_id) else usual
 
     def is_caught(self, peer_id: str) -> bool:
-        """Has that peer failed so many checks that this one does not work with it?"""
+        """Whether the peer has failed enough checks to be excluded."""
         record = self._records.get(peer_id)
         if record is None or record.caught_at is None:
             return False
@@ -73,7 +73,7 @@ class Reputation:
         return [peer_id for peer_id in list(self._records) if self.is_caught(peer_id)][-MAX_CAUGHT:]
 
     def passed(self, peer_id: str) -> None:
-        """Work of that peer was done again, and was right."""
+        """Record that a peer has passed a check."""
         accusers = self._accusers(peer_id)
         if peer_id not in self._records and not accusers:
             return
@@ -86,7 +86,7 @@ class Reputation:
             del self._records[peer_id]
 
     def failed(self, peer_id: str, what: str, *, is_certain: bool = False) -> None:
-        """Work of that peer was done again, and was wrong. `what`: for the user, such as "results of rounds".
+        """Record that a peer has failed a check. `what`: for the user, such as "results of rounds".
         `is_certain`: the peer has signed something that no rounding or accident of this one explains."""
         record = self._record(peer_id)
         record.failures, record.passed = record.failures + 1, 0
@@ -94,14 +94,14 @@ class Reputation:
             self._catch(peer_id, record, f"has sent wrong {what}")
 
     def evaded(self, peer_id: str, what: str) -> None:
-        """That peer is alive, and did not show what its work was made from."""
+        """Record that a live peer did not provide the inputs of its work."""
         record = self._record(peer_id)
         record.evasions, record.passed = record.evasions + 1, 0
         if record.evasions >= (FAILURES if self._accusers(peer_id) else EVASIONS):
             self._catch(peer_id, record, f"does not show how it makes {what}")
 
     def on_accused(self, accuser: str, peer_ids: Iterable[str]) -> None:
-        """The status of another peer, which has trained, says whom it has caught."""
+        """Record the peers that a contributor's status reports as caught."""
         if self._accusations.get(accuser, frozenset()) is None or self.is_caught(accuser):
             return
         self._accusations[accuser] = frozenset(peer_ids)

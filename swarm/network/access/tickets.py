@@ -7,10 +7,11 @@ A ticket is a chain of grants. The run's owner signs the first one, and the key 
     ... -> peer -> guest                            a command of that peer, such as `swarm monitor`
 
 "member" and "delegate" are invitations: fresh keys, whose secrets are in the lines that friends get. A friend's peer
-signs its own id with that key. So every peer can check a ticket by itself, at any time, whoever is away. What a ticket
-cannot say is how many others have used the same invitation; membership.py counts them.
+signs its own id with that key. So every peer can check a ticket by itself, even while its signers are offline. A ticket
+does not show how many others have used the same invitation; membership.py counts them.
 
-A ticket is written as one word of small letters and digits, because chat programs and shells change other characters.
+A ticket is written as one word of lowercase letters and digits, because chat programs and shells change other
+characters.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class Ticket(Strict):
                 yield grant.key, self.grants[index - 1], keys[:index]
 
     def grant(self, keypair: Keypair, kind: GrantKind, key: str, *, date: float, uses: int = 0) -> Ticket:
-        """This ticket with one more grant, signed by its holder's `keypair`. Raises BadMessage where its holder may not
+        """This ticket with one more grant, signed by its holder's `keypair`. Raises BadMessage if its holder may not
         grant that."""
         assert keypair.peer_id == self.holder
         signature = keypair.sign(_signed(self.run_id, kind, key, int(date), uses))
@@ -101,7 +102,7 @@ class Ticket(Strict):
         return _checked(parse(Ticket, {**dict(self), "grants": (*self.grants, parse(Grant, grant))}))
 
     def check_dates(self, now: float) -> None:
-        """Raises BadMessage where an invitation was used after its end, or a date is in the future."""
+        """Raises BadMessage if an invitation was used after its end, or a date is in the future."""
         used_at = now
         for grant in reversed(self.grants):
             if grant.kind == "peer":
@@ -125,9 +126,9 @@ def encode(ticket: Ticket, secret: bytes = b"") -> str:
 
 @functools.lru_cache(maxsize=2048)
 def decode(word: str) -> tuple[Ticket, bytes]:
-    """The ticket in a word, and the secret of its invitation; the secret is empty where the ticket is a peer's.
+    """The ticket in a word, and the secret of its invitation; the secret is empty if the ticket is a peer's.
 
-    Raises BadMessage where anything in it is damaged or forged. Dates are not checked, nor who shows the ticket."""
+    Raises BadMessage if anything in it is damaged or forged. Dates are not checked, nor who shows the ticket."""
     if not re.fullmatch(f"[a-z2-7]{{1,{MAX_WORD_CHARACTERS}}}", word):
         raise _damaged("it has other characters than a-z and 2-7, or too many")
     try:
@@ -158,7 +159,7 @@ def decode(word: str) -> tuple[Ticket, bytes]:
 
 
 def _checked(ticket: Ticket) -> Ticket:
-    """Raises BadMessage where a grant is not signed by the key before it, or allows what that key may not allow."""
+    """Raises BadMessage if a grant is not signed by the key before it, or allows what that key may not allow."""
     if ticket.chain not in (*INVITATIONS, *PEERS, *GUESTS):
         raise BadMessage("the ticket grants what its signer may not grant", why=" -> ".join(("owner", *ticket.chain)))
     signer = ticket.owner

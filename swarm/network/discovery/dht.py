@@ -92,7 +92,7 @@ class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
         ) is not None
 
     def is_of_member(self, peer_id: object, data: bytes) -> bool:
-        """Does the signer of a record take part in the run? True where it is no record, which `validate` finds out."""
+        """Does the signer of a record take part in the run? True for a malformed record, which `validate` finds out."""
         value = _plain(data, bytes)
         try:
             ticket = frames.parse_json(value or b"").get("ticket", "")
@@ -102,7 +102,7 @@ class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
 
 
 def _plain(data: bytes, kind: type) -> Any:
-    """A msgpack string or byte string; None where it is anything else. Nested and long values are not even decoded."""
+    """A msgpack string or byte string; None if it is anything else. Nested and long values are not even decoded."""
     try:
         value = msgpack.unpackb(
             data, max_str_len=200, max_bin_len=records.MAX_RECORD_BYTES, max_array_len=0, max_map_len=0, max_ext_len=0
@@ -132,7 +132,7 @@ class Dht:
         """Join through `initial_peers`, which are connected already; without any, begin alone. `observe`: only read,
         and store nothing for others.
 
-        Raises NetworkError where the daemon does not answer.
+        Raises NetworkError if the daemon does not answer.
         """
         _bound_hivemind()
         leave_out_strangers()
@@ -167,8 +167,8 @@ class Dht:
         await asyncio.gather(*(self.add_to_routing_table(peer_id) for peer_id in self.initial_peers))
 
     async def publish(self, key: str, payload: str, *, ttl_s: float) -> bool:
-        """Store this peer's entry under `key` for `ttl_s` seconds. False where no peer stored it. Raises ValueError
-        where it is too long."""
+        """Store this peer's entry under `key` for `ttl_s` seconds. False if no peer stored it. Raises ValueError
+        if it is too long."""
         expires = self._clock() + min(ttl_s, records.MAX_TTL_S)
         value = records.seal(
             self._keypair, DHTID.generate(source=key).to_bytes(), payload, expires=expires,
@@ -182,7 +182,7 @@ class Dht:
             return False
 
     async def entries(self, key: str) -> dict[str, str]:
-        """All valid entries under `key`: peer id -> payload. Empty where nothing is found, or after a failure."""
+        """All valid entries under `key`: peer id -> payload. Empty if nothing is found, or after a failure."""
         return await self._entries_or_none(key) or {}
 
     async def _entries_or_none(self, key: str) -> dict[str, str] | None:

@@ -59,7 +59,7 @@ def _signed_bytes(time: float) -> bytes:
 
 
 def leave_out_strangers() -> None:
-    """One record of somebody who was removed would make hivemind refuse all others under the same key."""
+    """One record of a removed peer would make hivemind refuse all others under the same key."""
 
     def validate(protocol: Any, key: bytes, dictionary: Any) -> bool:
         with dictionary.freeze():

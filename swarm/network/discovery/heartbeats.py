@@ -32,13 +32,13 @@ StatusHash = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
 
 class Heartbeat(Strict):
     status: dict[str, Any] | None = None
-    """the whole status; None: it is the one with the hash `base`, with the changes below"""
+    """the whole status; None if it is the one with the hash `base`, with the changes below"""
     base: StatusHash = ""
     changed: dict[str, Any] = {}
     gone: Annotated[list[str], Field(max_length=len(Status.model_fields))] = []
     """fields that have their default value again"""
     have: StatusHash = ""
-    """hash of the newest status of the receiver that the sender has; empty: it has none"""
+    """hash of the newest status of the receiver that the sender has; empty if it has none"""
     contacts: Annotated[list[Contact], Field(max_length=MAX_GOSSIP)] = []
 
     @model_validator(mode="after")
@@ -69,9 +69,9 @@ class Heartbeats:
         self._received: dict[str, dict[str, HashedStatus]] = {}
         """peer id -> hash -> status that it has sent, the newest last"""
         self._have: dict[str, str] = {}
-        """peer id -> hash of our status that it says it has"""
+        """peer id -> hash of this peer's status that it says it has"""
         self._passed_on: dict[str, dict[str, tuple[list[str], float]]] = {}
-        """peer id -> third peer that it was told of -> (addresses, when)"""
+        """peer id -> third peer whose address it was sent -> (addresses, when)"""
 
     def encode(self, to: str, status: Status, contacts: list[Contact]) -> dict[str, Any]:
         """The heartbeat for the peer `to`, as plain data."""
@@ -94,8 +94,8 @@ class Heartbeats:
         return beat.model_dump(exclude_defaults=True)
 
     def decode(self, peer_id: str, beat: Heartbeat) -> Status | None:
-        """The status that a peer sends. None where it changes one that is not known here: the next heartbeat will
-        contain the whole status. Raises BadMessage where the result is no valid status."""
+        """The status that a peer sends. None if it changes one that is not known here: the next heartbeat will
+        contain the whole status. Raises BadMessage if the result is no valid status."""
         self._have[peer_id] = beat.have
         received = self._received.setdefault(peer_id, {})
         if beat.status is not None:
@@ -112,7 +112,7 @@ class Heartbeats:
         return new.status
 
     def news(self, to: str, contacts: Mapping[str, list[str]]) -> list[str]:
-        """Those of `contacts` (peer id -> addresses) that the peer `to` was not told of recently."""
+        """Those of `contacts` (peer id -> addresses) that were not sent to the peer `to` recently."""
         passed_on, now = self._passed_on.get(to, {}), self._clock()
         return [
             peer for peer, maddrs in contacts.items()

@@ -1,7 +1,7 @@
 """Joins a swarm: connect to the initial peers, ask them for the run, and check its config.
 
-The DHT is asked only where no initial peer names a run: anybody may write there, and a peer in the join line was chosen
-by a person. Joining never starts a run. Where none is found by the deadline, the error lists each address with its own
+The DHT is asked only if no initial peer names a run: anybody may write there, and a peer in the join line was chosen
+by a person. Joining never starts a run. If none is found by the deadline, the error lists each address with its own
 reason, because the reasons usually differ.
 """
 
@@ -32,17 +32,17 @@ from swarm.network.wire.records import PeerIdText, Strict, parse
 MAX_SKEW_S = 3.0
 RETRY_S = 1.0
 FIRST_TRY_S = 5.0
-"""an address gets this long even where the deadline is shorter"""
+"""minimum timeout for an address, even if the deadline is shorter"""
 SOONEST_S, OTHERS_S = 1.0, 2.0
 """After the first answer, the other addresses get as much time again as that took, but at least and at most this much.
 Some peers of an address book are always gone, and a peer that restarts would wait for them. Less time would not do: the
 peers that have answered vote on whether this machine's clock is right, and a single one may be the one that is off"""
 RUN_S = 5.0
-"""an initial peer has this long to say which run it is in"""
+"""timeout for an initial peer to name its run"""
 RUN_REQUESTS = CallRate(1.0, burst=20)
 MAX_RUNS = 8
 MAX_TRUSTED = 16
-"""peers that one newcomer believes"""
+"""peers that one newcomer trusts"""
 RUN_ID = re.compile("[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 RUNS_KEY = "swarm/runs"
 CONFIG_TTL_S = 360.0
@@ -145,8 +145,8 @@ def _reason_for(maddr: str, text: str) -> str:
 
 
 def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
-    """Raises JoinError where this machine's clock is off, by most of the other peers' clocks, if these agree. A single
-    peer may be wrong itself. It counts only where `is_last`: no further peer can be asked."""
+    """Raises JoinError if this machine's clock is off, by most of the other peers' clocks, if these agree. A single
+    peer may be wrong itself. It counts only if `is_last`: no further peer can be asked."""
     off = sorted(skew for skew in skews_s if abs(skew) > MAX_SKEW_S)
     if not off:
         return
@@ -166,7 +166,7 @@ def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
 
 
 def serve_run(endpoint: Endpoint, run: RunConfig, trusted: Sequence[str] = ()) -> None:
-    """Tell newcomers the config of the run that this peer is in, and whom it trusted when it joined."""
+    """Serve the run config to newcomers, with the peers that this one trusted when it joined."""
     async def on_run(link: Link, header: dict[str, Any], body: bytes) -> Answer:
         return {"run_id": run.run_id, "config": canonical_json(run).decode(), "trusted": list(trusted)}, b""
 
@@ -230,7 +230,8 @@ class _Trusted(Strict):
 
 
 async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
-    """Whom these peers trusted when they joined, the longest known first. Peers of the first release do not say."""
+    """The peers that these peers trusted when they joined, the longest known first. Peers of the first release do not
+    say."""
     async def ask(peer_id: str) -> list[str]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)
         return parse(_Trusted, {"peer_ids": answer.get("trusted", [])}).peer_ids
@@ -242,7 +243,7 @@ async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
 async def _runs_of_peers(
     endpoint: Endpoint, peers: Collection[str], run_id: str | None, problems: list[ConfigError]
 ) -> dict[str, RunConfig]:
-    """The runs that these peers are in, by their ids; only `run_id` where it is given. Adds to `problems` what is wrong
+    """The runs that these peers are in, by their ids; only `run_id` if it is given. Adds to `problems` what is wrong
     with the others' configs. Peers of the first release do not know this call."""
     async def ask(peer_id: str) -> dict[str, Any]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)

@@ -1,8 +1,8 @@
 """Keeps the table of known peers (peer_table.py) up to date with heartbeats, gossip and the DHT.
 
-Peers send each other their status directly every 1.5 s, or less often where there are many. The DHT only says whom to
-ask, at the start and every minute. With its heartbeats each peer passes on the addresses of a few others, so the swarm
-holds together when the DHT or its first peer is gone.
+Peers send each other their status directly every 1.5 s, or less often if there are many. The DHT only provides peers to
+contact, at the start and every minute. With its heartbeats each peer passes on the addresses of a few others, so the
+swarm holds together when the DHT or its first peer is gone.
 
 By default a peer exchanges heartbeats with every peer that it hears of. After `keep_linked` it does so only with the
 peers named there and a few others, so that its links do not grow with the swarm.
@@ -38,7 +38,7 @@ from swarm.network.wire.records import Contact, Status
 
 HEARTBEAT_S = 1.5
 STATUSES = CallRate(200.0, burst=200)
-"""in `sync` runs peers also tell the next opener of each step, and small models take steps of milliseconds"""
+"""in `sync` runs peers also report each step to the next opener, and small models take steps of milliseconds"""
 SILENT_RETRY_S = 30.0
 """Peers that do not answer are tried at growing intervals, up to this one"""
 DHT_TTL_S = 60.0
@@ -88,7 +88,7 @@ class PeerDirectory(PeerTable):
         self, *, on_status: Callable[[str, Status], None] | None = None,
         on_new_address: Callable[[list[str]], None] | None = None,
     ) -> None:
-        """`on_status(peer_id, status)` is called with each status that a peer sends; `on_new_address(maddrs)` where its
+        """`on_status(peer_id, status)` is called with each status that a peer sends; `on_new_address(maddrs)` if its
         addresses are others than before."""
         self._on_new_status += [on_status] if on_status is not None else []
         self._on_new_address += [on_new_address] if on_new_address is not None else []
@@ -126,7 +126,7 @@ class PeerDirectory(PeerTable):
         await asyncio.gather(*(self.exchange_status(peer_id) for peer_id in self.alive()), self._publish())
 
     async def addresses_to_dial(self, peer_id: str, maddrs: list[str]) -> list[str]:
-        """Where to dial a peer now; `maddrs` for one that is not known here. Raises PeerGone where others have only
+        """Where to dial a peer now; `maddrs` for one that is not known here. Raises PeerGone if others have only
         named it, and it was dialled since."""
         known = self._known.get(peer_id)
         if known is None:
@@ -220,7 +220,7 @@ class PeerDirectory(PeerTable):
         return self._my_heartbeat(link.peer_id), b""
 
     def _hear(self, peer_id: str, beat: Heartbeat) -> None:
-        """Raises BadMessage where the heartbeat and what that peer has sent before make no valid status."""
+        """Raises BadMessage if the heartbeat and what that peer has sent before make no valid status."""
         status = self._beats.decode(peer_id, beat)
         if status is None:  # a sign of life only: it changes a status that this peer does not have
             status = self._known[peer_id].status if peer_id in self._known else None

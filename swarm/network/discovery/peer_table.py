@@ -24,7 +24,7 @@ MAX_SLOWNESS = 4.0
 UNSURE_S = 2.0
 """how long a peer whose link has closed may take to say that it is still there"""
 ALIVE_S = 4.5
-"""A peer that is silent for longer than this, three heartbeats, is not alive, and nothing waits for it. Where the
+"""A peer that is silent for longer than this, three heartbeats, is not alive, and nothing waits for it. If the
 opener of a round loses its power, the round stands still for this long"""
 FORGET_PEER_S = 120.0
 """A peer that is silent for longer than this is forgotten. The `REMEMBERED` ones that were heard last are kept, so that
@@ -34,10 +34,10 @@ MAX_PEERS = 1000
 MAX_HEARSAY = 200
 """Peers that others have named and that have not sent a status themselves. Anybody can invent any number of them"""
 HEARSAY_S = 60.0
-"""how long such a name counts as news"""
+"""how long a mention by another peer stays valid"""
 THIS_MACHINE = "127.0.0.1"
 NAMES = CallRate(0.5, burst=64)
-"""peers that others may make this one dial, each of them"""
+"""rate limit on the dials that one peer's mentions can cause"""
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ class Hearsay:
 
     maddrs: list[str]
     seen: str | None
-    """host that the connection comes from over which this was said; None: not known"""
+    """host that the connection comes from over which this was said; None if unknown"""
 
 
 @dataclass
@@ -60,20 +60,20 @@ class KnownPeer:
     reach: str = ""
     """as it says itself or, before its first status, as others say"""
     status: Status | None = None
-    """the newest that it has sent; None: it has sent none"""
+    """the newest that it has sent; None if it has sent none"""
     heard_at: float = float("-inf")
-    """when that status came; -inf where its link has closed since"""
+    """when that status came; -inf if its link has closed since"""
     seen: str | None = None
     """host that its connection came from when it said so; `THIS_MACHINE`: the user did"""
     hearsay_at: float = float("-inf")
     """when another peer last named it"""
     hearsay: Hearsay | None = None
-    """None: nobody has named it, or it was dialled since"""
+    """None if nobody has named it, or it was dialled since"""
     hearsay_dialled_at: float = float("-inf")
     tried_at: float = float("-inf")
     """when it was last sent a heartbeat"""
     lost_at: float = float("-inf")
-    """when its link closed; -inf once that is cleared up"""
+    """when its link closed; -inf once the peer has answered or failed to"""
     forwarded: list[str] = field(default_factory=list)
     """its addresses through forwarders, as it says itself or, while it is not alive, as others say"""
     has_failed: bool = False
@@ -115,7 +115,7 @@ class PeerTable:
         return self._clock() - ALIVE_S * self._slowness()
 
     def _heard_at(self, peer_id: str, known: KnownPeer) -> float:
-        """Anything that arrives is a sign of life, because heartbeats are late where a line is full. After its link has
+        """Anything that arrives is a sign of life, because heartbeats are late if a line is full. After its link has
         closed only a status is one: the rest may come from a new process."""
         is_new = known.heard_at == float("-inf")
         return known.heard_at if is_new else max(known.heard_at, self._last_heard(peer_id))
@@ -195,7 +195,7 @@ class PeerTable:
         return self._clock() - known.hearsay_dialled_at >= HEARSAY_S and self._is_alive(source)
 
     def may_be_dialled(self, peer_id: str) -> bool:
-        """False: others have only named that peer, and it was dialled since. One behind a router may always be asked
+        """False if others have only named that peer, and it was dialled since. One behind a router may always be asked
         for: a third peer that is linked to it says where it is, or forwards the link."""
         known = self._known[peer_id]
         vouched_for = known.status is not None or bool(known.maddrs) or known.reach == PUNCHED
@@ -262,7 +262,7 @@ class PeerTable:
         return True
 
     def forget(self, peer_id: str) -> None:
-        """That peer does not belong to the run any more."""
+        """Remove a peer that no longer belongs to the run."""
         self._drop(peer_id)
 
     def _drop(self, peer_id: str) -> None:

@@ -3,7 +3,7 @@
     KEY           up to 64 peers: everybody's entry
     KEY/01...     more peers: the entries of those whose hash begins with these bits
 
-Each peer has a hash: the first bits of the SHA-256 of its id. Peers whose hashes begin alike are neighbours. Where more
+Each peer has a hash: the first bits of the SHA-256 of its id. Peers whose hashes begin alike are neighbours. If more
 than `MAX_NEIGHBOURS` share a prefix, the next bit divides them. A peer that knows its neighbours therefore knows where
 its own entry belongs; a swarm that doubles adds one bit, and a peer that joins or leaves moves only a few others. This
 is extendible hashing (Fagin et al., TODS 4(3), 1979), divided by the peers that are found, because nobody can count all
@@ -54,7 +54,7 @@ def settled_depth(my_bits: str, found: Mapping[int, Iterable[str]], *, depth: in
     """How many bits name this peer's neighbourhood, by the other peers that it finds under prefixes of its own hash.
 
     `found`: depth -> peers whose entries are under the first `depth` bits of `my_bits`; `depth`: where this peer's own
-    entry has been so far. One more bit where there are more than `MAX_NEIGHBOURS`, one less where there would still be
+    entry has been so far. One more bit if there are more than `MAX_NEIGHBOURS`, one less if there would still be
     few. A peer at a greater depth stands for as many peers as its neighbourhood is a part of, because it would not have
     divided without them.
     """
@@ -142,7 +142,7 @@ class RecordTree:
         return any(peer_id != self._me for peers in found.values() for peer_id in peers)
 
     async def publish(self, payload: str, *, ttl_s: float) -> bool:
-        """Leave this peer's entry with those of its neighbours. False where no peer stored it. Raises ValueError where
+        """Leave this peer's entry with those of its neighbours. False if no peer stored it. Raises ValueError if
         it is too long."""
         self._has_published = True
         return await self._publish(self.key_at(self.depth), payload, ttl_s=ttl_s)

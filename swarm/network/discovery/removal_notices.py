@@ -1,6 +1,6 @@
-"""Passes on whom the owner of a run has removed (membership.py), and ends the links to those.
+"""Distributes the owner's removal notices (membership.py), and closes the links to removed peers.
 
-A peer tells all others of a newer notice at once, and exchanges notices with everybody whom it dials. So a peer that
+A peer sends a newer notice to all others at once, and exchanges notices with every peer that it dials. So a peer that
 was away learns of a removal when it comes back, also while the owner is away.
 """
 
@@ -22,7 +22,7 @@ from swarm.network.wire.keys import Keypair
 
 TELL_S = 10.0
 TELL_REMOVED_S = 2.0
-"""a removed peer has this long to hear of it before its link ends"""
+"""timeout for notifying a removed peer before its link is closed"""
 REMOVALS = CallRate(1.0, burst=50)
 
 
@@ -66,7 +66,7 @@ class RemovalNotices:
             self.pass_on()
 
     def pass_on(self) -> None:
-        """Tell everybody of the newest notice. Links to those who are out end after that."""
+        """Send the newest notice to all linked peers, then close the links to removed peers."""
         assert self._members.notice is not None
         ending = self._endpoint.links_to_end()
         outside = {link.peer_id for link in ending}

@@ -1,6 +1,6 @@
 """Which of the addresses that other peers name may be dialled.
 
-Anybody can say of himself or of others that they are at any address. A peer on the internet must not make this one dial
+Any peer can claim any address for itself or for others. A peer on the internet must not make this one dial
 machines in its local network, or services of this machine. So an address must reach as far as the connection over which
 it was named: through a peer on the internet come addresses on the internet, through one in the local network also those
 there, and only through one on this machine those of this machine.
@@ -29,8 +29,8 @@ LOOK_UP_S = 5.0
 
 
 def reaches_as_far(host: str, *, seen: str | None) -> bool:
-    """Does the IP address `host` reach at least as far as `seen`, where the connection comes from over which it was
-    named? None: that is not known, so it must be on the internet."""
+    """Does the IP address `host` reach at least as far as `seen`, the source of the connection over which it was named?
+    If `seen` is None, `host` must be on the internet."""
     return host_scope(host) >= (3 if seen is None else host_scope(seen))
 
 
@@ -83,7 +83,7 @@ def _is_allowed(host: str, port: int, seen: str | None, own: Sequence[IpAddress]
 
 
 def _shared_bits(host: str, own: Sequence[IpAddress]) -> int:
-    """Leading bits that an address has in common with the nearest one of this machine. 0 where it is the same: the
+    """Leading bits that an address has in common with the nearest one of this machine. 0 if it is the same: the
     bridges of containers have the same address on many machines."""
     ip = ipaddress.ip_address(host)
     alike = [other for other in own if other.version == ip.version]

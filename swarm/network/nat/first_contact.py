@@ -1,5 +1,5 @@
-"""A first look at the addresses of a join line, while the libraries load. So a person hears at once that they are of no
-use, and not when the time for joining is over."""
+"""Checks the addresses of a join command while the libraries load, so that the user learns of a wrong address at once
+and not after the join timeout."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def lacks_network(maddrs: Sequence[str]) -> bool:
 
 @contextlib.contextmanager
 def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], *, timeout_s: float) -> Iterator[None]:
-    """Around the joining: warns if none of the addresses takes a connection, and says when that is over."""
+    """Wraps the join. Warns if no address accepts a connection, and clears the warning if the join succeeds."""
     problems: list[str] = []
     lock, is_over = threading.Lock(), False
 

@@ -116,7 +116,7 @@ class ForwardedLinks:
             if link := self._endpoint.accept(offer.peer_id, stream, stream, through(forwarder, offer.peer_id)):
                 await self._go_direct(link)
         except asyncio.TimeoutError:
-            pass  # the asker's own deadline tells it
+            pass  # the asker has its own timeout
         finally:
             self._accepted -= Counter([forwarder])
 

@@ -8,7 +8,7 @@ Both peers open their streams over the connections that they already have, so a 
 between the two streams, which are encrypted end to end (transport/tls.py). forwarded_links.py is the peers' side.
 
 It reads a chunk only after the previous one was written, so a slow receiver slows the sender instead of filling this
-peer's memory. Forwarded bytes count against the owner's upload limit.
+peer's memory. Forwarded bytes count against the user's upload limit.
 """
 
 from __future__ import annotations

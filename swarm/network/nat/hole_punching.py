@@ -11,7 +11,7 @@ forwards its socket to the listening port of its own p2pd.
 
 libp2p's own way leads through relays (https://libp2p.io/docs/dcutr/), but p2pd reserves a relay only once it has four
 candidates or after three minutes, and a relay cuts streams after 128 KiB (both measured). Here the third peer only
-passes on two addresses; where that is not enough, it forwards the link (forwarder.py). Sending a SYN from one socket
+passes on two addresses; if that is not enough, it forwards the link (forwarder.py). Sending a SYN from one socket
 and answering from another does not work, because Linux routers check sequence numbers (measured).
 """
 
@@ -55,7 +55,7 @@ class HolePuncher:
             endpoint.register_handler("knock", self._on_knock, rate=INTRODUCTIONS)
 
     async def request_introduction(self, peer_id: str) -> str | None:
-        """The address at which `peer_id` can be dialled from now on; None where no peer could introduce us."""
+        """The address at which `peer_id` can be dialled from now on; None if no peer could introduce us."""
         thirds = [one for one in self._endpoint.linked_peers() if one != peer_id and self._endpoint.direct_link(one)]
         for third in thirds[:MAX_INTRODUCERS]:
             with contextlib.suppress(NetworkError):

@@ -1,4 +1,5 @@
-"""`--open-port`: asks the home router to forward this peer's port (UPnP, by miniupnpc), and takes that back at the end.
+"""`--open-port`: asks the home router to forward this peer's port (UPnP, by miniupnpc), and removes the mapping at the
+end.
 
 The mapping is a lease that is renewed, so that it also ends after a peer was killed.
 """

@@ -43,7 +43,7 @@ class Sighting:
     """it could connect"""
     host: str
     port: int
-    """the address that it sees our connection come from; port 0: it does not say"""
+    """the source address of this peer's connection, as it sees it; port 0 if it does not say"""
 
 
 @dataclass(frozen=True)
@@ -54,8 +54,8 @@ class Reachability:
 
 
 def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
-    """What others' answers amount to; `port`: the one that this peer listens on. Only the answers from farthest away
-    count, because a machine in the same home can connect where others cannot."""
+    """Derive the reachability from other peers' answers; `port`: the one that this peer listens on. Only the answers
+    from farthest away count, because a machine in the same home can connect where others cannot."""
     if port is None:
         return Reachability(OUTBOUND, "it listens on no port: outgoing connections only, which is fine for training")
     if not sightings:

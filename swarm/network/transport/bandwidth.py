@@ -2,7 +2,7 @@
 
 In a pipeline each line carries activations to one neighbour and gradients to the other, and receives as much. A sender
 that learns from delays how fast a body may leave (pacing.py) has sent it before it knows, and begins anew with the next
-one: four stages on lines of 50 Mbit/s reached 0.66 of what the lines allow, and 0.85 where each link was limited by
+one: four stages on lines of 50 Mbit/s reached 0.66 of what the lines allow, and 0.85 if each link was limited by
 hand to half the line. So each machine measures what passes while its line is busy, divides it by the number of active
 streams, and tells senders their share with each acknowledgement. A sender keeps to the smaller one of that share and
 the share of its own line.
@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Hashable
 
 WINDOW_S = 1.0
-"""A measurement takes this long of a busy line. Shorter ones found twice the line's rate where bytes had waited for a
+"""A measurement takes this long of a busy line. Shorter ones found twice the line's rate if bytes had waited for a
 busy processor. With such shares the outer stages of a pipeline took the line from the inner ones, whose windows
 closed"""
 LEAST_BURST_S, GAP_S = 0.12, 0.1
@@ -38,7 +38,7 @@ class BandwidthEstimator:
 
     def __init__(self) -> None:
         self.bytes_per_s = 0.0
-        """what the line carries, as far as it was ever full; 0: not known"""
+        """what the line carries, as far as it was ever full; 0 if unknown"""
         self._rates: deque[float] = deque(maxlen=WINDOWS)
         self._last = float("-inf")
         self._bytes, self._busy_s = 0, 0.0
@@ -61,7 +61,7 @@ class BandwidthEstimator:
             self._end_burst()
 
     def share_bytes_per_s(self, stream: Hashable, *, now: float) -> float:
-        """Bytes a second; 0: not known."""
+        """Bytes a second; 0 if unknown."""
         self._brought = {other: said for other, said in self._brought.items() if now - said[1] < 10 * MEMORY_S}
         busy = {other for other in self._brought if self._weighed(other, now) >= STREAM_BYTES}
         return self.bytes_per_s / len(busy | {stream})

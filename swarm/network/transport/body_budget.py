@@ -1,6 +1,6 @@
 """Limits how many bytes of request bodies are in memory, so that no peer fills it with requests that it never ends.
 
-Bodies count while they arrive and until their requests are answered. Where all together are too many, room is made at
+Bodies count while they arrive and until their requests are answered. If all together are too many, room is made at
 the cost of the peer with most of them, and of strangers first: a contribution that is under way must not lose its link
 because another peer leaves its requests unfinished.
 """
@@ -14,7 +14,7 @@ from typing import Protocol
 from swarm.errors import BadMessage
 
 MAX_BYTES = 1024**3
-"""of all bodies together, where there is memory for that"""
+"""limit for all bodies together, if there is enough memory"""
 PEER_SHARE = 0.25
 """One peer's unfinished bodies may take this share of it, or be a single longer one. This program sends one body after
 another, so usually only one is unfinished"""
@@ -41,7 +41,7 @@ class BodyBudget:
         """peer id -> bytes of its unfinished bodies, on all its links"""
 
     def add(self, link: BodySender, size: int, *, body_bytes: int) -> None:
-        """`size` more bytes have come of a body that will have `body_bytes`. Raises BadMessage where the sender has too
+        """`size` more bytes have come of a body that will have `body_bytes`. Raises BadMessage if the sender has too
         many."""
         unfinished, limit = self._unfinished[link.peer_id] + size, max(int(self._limit * PEER_SHARE), body_bytes)
         if unfinished > limit:

@@ -1,4 +1,4 @@
-"""Who may open one more link to this peer.
+"""Limits on incoming links.
 
 Keys are free, so a number of links for each peer id is no limit. Half of the places are kept for peers that take part
 in the run. In the other half, everybody is let in while there is room. Once it is half full, each network gets a few
@@ -18,7 +18,7 @@ from swarm.network.wire.maddr import host_and_port
 MAX_LINKS, MAX_LINKS_OF_ONE_PEER = 512, 4
 MAX_STRANGERS = MAX_LINKS // 2
 ROOMY = MAX_STRANGERS // 2
-"""with fewer links of strangers than this, it makes no difference which network they come from"""
+"""the limit per network applies only from this many links of unknown peers"""
 MAX_OF_ONE_NETWORK = 8
 PREFIX_BITS = {4: 24, 6: 48}
 """of an address, by the version of IP: what one home or company usually has"""
@@ -53,7 +53,7 @@ def has_place(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_know
 
 @functools.lru_cache(maxsize=4 * MAX_LINKS)
 def network_of(maddr: str) -> IpNetwork | None:
-    """The network of an address. None on this machine, or where it has no IP address."""
+    """The network of an address. None on this machine, or if it has no IP address."""
     place = host_and_port(maddr)
     ip = ipaddress.ip_address(place[0]) if place is not None else None
     if ip is None or ip.is_loopback:

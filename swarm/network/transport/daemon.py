@@ -31,8 +31,8 @@ START_TIMEOUT_S = 60.0
 """p2pd takes 0.1 s on an idle machine; hivemind's own limit of 15 s fails on slow and busy ones"""
 SHUTDOWN_S = 2.0
 MAX_SOCKET_PATH = 60
-"""characters of the folder's path. A unix socket's path must be under 108 bytes, and our own folder takes 13 more and
-the socket's name 30"""
+"""characters of the folder's path. A unix socket's path must be under 108 bytes, and the runtime folder takes 13 more
+and the socket's name 30"""
 
 
 class Daemon:
@@ -92,7 +92,7 @@ class Daemon:
         try:
             p2p = await _attach(process, runtime, arguments["listen"], listen)
             key_file.unlink(missing_ok=True)  # p2pd has read it
-        except BaseException:  # also where the start is cancelled
+        except BaseException:  # even if the start is cancelled
             _end(process, runtime)
             raise
         return cls(p2p, process, runtime)
@@ -120,7 +120,7 @@ class Daemon:
 
 async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str, listen: list[str]) -> P2P:
     """hivemind's client of the daemon, as soon as that answers."""
-    # this prefix makes replicate() put our own listening socket beside the daemon's
+    # this prefix makes replicate() put the client's socket beside the daemon's
     attach: Any = type("SwarmP2P", (P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{runtime}/"})
     loop = asyncio.get_running_loop()
     deadline = loop.time() + START_TIMEOUT_S
@@ -164,7 +164,7 @@ def _last_line(log: Path) -> str:
 
 
 def _check_port_is_free(maddr: str) -> None:
-    """Raises NetworkError where another program uses the port. Two p2pd would share it without an error (SO_REUSEPORT),
+    """Raises NetworkError if another program uses the port. Two p2pd would share it without an error (SO_REUSEPORT),
     and each would get half of the connections."""
     parts = maddr.split("/")  # "", ip4, HOST, tcp, PORT
     if len(parts) < 5 or parts[1] not in ("ip4", "ip6") or parts[3] != "tcp" or parts[4] == "0":

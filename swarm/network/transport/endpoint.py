@@ -56,11 +56,11 @@ class Endpoint:
     ) -> None:
         """`is_known(peer_id)`: does that peer take part in the run? `max_upload`: bytes a second that all links
         together send. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these
-        addresses; it raises PeerGone where that peer is not to be dialled."""
+        addresses; it raises PeerGone if that peer is not to be dialled."""
         self.peer_id = peer_id
         self.session = secrets.token_hex(8)
         self.skews_s: dict[str, float] = {}
-        """peer id -> its clock minus ours, as far as that is certain in spite of the time that messages take"""
+        """peer id -> its clock minus the local one, reduced by the uncertainty that message delay causes"""
         self._find_maddrs, self._is_known = find_maddrs, is_known
         self._on_link_closed: list[Callable[[str], None]] = []
         self._on_dialled: list[Callable[[str], None]] = []
@@ -329,7 +329,7 @@ class Endpoint:
         return write_greeting(session=self.session, now=now, ticket=self.membership.ticket, hints=self.hints)
 
     def _greeted(self, link: Link, header: dict[str, Any], now: float, *, unsure_s: float = 0.0) -> None:
-        """`now`: the time of our clock, give or take `unsure_s`, at which the other side read its own. On a busy
+        """`now`: the local time, give or take `unsure_s`, at which the other side read its own. On a busy
         machine an answer takes seconds, and clocks cannot be compared more exactly than that."""
         greeting = read_greeting(header)  # after a refusal the dialler closes the link, or this side after `HELLO_S`
         link.format, link.ticket, link.hints = greeting.format, greeting.ticket, greeting.hints

@@ -3,7 +3,7 @@
 A call to p2pd that fails leaves its connection open. Python from 3.11.5 on closes it with the garbage collection. With
 older versions, a peer that keeps dialling another one that has left runs out of file descriptors within hours.
 
-Where p2pd's answer arrives in the very moment in which its call is cancelled, the client stops reading: no DHT request
+If p2pd's answer arrives in the very moment in which its call is cancelled, the client stops reading: no DHT request
 is answered from then on, and no error is shown.
 """
 
@@ -36,7 +36,7 @@ def is_client_reading(p2p: P2P) -> bool:
 
 @contextlib.contextmanager
 def closed_on_failure() -> Iterator[None]:
-    """Closes the connections to p2pd that are opened inside, where the block ends with an exception."""
+    """Closes the connections to p2pd that are opened inside, if the block ends with an exception."""
     opened: list[asyncio.StreamWriter] = []
     token = _OPENED.set(opened)  # tasks that are created inside inherit it
     try:

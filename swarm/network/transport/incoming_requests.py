@@ -21,11 +21,11 @@ from swarm.network.wire import frames
 from swarm.network.wire.call_rates import CallRate, CallRates
 
 MAX_CALLS = 64
-"""unanswered requests that one peer may have with us"""
+"""unanswered requests that one peer may have open"""
 MAX_DROPPED_BYTES = 512 * 1024 * 1024
 """the longest body of a refused request, which is read and dropped"""
 MAX_BODY_S, BODY_PAUSE_S = 900.0, 120.0
-"""A request's body takes at most the first time to arrive. Where no part of any body comes over its link for the second
+"""A request's body takes at most the first time to arrive. If no part of any body comes over its link for the second
 one, it is given up: a peer that sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
 NO_METHOD = CallRate(10.0, burst=100)
 """for calls of methods that this peer does not have, as newer versions may make them"""
@@ -61,7 +61,7 @@ class Method:
 @dataclass
 class _Request:
     method: Method | None
-    """None: it was refused, and its body is read and dropped"""
+    """None if it was refused, and its body is read and dropped"""
     head: dict[str, Any]
     expected: int
     began_at: float
@@ -113,7 +113,7 @@ class IncomingRequests:
         self._maybe_answer(call)
 
     def _reason_to_refuse(self, name: str, method: Method | None) -> str:
-        """Why a request is refused before its handler sees it; empty: it is not."""
+        """Why a request is refused before its handler sees it; empty if it is not."""
         known, rate = (name, method.rate) if method is not None else ("methods that do not exist", NO_METHOD)
         if not self._rates.allow(self._link.peer_id, known, rate, now=self._link.last_heard):
             return f"too many calls of {known}"

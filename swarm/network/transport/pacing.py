@@ -37,8 +37,8 @@ MIN_WINDOW = 2 * ACK_BYTES
 FIRST_WINDOW = 4 * ACK_BYTES
 MAX_WINDOW = 64 * 1024 * 1024
 TARGET_S = 0.1
-"""Delay that our own bytes may add. Home routers buffer 100 ms and more; with a lower limit a busy CPU would look like
-a queue"""
+"""Queueing delay that this link may add. Home routers buffer 100 ms and more; with a lower limit a busy CPU would look
+like a queue"""
 STEADY_TARGET_S, STEADY_PACE, STEADY_BYTES = 0.04, 1.05, 256 * 1024
 """Steady bodies, from this size on, have a lower limit: taking a busy CPU for a queue costs a stream less than a lost
 packet. They leave this many times as fast as the path carries"""
@@ -65,7 +65,7 @@ SLOWEST, FASTEST = float(MIN_WINDOW), 1e12
 """Limits of a rate in bytes a second, whatever the other side says of its clock. So pauses are short, and only the
 window slows down on a slow line"""
 RATE_MEMORY_S = 2.0
-"""The highest rate of this time counts, as in BBR. A measured rate is too low where there was nothing to send or a
+"""The highest rate of this time counts, as in BBR. A measured rate is too low if there was nothing to send or a
 machine was busy, and never much too high"""
 OPENING = 1.25
 """While TCP grows, each round trip brings at least this many times as much as the one before, even with the queue that
@@ -83,7 +83,7 @@ class _Mark:
     arrived: int
     """bytes that were acknowledged by then"""
     there_at: float | None
-    """when these had arrived, by the other side's clock; None: we were idle, so that it says nothing of the rate"""
+    """when these had arrived, by the other side's clock; None if the link was idle, so that no rate can be derived"""
 
 
 class Pacing:
@@ -97,7 +97,7 @@ class Pacing:
         self.is_steady = False
         """the bodies that are sent now follow each other for hours"""
         self.told_share = 0.0
-        """share of the receiver's line in bytes a second, as the receiver says; 0: it does not know"""
+        """share of the receiver's line in bytes a second, as the receiver says; 0 if it does not know"""
         self.sent = self.arrived = 0
         self.progress_at = float("-inf")
         """when something arrived last, or when bytes were sent after a pause"""
@@ -129,7 +129,7 @@ class Pacing:
         return max(0.0, self._free_at - now, self._caught_up_at - now)
 
     def on_sent(self, size: int, *, now: float, own_share: float = 0.0) -> None:
-        """`own_share`: share of this machine's line in bytes a second (bandwidth.py); 0: not known."""
+        """`own_share`: share of this machine's line in bytes a second (bandwidth.py); 0 if unknown."""
         # idle until now, so TCP starts anew, and so does the measuring. The last bytes of a body are never acknowledged
         if self.sent - self.arrived < ACK_BYTES:
             self.progress_at, self._there_at = now, None
@@ -167,7 +167,7 @@ class Pacing:
         standing_s = _smallest(self._late, delay_s, now, memory_s=STANDING_S)
         self.left_at = min(max(there_at - least_s, mark.at), now)
         queue_s = (standing_s if self.is_steady else delay_s) - least_s
-        empty_s = max(0.0, rtt_s - queue_s)  # the round trip without the delay of our own bytes
+        empty_s = max(0.0, rtt_s - queue_s)  # the round trip without this link's queueing delay
         target_s = STEADY_TARGET_S if self.is_steady else TARGET_S
         if queue_s > target_s:
             self._queued_at = now

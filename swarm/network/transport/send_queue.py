@@ -18,7 +18,7 @@ from swarm.network.wire import frames
 STALL_S = 20.0
 """a peer that accepts no bytes for this long is gone"""
 MAX_QUEUED_BYTES = 16 * 1024 * 1024
-"""while this much waits to be sent, further answers with a body wait before they are put here"""
+"""above this many queued bytes, further answers with a body wait before they are queued"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +89,7 @@ class SendQueue:
     async def next(self) -> bytes:
         """All bytes that may be sent now, at once, because each write wakes up four processes on its way.
 
-        Waits until there are some. Raises asyncio.TimeoutError where the other side has accepted nothing for `STALL_S`.
+        Waits until there are some. Raises asyncio.TimeoutError if the other side has accepted nothing for `STALL_S`.
         """
         loop = asyncio.get_running_loop()
         while True:

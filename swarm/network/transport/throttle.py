@@ -1,4 +1,4 @@
-"""Keeps to the user's upload limit, over all links together.
+"""Enforces the user's upload limit, over all links together.
 
 Only bodies wait. Heartbeats and other heads are counted and sent at once, or others would take a peer with a low limit
 for a dead one. To them the limit looks like a slow line. The clock is an argument.
@@ -11,7 +11,7 @@ import math
 ON_TOP = 1.06
 """bytes on the line for each byte that is written to a link: TCP, IP and encryption add 6 %"""
 UPLOAD_BURST_S = 0.2
-"""unused upload of this last time may be made up for"""
+"""upload that was unused within this time can be used for a burst"""
 
 
 class Throttle:

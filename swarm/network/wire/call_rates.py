@@ -1,7 +1,7 @@
-"""How often one peer may call each method, so that a careless one leaves time for the others.
+"""Rate limits for each peer and method, so that no peer can take all of this peer's time.
 
 Every method has a rate where it is registered, above what an honest peer needs. A call over the rate is refused at
-once, and a notification is dropped. A peer that goes on as if nothing had happened loses its link.
+once, and a notification is dropped. A peer that keeps exceeding the rate loses its link.
 
 These are token buckets (RFC 2697 has the idea): a bucket of `burst` calls fills with `per_s` calls a second. They are
 kept by peer id, so that a new link brings no new calls. The clock is an argument.
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from swarm.errors import BadMessage
 
 PATIENCE = 10
-"""a link is closed after this many times as many refused calls as are allowed"""
+"""a link is closed once refused calls exceed the rate limit by this factor"""
 MAX_BUCKETS = 20_000
 """The newest ones are remembered: about 40 for each of the 512 links that a peer may have"""
 
@@ -34,7 +34,7 @@ class TokenBucket:
         self._rate, self._left, self._at = rate, float(rate.burst), now
 
     def take(self, now: float) -> bool:
-        """Take one call out of the bucket. False: it is empty."""
+        """Take one call out of the bucket. False if it is empty."""
         self._left = min(self._left + (now - self._at) * self._rate.per_s, self._rate.burst)
         self._at = now
         if self._left < 1:
@@ -66,7 +66,7 @@ class CallRates:
         self._allowed, self._refused = TokenBuckets(), TokenBuckets()
 
     def allow(self, peer_id: str, method: str, rate: CallRate, *, now: float) -> bool:
-        """Count a call. False: it must be refused. Raises BadMessage where that peer is far over the rate."""
+        """Count a call. False if it must be refused. Raises BadMessage if that peer is far over the rate."""
         key = peer_id, method
         if self._allowed.take(key, rate, now=now):
             return True

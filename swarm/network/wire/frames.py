@@ -65,8 +65,8 @@ _ARRIVED = struct.Struct("!Qdd")
 
 
 def pack_ack(total: int, *, at: float, share: float) -> bytes:
-    """`total`: bytes of bodies that have arrived; `at`: seconds of our own clock, with any zero; `share`: bytes a
-    second, 0: not known."""
+    """`total`: bytes of bodies that have arrived; `at`: local time in seconds, with any origin; `share`: bytes a
+    second, 0 if unknown."""
     return pack(ACK, 0, _ARRIVED.pack(total, at, share))
 
 

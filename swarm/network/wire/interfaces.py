@@ -26,7 +26,7 @@ def interface_addresses() -> Iterator[tuple[str, IpAddress]]:
 
 
 def usable_addresses() -> list[IpAddress]:
-    """Those of cables and Wi-Fi first, then those of VPNs. Empty where the machine is in no network."""
+    """Those of cables and Wi-Fi first, then those of VPNs. Empty if the machine is in no network."""
     down: set[str] = set()
     with contextlib.suppress(OSError):
         down = {name for name, state in psutil.net_if_stats().items() if not state.isup}
@@ -38,7 +38,7 @@ def usable_addresses() -> list[IpAddress]:
 
 def with_usable_addresses(maddrs: Sequence[str], listen: Sequence[str]) -> list[str]:
     """The addresses of a peer that listens on all interfaces. `maddrs` are those that libp2p names: with Docker's, and
-    without a VPN's where there is a default route."""
+    without a VPN's if there is a default route."""
     usable, own = usable_addresses(), {str(ip) for _, ip in interface_addresses()}
     found, others = list[str](), list(maddrs)
     for version, everywhere in ((4, "/ip4/0.0.0.0/tcp/"), (6, "/ip6/::/tcp/")):

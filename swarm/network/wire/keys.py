@@ -45,7 +45,7 @@ def peer_id_of_key(public_bytes: bytes) -> str:
 
 
 def key_of_peer_id(peer_id: str) -> bytes:
-    """The public key in a peer id, 32 bytes. Raises ValueError where that is no valid id."""
+    """The public key in a peer id, 32 bytes. Raises ValueError if the id is invalid."""
     key = _public_key(peer_id)
     if key is None:
         raise ValueError(f"{peer_id[:MAX_PEER_ID_CHARACTERS]!r} is not a peer id")
@@ -53,7 +53,7 @@ def key_of_peer_id(peer_id: str) -> bytes:
 
 
 _verified: set[tuple[str, bytes, bytes]] = set()
-"""peer id, SHA-256 of the message, and signature, where they were right: the same commit comes from several peers, and
+"""peer id, SHA-256 of the message, and signature, if they were right: the same commit comes from several peers, and
 checking a signature takes fifty times as long as finding it here"""
 
 
@@ -77,7 +77,7 @@ def verify(peer_id: str, message: bytes, signature: bytes) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _public_key(peer_id: str) -> Ed25519PublicKey | None:
-    """The public key in a peer id; None where that is no valid id. It is cached because decoding base58 takes longer
+    """The public key in a peer id; None if the id is invalid. It is cached because decoding base58 takes longer
     than verifying a signature."""
     if len(peer_id) > MAX_PEER_ID_CHARACTERS:  # base58 takes quadratic time
         return None

@@ -47,12 +47,13 @@ def forwarders_in(maddrs: Iterable[str]) -> list[ForwarderAddress]:
 
 
 def located_forwarders(maddrs: Iterable[str]) -> list[str]:
-    """The full addresses of the forwarders that these addresses lead through, where they contain one."""
+    """The full addresses of the forwarders that these addresses lead through, if they contain one."""
     return [forwarder.maddr for forwarder in forwarders_in(maddrs) if forwarder.maddr is not None]
 
 
 def peer_id_of(maddr: str) -> str:
-    """The peer id at the end of a full address. Raises ConfigError where there is none or the rest is no address."""
+    """The peer id at the end of a full address. Raises ConfigError if there is none or the rest is not a valid
+    address."""
     try:
         if len(maddr) > MAX_MADDR_CHARACTERS:
             raise ValueError(f"it is longer than {MAX_MADDR_CHARACTERS} characters")
@@ -70,7 +71,7 @@ def peer_id_of(maddr: str) -> str:
 
 
 def host_and_port(maddr: str) -> tuple[str, int] | None:
-    """(IP address, TCP port); None where the address has none."""
+    """(IP address, TCP port); None if the address has none."""
     parts = maddr.split("/")
     if len(parts) < 5 or parts[1] not in ("ip4", "ip6") or parts[3] != "tcp" or "p2p-circuit" in parts:
         return None  # through a relay the first address is the relay's
@@ -84,8 +85,8 @@ def host_of(maddr: str | None) -> str | None:
 
 
 def without_peer_id(maddr: str, peer_id: str) -> Multiaddr | None:
-    """The address at which `peer_id` can be dialled, from a stranger's text. None where that is no address, or another
-    peer's."""
+    """The address at which `peer_id` can be dialled, from a stranger's text. None if it is not a valid address, or
+    another peer's."""
     address = maddr.removesuffix(f"/p2p/{peer_id}")
     if len(maddr) > MAX_MADDR_CHARACTERS or ("/p2p/" in address and not address.endswith("/p2p-circuit")):
         return None
@@ -165,7 +166,7 @@ def _network_of(maddr: str) -> tuple[int, bool, str]:
 
 
 def who_can_join(maddrs: Sequence[str]) -> str:
-    """Who cannot use these addresses, and what helps; empty where everybody can."""
+    """Who cannot use these addresses, and what helps; empty if everybody can."""
     maddrs = [*maddrs, *located_forwarders(maddrs)]
     public = [maddr for maddr in maddrs if maddr_scope(maddr) == 3]
     if any(not maddr.startswith("/ip6") for maddr in public):

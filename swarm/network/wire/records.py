@@ -56,7 +56,7 @@ RECEIVED = "received"
 
 
 class Strict(BaseModel):
-    """A message from a stranger: no coercion, no NaN. Unknown keys are ignored."""
+    """A message from an untrusted peer: no coercion, no NaN. Unknown keys are ignored."""
 
     model_config = ConfigDict(extra="ignore", strict=True, allow_inf_nan=False, frozen=True)
 
@@ -153,29 +153,29 @@ Duty = Literal["training", "following", "applying", "waiting"]
 
 
 class Status(Strict):
-    """What one peer says of itself."""
+    """The state that a peer reports about itself."""
 
     run_id: RunId
     name: Annotated[str, Field(max_length=40)]
     role: Annotated[str, Field(pattern=r"^(trainer|rendezvous|observer)$")]
     maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
     reach: Reach = ""
-    """whether others can dial it (reachability.py); empty: not known"""
+    """whether others can dial it (reachability.py); empty if unknown"""
     heads: Annotated[list[Head | None], Field(max_length=MAX_FRAGMENTS)] = []
-    """the head of each fragment of the run, None for those that it does not hold; empty: it holds none"""
+    """the head of each fragment of the run, None for those that it does not hold; empty if it holds none"""
     pending: Annotated[list[TokenCount], Field(max_length=MAX_FRAGMENTS)] = []
     """tokens in its drift, by fragment; 0 for those that it does not hold"""
     spares: Annotated[list[Spare], Field(max_length=MAX_SPARES)] = []
     spare_room_bytes: Annotated[int, Field(ge=0, le=2**50)] = 0
-    """room on its disk for all its spares together; 0: it keeps none"""
+    """room on its disk for all its spares together; 0 if it keeps none"""
     tokens: TokenCount = 0
     tokens_per_s: Annotated[float, Field(ge=0, le=1e9)] = 0.0
     serving: Span | None = None
     """the fragments that microbatches can use now; None: none"""
     target: Span | None = None
-    """the stage that it is loading fragments for; None: it serves its final stage"""
+    """the stage that it is loading fragments for; None if it serves its final stage"""
     speed: Annotated[float, Field(ge=0, le=1e12)] = 0.0
-    """fragments times tokens a second that it can compute, measured; 0: not known yet"""
+    """fragments times tokens a second that it can compute, measured; 0 if unknown yet"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     leaving: bool = False
@@ -185,7 +185,7 @@ class Status(Strict):
     caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []
     """peers whose work was wrong when this one did it again (reputation.py)"""
     text: TextStatus | None = None
-    """None: the run shares no text, or this peer does not train"""
+    """None if the run shares no text, or this peer does not train"""
     duty: Duty = "training"
     notices: Annotated[list[Annotated[int, Field(ge=0, le=2**40)]], Field(max_length=MAX_FRAGMENTS)] = []
     """by fragment, the version of which it can give a notice (averaging/seats/notices.py); 0: none"""
@@ -206,11 +206,11 @@ class Status(Strict):
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
     def head(self, fragment: int) -> Head | None:
-        """The head of a fragment; None: this peer does not hold it."""
+        """The head of a fragment; None if this peer does not hold it."""
         return self.heads[fragment] if fragment < len(self.heads) else None
 
     def spare(self, fragment: int) -> Head | None:
-        """The head of the spare copy of a fragment on this peer's disk; None: it has none."""
+        """The head of the spare copy of a fragment on this peer's disk; None if it has none."""
         return next((spare.head for spare in self.spares if spare.fragment == fragment), None)
 
     def held(self) -> dict[int, Head]:
@@ -255,7 +255,7 @@ def unseal(
     peer_id: str, key: bytes, value: bytes, *, expires: float, now: float,
     admit: Callable[[str, object], str] = lambda peer_id, ticket: "",
 ) -> str | None:
-    """The payload of a signed value. None where it is too long, not signed by `peer_id`, expired, or its expiry is too
+    """The payload of a signed value. None if it is too long, not signed by `peer_id`, expired, or its expiry is too
     far away or no number. `admit`: as in `Membership`, of the signer."""
     if not isinstance(expires, float) or not math.isfinite(expires) or not now < expires < now + MAX_TTL_S + 60:
         return None
