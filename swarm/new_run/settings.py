@@ -36,6 +36,7 @@ from swarm.new_run.post_training import (
     PROMPTS_PER_STEP,
     RATE_FACTORS,
     choose_passes,
+    with_enough_held_out,
     with_objective,
     with_prompt_rows,
 )
@@ -117,6 +118,7 @@ def choose_settings(
     most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
     run = run if source is None else with_prompt_rows(run, tokenizer, source, most=most)
     size, objective = measure_text(run, tokenizer, LocalFiles()), run.all_phases()[0].objective
+    run = with_enough_held_out(run, size.documents) if objective in RATE_FACTORS else run
     train = _steps_for(run, size, most=most, epochs=epochs)
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * RATE_FACTORS.get(objective, 1):.2g}")

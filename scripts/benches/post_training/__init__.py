@@ -32,7 +32,7 @@ from swarm.data.text.tokenizer import load_tokenizer
 from swarm.host.malloc import keep_freed_memory
 from swarm.model.architecture import architecture
 from swarm.new_run.chosen_text import choose_text
-from swarm.new_run.settings import choose_settings
+from swarm.new_run.settings import HELD_OUT_PERCENT, choose_settings
 from swarm.train.holding.held_model import build_held_model, load_states
 
 NAME = "post-training"
@@ -75,6 +75,8 @@ def measure(options: argparse.Namespace) -> list[dict[str, Any]]:
             choose_text(str(folder / "rows.jsonl")), options.model, lora=True, chat=False, epochs=1, reward=task.reward
         )
         chosen = replace(common.changed(chosen, common.settings(options.set)), access=AccessConfig(join="invite"))
+        sources = {name: replace(one, held_out_percent=HELD_OUT_PERCENT) for name, one in chosen.sources.items()}
+        chosen = replace(chosen, sources=sources)  # the task has test rows of its own
         print(chosen.phases[0], chosen.train, chosen.averaging, sep="\n", flush=True)
         task.prepare(build_held_model(chosen).model, load_tokenizer(chosen), chosen)
         for system in options.systems or SYSTEMS[options.objective]:

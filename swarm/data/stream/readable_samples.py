@@ -43,7 +43,9 @@ def format_samples(batch: Batch, tokenizer: PreTrainedTokenizerBase, *, width: i
 def format_answers(prompt: str, answers: Iterable[tuple[str, str]], *, width: int) -> Iterator[str]:
     """Lines with a prompt and its answers, each of which has a label."""
     for label, text in (("prompt", prompt), *answers):
-        yield from _marked(f"  {label:<11} | ", text, width)
+        margin = f"  {label:<11} | "
+        first, *others = _marked(margin, text, width)
+        yield from (first, *("|".rjust(len(margin) - 1) + line[len(margin) - 1 :] for line in others))
     yield ""
 
 

@@ -34,7 +34,8 @@ def file_of(config):
 
 
 def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(asked, monkeypatch):
-    assert run_from_model(asked)[0].phases[0].objective == "dpo"
+    run = run_from_model(asked)[0]
+    assert run.phases[0].objective == "dpo" and run.sources["pairs"].held_out_percent == 15
     for changes in ({"lora": False}, {"chat": True}):
         run = run_from_model(dataclasses.replace(asked, **changes))[0]
         assert not run.phases and [source.format for source in run.sources.values()] == ["chat"]
