@@ -16,6 +16,8 @@ from swarm.averaging.commits.messages import Commit, Invitation, Opening
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import SpareCopies
+from swarm.averaging.state.credit import split_credit
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.download import Donor
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
@@ -202,7 +204,11 @@ class RequestHandlers:
         return {}, (await self._donor(header)).chunk(header.get("digest"), header.get("index"))
 
     async def _on_credit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        return {"credit": (await self._donor(header)).credit(header.get("digest"))}, b""
+        page, rest = split_credit((await self._donor(header)).credit(header.get("digest")))
+        return {"credit": page}, rest if header.get("all") is True else b""
+
+    async def _on_notice(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        return {}, self._fragment(header).roster_watch.encoded_notice()
 
     async def _on_knows(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         version, digest = header.get("version"), header.get("digest")

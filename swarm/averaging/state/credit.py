@@ -11,6 +11,7 @@ Each version has a table of its own, so that a commit that is undone takes its c
 
 from __future__ import annotations
 
+import json
 import statistics
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -19,27 +20,33 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.network.wire import records
+from swarm.errors import BadMessage
+from swarm.network.wire import frames, records
 from swarm.network.wire.records import MAX_TOKENS, Strict
 
 OTHERS = "others"
 MAX_LISTED = 400
-"""peers in a table: with the longest ids it has 40 kB, and fits into a message's header and that of a state's file"""
+"""peers in the first page of a table: with the longest ids it has 40 kB, and fits into a message's header and that of a
+state's file. Earlier releases read only this page"""
+MAX_CREDITED = 65_536
+"""peers in a whole table"""
+MAX_REST_BYTES = 100 * MAX_CREDITED
 
 Credit = Mapping[str, int]
 """peer id or `OTHERS` -> tokens, the most first; never changed"""
 
 
+_Table = dict[
+    Annotated[str, Field(pattern=rf"^({OTHERS}|[1-9A-HJ-NP-Za-km-z]{{20,80}})$")],
+    Annotated[int, Field(ge=1, le=MAX_TOKENS)],
+]
+
+
 class _CreditMessage(Strict):
     """A table as another peer sends it."""
 
-    credit: Annotated[
-        dict[
-            Annotated[str, Field(pattern=rf"^({OTHERS}|[1-9A-HJ-NP-Za-km-z]{{20,80}})$")],
-            Annotated[int, Field(ge=1, le=MAX_TOKENS)],
-        ],
-        Field(max_length=MAX_LISTED + 1),
-    ]
+    credit: Annotated[_Table, Field(max_length=MAX_LISTED + 1)]
+    rest: Annotated[_Table, Field(max_length=MAX_CREDITED - MAX_LISTED)] = {}
 
 
 def with_commit(credit: Credit, contributions: Mapping[str, int], history: ContributorHistory, tokens: int) -> Credit:
@@ -69,9 +76,29 @@ def mean_credit(tables: Collection[Credit]) -> Credit:
     return _sorted({peer_id: round(tokens / len(tables)) for peer_id, tokens in total.items()})
 
 
-def parse_credit(document: Any) -> Credit:
-    """The table that another peer or a file has. Raises BadMessage where it is malformed."""
-    return records.parse(_CreditMessage, {"credit": document}).credit
+def split_credit(credit: Credit) -> tuple[Credit, bytes]:
+    """(first page, the rest as JSON). The page is a whole table by itself, in which the rest is part of `OTHERS`."""
+    listed = [peer_id for peer_id in credit if peer_id != OTHERS]
+    if len(listed) <= MAX_LISTED:
+        return credit, b""
+    page, rest = ({p: credit[p] for p in peers} for peers in (listed[:MAX_LISTED], listed[MAX_LISTED:]))
+    others = credit.get(OTHERS, 0) + sum(rest.values())
+    return {**page, OTHERS: others}, json.dumps(rest, separators=(",", ":")).encode()
+
+
+def parse_credit(document: Any, rest: bytes = b"") -> Credit:
+    """The table that another peer or a file has, from the parts of `split_credit`. Raises BadMessage where it is
+    malformed."""
+    if len(rest) > MAX_REST_BYTES:
+        raise BadMessage("a table of credit that is too long", why=f"the limit is {MAX_REST_BYTES} bytes")
+    said = records.parse(_CreditMessage, {"credit": document, "rest": frames.parse_json(rest) if rest else {}})
+    if not said.rest:
+        return said.credit
+    others = said.credit.get(OTHERS, 0) - sum(said.rest.values())
+    if others < 0 or said.rest.keys() & said.credit.keys():
+        raise BadMessage("a table of credit whose parts do not fit together")
+    listed = {peer_id: tokens for peer_id, tokens in (said.credit | said.rest).items() if peer_id != OTHERS}
+    return {**listed, OTHERS: others} if others else listed
 
 
 def _complete(credit: Credit, history: ContributorHistory, tokens: int) -> Credit:
@@ -79,7 +106,7 @@ def _complete(credit: Credit, history: ContributorHistory, tokens: int) -> Credi
     that is new or was left out counts from its return, and gets onto the table as soon as it has enough."""
     known = {entry.peer_id: entry.trained for entry in history}
     every = {peer_id: max(credit.get(peer_id, 0), known.get(peer_id, 0)) for peer_id in {*credit, *known} - {OTHERS}}
-    listed = dict(list(_sorted(every).items())[:MAX_LISTED])
+    listed = dict(list(_sorted(every).items())[:MAX_CREDITED])
     rest = tokens - sum(listed.values())
     return {**listed, OTHERS: rest} if rest > 0 else listed
 

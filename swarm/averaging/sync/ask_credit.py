@@ -23,13 +23,16 @@ async def ask_credit(
     endpoint: Endpoint, fragment: int, peers: Sequence[str], maddrs: Callable[[str], list[str]], *,
     digest: str | None = None, deadline_s: float = ASK_S,
 ) -> list[Credit]:
-    """The tables that the first `WITNESSES` of these peers have for the state with this digest, or for their newest
-    one. Those that do not answer are left out."""
+    """The tables that the first `WITNESSES` of these peers have for the state with this digest, or the first pages
+    for their newest one. Those that do not answer are left out."""
     async def ask(peer_id: str) -> Credit | None:
-        header = {"fragment": fragment, "digest": digest}
+        header = {"fragment": fragment, "digest": digest, "all": digest is not None}
         try:
-            answer, _ = await endpoint.call(peer_id, "credit", header, deadline_s=deadline_s, maddrs=maddrs(peer_id))
-            return credit.parse_credit(answer.get("credit"))
+            answer, rest = await endpoint.call(
+                peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES,
+                maddrs=maddrs(peer_id),
+            )
+            return credit.parse_credit(answer.get("credit"), rest)
         except NetworkError:
             return None
 

@@ -29,6 +29,8 @@ from swarm.network.wire import records
 from swarm.network.wire.records import Head
 
 MAX_HEADER_BYTES = 64 * 1024
+MORE_CREDIT = "more-credit"
+"""a tensor of bytes: the part of the credit table for which the header has no room"""
 _DTYPES = {torch.int64: "I64", torch.float32: "F32", torch.bfloat16: "BF16", torch.uint8: "U8"}
 
 
@@ -47,7 +49,10 @@ def write_state(path: Path, state: GlobalState) -> str:
     if state.contributor_history:
         said["roll"] = contributor_history.canonical_history(state.contributor_history).decode()
     if state.credit:
-        said["credit"] = json.dumps(state.credit, separators=(",", ":"))
+        page, rest = credit.split_credit(state.credit)
+        said["credit"] = json.dumps(page, separators=(",", ":"))
+        if rest:
+            tensors[MORE_CREDIT] = torch.frombuffer(bytearray(rest), dtype=torch.uint8)
     if course := state.course.canonical():
         said["course"] = course.decode()
     return write_tensors(path, tensors, said)
@@ -77,11 +82,12 @@ def read_state(path: Path, *, fragment: int, head: Head, numel: int, num_buffers
             weights, *buffers = (file.get_tensor(name) for name in names)
             if all(str(t.dtype) == "torch.float32" and tuple(t.shape) == (numel,) for t in (weights, *buffers)):
                 said = file.metadata() or {}
+                rest = file.get_tensor(MORE_CREDIT).flatten().view(torch.uint8) if MORE_CREDIT in found else None
                 with contextlib.suppress(ValueError, RecursionError, BadMessage):
                     listed = contributor_history.from_json(json.loads(said.get("roll", "[]")))
                     state = GlobalState(
                         fragment, head.version, head.tokens, weights, tuple(buffers), listed,
-                        credit.agreed_credit(_credit_tables(said.get("credit")), listed, head.tokens),
+                        credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, head.tokens),
                         records.parse(Course, json.loads(said.get("course", "{}"))),
                     )
                     if state.digest == head.digest:
@@ -89,10 +95,11 @@ def read_state(path: Path, *, fragment: int, head: Head, numel: int, num_buffers
     raise StateError(f"{path.name} does not hold the state that it should")
 
 
-def _credit_tables(said: str | None) -> list[credit.Credit]:
+def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.Credit]:
     """The table in a file, if it has a valid one. The state is as good without it."""
     with contextlib.suppress(ValueError, RecursionError, BadMessage):
-        return [credit.parse_credit(json.loads(said))] if said is not None else []
+        more = b"" if rest is None else rest.numpy().tobytes()
+        return [credit.parse_credit(json.loads(said), more)] if said is not None else []
     return []
 
 

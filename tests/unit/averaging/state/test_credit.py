@@ -40,7 +40,8 @@ def test_a_state_without_a_table_begins_with_what_its_contributor_history_knows(
     assert after == {ADA: 300, BOB: 40, EVE: 5, OTHERS: 660}
 
 
-def test_the_smallest_fall_out_and_come_back_once_they_have_enough() -> None:
+def test_the_smallest_fall_out_and_come_back_once_they_have_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(credit, "MAX_CREDITED", MAX_LISTED)
     crowd = {Keypair(i.to_bytes(32, "big")).peer_id: 1000 + i for i in range(1, MAX_LISTED + 1)}
     total = sum(crowd.values())
     full = credit.with_commit(crowd, {ADA: 600}, (Entry(ADA, 1, 600, 600),), total + 600)
@@ -48,6 +49,19 @@ def test_the_smallest_fall_out_and_come_back_once_they_have_enough() -> None:
     again = credit.with_commit(full, {ADA: 600}, (Entry(ADA, 2, 600, 1200),), total + 1200)
     assert again[ADA] == 1200 and len(again) == MAX_LISTED + 1
     assert again[OTHERS] == 1001 and sum(again.values()) == total + 1200
+
+
+def test_40_000_peers_keep_their_credit_and_earlier_releases_read_the_first_page() -> None:
+    crowd = {f"{'z' * 46}{number + 100_000}".replace("0", "a"): 1 + number for number in range(40_000)}
+    total = sum(crowd.values()) + 7
+    table = credit.with_commit(crowd, {}, (), total)
+    assert table == {**crowd, OTHERS: 7}
+    page, rest = credit.split_credit(table)
+    assert len(credit.parse_credit(page)) == MAX_LISTED + 1 and sum(page.values()) == total
+    assert credit.parse_credit(page, rest) == table
+    for wrong in ({ADA: total}, {next(iter(page)): 1}, {OTHERS: 1}, []):
+        with pytest.raises(BadMessage):
+            credit.parse_credit(page, json.dumps(wrong).encode())
 
 
 def test_one_of_several_peers_cannot_give_or_take_credit() -> None:

@@ -86,6 +86,14 @@ def test_credit_comes_back_and_the_longest_header_is_not_too_long(tmp_path: Path
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, 2)
 
 
+def test_credit_of_more_peers_than_the_header_has_room_for_comes_back(tmp_path: Path) -> None:
+    credit = {f"{'z' * 48}{number}".replace("0", "a"): 9000 - number for number in range(1000, 3000)}
+    tensors = torch.ones(3, NUMEL)
+    state = GlobalState(3, 1, sum(credit.values()), tensors[0], (tensors[1], tensors[2]), (), credit)
+    state_file.write_state(path := tmp_path / "state.safetensors", state)
+    assert read(path, state).credit == credit and state_file.read_head(path) == (3, head_of(state))
+
+
 @pytest.mark.parametrize("said", [None, "{", "[]", '{"others": 7}'])
 def test_credit_of_a_file_without_a_valid_table_begins_with_the_contributor_history(
     tmp_path: Path, said: str | None
