@@ -24,6 +24,7 @@
     scripts/bench.py codec      GB a CPU-second, error and bytes of values by bits on the wire (a minute)
     scripts/bench.py crowd      one round of hundreds of holders of whom some die (simulated, minutes)
     scripts/bench.py count      the monitor's count of 1,000 to 40,000 peers, and the DHT's busiest key (simulated)
+    scripts/bench.py seats      20 rounds of up to 40,000 peers of which some die and some lie (simulated, minutes)
     scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
     scripts/bench.py poison     loss with poisoners among the peers, with and without the defence (an hour)
     scripts/bench.py liars      loss and credit when 30 % of the keys lie, through real rounds (simulated, minutes)
@@ -66,6 +67,7 @@ from benches import (
     poison,
     post_training,
     recipe,
+    seats,
     shared_text,
     speed_up,
     step,
@@ -84,6 +86,7 @@ from swarm.host.program import guarded, start
 BENCHES = {
     bench.NAME: bench
     for bench in (
+        seats,
         count,
         post_training,
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,

@@ -22,7 +22,7 @@ LAYERS = [
 ]
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
-    "averaging": ["state", "commits", "reduce", "round", "sync", "spares"],
+    "averaging": ["state", "commits", "reduce", "round", "sync", "spares", "seats"],
     "data": ["base", "text", "examples", "files", "shared", "sources", "stream", "rewards"],
     "network": ["wire", "access", "transport", "nat", "discovery"],
     "participant": ["text"],

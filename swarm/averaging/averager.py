@@ -19,6 +19,7 @@ from swarm.averaging.follow import Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.handlers import RequestHandlers
 from swarm.averaging.scheduler import TICK_S, RoundScheduler
+from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import outer_step
@@ -59,13 +60,20 @@ class Averager:
             context, lambda: [fragment.applier for fragment in self._fragments.values()], self._load_spare
         )
         follower = self._follower = Follower(context, self.synchroniser)
-        self._scheduler = RoundScheduler(context, self._fragments, follower, is_leaving=lambda: self.leaving)
+        self.standby = Standby(
+            context, lambda: [fragment.roster_watch for fragment in self._ready()], total_tokens=self.total_tokens,
+            on_change=self._renew_spares,
+        )
+        self._scheduler = RoundScheduler(
+            context, self._fragments, follower, self.standby, is_leaving=lambda: self.leaving
+        )
         self._handlers = RequestHandlers(
             context, self._fragments, is_serving=lambda: self.is_serving, spares=lambda: self.spares
         )
-        self.amendment_exchange = AmendmentExchange(context, self.states)
+        self.amendment_exchange = AmendmentExchange(context, self._followed_states)
         self.spares: SpareCopies | None = None
         self._spare_keeper: SpareKeeper | None = None
+        self._keeping_spares: asyncio.Task[None] | None = None
         for index in sorted(layouts):
             self._fragments[index] = FragmentAverager(
                 context, index, layouts[index], states[index], parameters, on_commit=self._on_commit
@@ -88,13 +96,21 @@ class Averager:
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
         self.is_serving = True
+        self.standby.look()
         self.context.directory.subscribe(on_status=self._on_status)
         for fragment in self._fragments.values():
             self._scheduler.begin(fragment)
         self._look()
         self._tick_task = asyncio.create_task(self._scheduler.tick_forever())
-        if self._spare_keeper is not None:
-            self.context.spawn(self._spare_keeper.look_forever())
+        self._renew_spares()
+
+    def _renew_spares(self) -> None:
+        """Thousands of dormant peers that followed commits for their spare copies would fill the lines of the seats."""
+        if self._keeping_spares is not None and self.standby.is_dormant():
+            self._keeping_spares.cancel()
+            self._keeping_spares = None
+        elif self._keeping_spares is None and self._spare_keeper is not None and not self.standby.is_dormant():
+            self._keeping_spares = self.context.spawn(self._spare_keeper.look_forever())
 
     def set_valid_starts(self, trusted: Mapping[int, bool]) -> None:
         """Say for each fragment whether this peer's start is the run's. Any other must be downloaded first."""
@@ -163,7 +179,14 @@ class Averager:
 
     def swarm_tokens(self) -> int:
         """Tokens in committed rounds, of the fragment that has fewest. Other holders say how many theirs have."""
-        return self._token_counter.swarm_tokens({state.fragment: state.tokens for state in self.states()})
+        own = {state.fragment: state.tokens for state in self.states()}
+        if self.standby.tokens:
+            own = {index: max(tokens, self.standby.tokens) for index, tokens in own.items()}
+        return self._token_counter.swarm_tokens(own)
+
+    def may_train(self) -> bool:
+        """False while the run has no seat for this peer."""
+        return self.standby.duty == "training"
 
     def estimated_tokens(self) -> int:
         """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. What others say
@@ -194,7 +217,8 @@ class Averager:
 
     def is_complete(self) -> bool:
         """Whether the run has all its tokens or was stopped, and no rollback waits for this peer's next round."""
-        if any(state.course.is_rolled_back_by(self.context.amendments.next_for(state)) for state in self.states()):
+        states = self._followed_states()
+        if any(state.course.is_rolled_back_by(self.context.amendments.next_for(state)) for state in states):
             return False
         return self.changes().is_stopped or self.swarm_tokens() >= self.total_tokens()
 
@@ -276,6 +300,10 @@ class Averager:
         statuses = self.context.directory.alive().values()
         return [head for status in statuses if (head := status.head(index)) is not None]
 
+    def _followed_states(self) -> list[GlobalState]:
+        """A dormant peer takes no part in a rollback: it downloads a newer state when it is admitted."""
+        return [] if self.standby.is_dormant() else self.states()
+
     def _ready(self) -> list[FragmentAverager]:
         """A copy, since the training thread reads it while the network's thread adds and removes fragments."""
         return sorted((f for f in list(self._fragments.values()) if f.lifecycle.takes_part), key=lambda f: f.index)
@@ -291,6 +319,7 @@ class Averager:
     def _on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
         self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
         self._scheduler.on_commit(fragment, commit)
+        self.standby.on_commit(fragment.roster_watch, commit)
         self.context.spawn(self._notify_settled())
 
     async def _notify_settled(self) -> None:

@@ -24,6 +24,8 @@ DISTRUST_S, MAX_DISTRUST_S = 5.0, 80.0
 time, or a round without several of them would never come about"""
 REFUSED_S = 4.0
 """how long a head is not looked at again that has too few supporters; they may be about to move there"""
+STATE_ROUNDS = 16
+"""results in 4 bits that have as many bytes as a state, with its weights and momentum in 32 bits"""
 
 log = logging.getLogger(__name__)
 
@@ -60,8 +62,10 @@ class Follower:
 
     def on_head(self, fragment: FragmentAverager, peer_id: str, head: Head) -> None:
         """Another peer's status says that this is its head."""
+        if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, head):
+            return
         following, is_known = self._pursuit(fragment).following, fragment.applier.knows(peer_id)
-        if fragment.lifecycle.takes_part and is_known not in following and self._is_news(fragment, peer_id, head):
+        if is_known not in following:
             following.add(is_known)
             task = self._context.spawn(self._follow(fragment, peer_id, head))
             task.add_done_callback(lambda done: following.discard(is_known))
@@ -99,7 +103,7 @@ class Follower:
         return self._synchroniser.is_switching_history(fragment.index)
 
     def _pursuit(self, fragment: FragmentAverager) -> _Pursuit:
-        return self._pursuits.setdefault(fragment, _Pursuit())
+        return self._pursuits.get(fragment) or self._pursuits.setdefault(fragment, _Pursuit())
 
     def _is_news(self, fragment: FragmentAverager, peer_id: str, head: Head) -> bool:
         """Whether this head is not in the history that led to this peer's version, and was not refused just now."""
@@ -116,7 +120,10 @@ class Follower:
             await asyncio.sleep(FOLLOW_AFTER_S)
             if not self._is_news(fragment, peer_id, head):
                 return
-            if not await self._catch_up(fragment, peer_id) and not await self._jump(fragment, peer_id):
+            is_far = bool(fragment.applier.voters.newest_committee) and (
+                head.version - fragment.ledger.state.version > STATE_ROUNDS
+            )
+            if (is_far or not await self._catch_up(fragment, peer_id)) and not await self._jump(fragment, peer_id):
                 self._refuse(fragment, peer_id, head)
         except (NetworkError, StateError) as error:
             log.info("fragment %d: cannot follow %s yet: %s", fragment.index, peer_id[-6:], error)

@@ -12,6 +12,7 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.protocol import FragmentRounds
+from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
@@ -67,6 +68,7 @@ class FragmentAverager:
             on_applied=self._on_applied,
         )
         self.rounds = FragmentRounds(context, self.applier)
+        self.roster_watch = RosterWatch(context, self.applier)
         self.donor = Donor(
             self.served_states, asyncio.get_running_loop().time, max_leases=context.retention.leases
         )

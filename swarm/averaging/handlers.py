@@ -81,6 +81,8 @@ class RequestHandlers:
         endpoint.register_handler("chunk", self._on_chunk, rate=CHUNKS)
         endpoint.register_handler("knows", self._on_knows, rate=each_part)
         endpoint.register_handler("credit", self._on_credit, rate=each_part)
+        if rules_of(run).has_seats:
+            endpoint.register_handler("notice", self._on_notice, rate=CallRate(run.fragments, burst=4 * run.fragments))
 
     def _index(self, header: dict[str, Any]) -> int:
         index = header.get("fragment")

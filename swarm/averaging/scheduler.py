@@ -1,7 +1,8 @@
 """When this peer opens a round, and whom it invites: the live holders of a fragment take turns.
 
 A round of a fragment is due when its holders have trained enough tokens, or have waited long enough, or when one of
-them leaves. Statuses say who holds it, at which version and with how much drift. Only holders are invited.
+them leaves. Statuses say who holds it, at which version and with how much drift. Only holders are invited. If the
+fragment has a roster, only its peers and some guests are, and a pause follows each commit.
 """
 
 from __future__ import annotations
@@ -17,20 +18,20 @@ from weakref import WeakKeyDictionary
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.follow import Follower
+from swarm.averaging.follow import STATE_ROUNDS, Follower
 from swarm.averaging.fragment import FragmentAverager, Lifecycle
 from swarm.averaging.progress import HolderProgress
+from swarm.averaging.round import admission
+from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy, scaling
 from swarm.averaging.sync.download import LEASE_S
 from swarm.errors import NetworkError, StateError
 from swarm.network.wire.records import Status
 
-TICK_S = 0.2
+TICK_S, DORMANT_TICK_S = 0.2, 1.0
 MIN_PATIENCE_S = 3.0
 OPENING_RETRY_S = 0.5
 """between two openings that failed"""
-STATE_ROUNDS = 16
-"""contributions in 4 bits that have as many bytes as a state, with its weights and momentum in 32 bits"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -57,18 +58,20 @@ class _Schedule:
 
 class RoundScheduler:
     def __init__(
-        self, context: Context, fragments: Mapping[int, FragmentAverager], follower: Follower, *,
+        self, context: Context, fragments: Mapping[int, FragmentAverager], follower: Follower, standby: Standby, *,
         is_leaving: Callable[[], bool],
     ) -> None:
         """`fragments` are those held, by their index in the run; they may change. `is_leaving` says whether this peer
         has stopped training for good."""
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
+        self._standby = standby
         self._sync_mode = context.run.averaging.mode == "sync"
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
 
     async def tick_forever(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
+            self._standby.tick(loop.time())
             statuses = self._context.directory.alive()
             for fragment in list(self._fragments.values()):
                 try:
@@ -76,7 +79,8 @@ class RoundScheduler:
                     self._maybe_open(fragment, statuses, loop.time())
                 except Exception:  # a bug of ours in one round must not end all rounds
                     log.exception("fragment %d: cannot tell whether to open a round", fragment.index)
-            await asyncio.sleep(TICK_S / 20 if self._sync_mode else TICK_S)
+            tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
+            await asyncio.sleep(TICK_S / 20 if self._sync_mode else tick_s)
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Another peer has told its status."""
@@ -131,12 +135,22 @@ class RoundScheduler:
         index, reputation = fragment.index, self._context.reputation
         alive = [
             peer_id for peer_id, status in statuses.items()
-            if status.head(index) is not None and not reputation.is_caught(peer_id)
+            if status.head(index) is not None and not status.is_dormant and not reputation.is_caught(peer_id)
             and (not status.leaving or self._is_leaving() or status.pending[index:index + 1] > [0])
         ]
-        level = self._schedule(fragment).progress.peers_at(fragment.ledger.state.digest, alive)
+        state = fragment.ledger.state
+        if self._follows_roster(fragment, statuses):
+            invited = admission.invitees(self._context, state, alive, statuses)
+            alive = [peer_id for peer_id in alive if peer_id in invited]
+        level = self._schedule(fragment).progress.peers_at(state.digest, alive)
         others = [p for p in alive if p not in level and not self._follower.is_excluded(fragment, p)]
         return level, others
+
+    def _follows_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
+        """False: the fragment has no roster, or its whole committee is gone, and the survivors go on without (I5)."""
+        roster = fragment.ledger.state.course.roster
+        committee = roster.committee if roster is not None else []
+        return self._me in committee or bool(admission.awake(committee, statuses))
 
     @property
     def _me(self) -> str:
@@ -154,15 +168,16 @@ class RoundScheduler:
         if head is None:
             progress.forget(peer_id)
             spare = status.spare(fragment.index)
-            if spare is not None and spare.tokens > fragment.ledger.state.tokens:
+            if spare is not None and spare.tokens > fragment.ledger.state.tokens and not self._standby.is_dormant():
                 self._follower.on_head(fragment, peer_id, spare)  # its newest holders are gone
             return
+        now = asyncio.get_running_loop().time()
         progress.on_status(
             peer_id, version=head.version, digest=head.digest, pending=status.pending[fragment.index],
-            tokens_per_s=0.0 if self._sync_mode else _fragment_speed(status), leaving=status.leaving,
-            now=asyncio.get_running_loop().time(),
+            tokens_per_s=0.0 if self._sync_mode else _fragment_speed(status), leaving=status.leaving, now=now,
         )
-        self._follower.on_head(fragment, peer_id, head)
+        if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, head, now):
+            self._follower.on_head(fragment, peer_id, head)
 
     def _leaders(self, holders: list[str], statuses: Mapping[str, Status]) -> list[str]:
         """Those of this peer and the holders that may open rounds and own parts: all others can reach them."""
@@ -173,15 +188,23 @@ class RoundScheduler:
     def _turns(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
         """The order in which these peers may open the next round. Those who have trained come before strangers, since a
         crowd that opens none would have to be waited for."""
-        order = policy.rendezvous_order(leaders, fragment=fragment.index, version=fragment.ledger.state.version + 1)
+        order = admission.opening_order(fragment.ledger.state, leaders)
+        if fragment.ledger.state.course.roster is not None:
+            return order
         return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
+        if fragment.ledger.state.course.roster is not None and self.is_in_round(fragment):
+            # if this round fails the turns begin again, or all seats whose turn has passed would open at once
+            self._schedule(fragment).due_since = None
         busy = self.is_in_round(fragment) or self._follower.is_switching_history(fragment)
         busy = busy or not self._context.has_room_for(fragment.index)
         if busy or not fragment.lifecycle.takes_part or self._context.directory.is_confirming_loss():
             return
         schedule = self._schedule(fragment)
+        if not self._may_open(fragment, statuses, now):
+            schedule.due_since = None
+            return
         holders, others = self.holders(fragment, statuses)
         at_least = self._is_due(fragment, holders, now)
         if at_least is None:
@@ -200,6 +223,21 @@ class RoundScheduler:
             able = fragment.applier.proven([p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)])
             reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
+
+    def _may_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
+        """What seats require of an opener. The last rounds of a run need no pause, since peers wait for them to
+        leave."""
+        state = fragment.ledger.state
+        if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
+            return False
+        if state.course.roster is None:
+            return True
+        is_over = state.course.changes.is_stopped or state.tokens >= fragment.applier.run.train.total_tokens
+        if now - self._schedule(fragment).last_commit_at < fragment.rounds.rest_s() and not is_over:
+            return False
+        if self._follows_roster(fragment, statuses):
+            return self._me in state.course.roster.committee
+        return self._standby.duty == "training"
 
     def _is_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
         """None: no round is due. Else the tokens that a round must have: one with fewer is given up, since a step of a
@@ -257,7 +295,9 @@ class RoundScheduler:
         some others."""
         version, most = fragment.ledger.state.version + 1, policy.MAX_MEMBERS - 1
         voters: list[str] = []
-        if len(holders) > most and not fragment.applier.voters.goes_by_tokens():
+        if (roster := fragment.ledger.state.course.roster) is not None:
+            voters = [p for p in roster.peers if p in holders][:most]
+        elif len(holders) > most and not fragment.applier.voters.goes_by_tokens():
             committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
             voters = [p for p in committee if p != self._me][:most]
         known = [p for p in holders if p not in voters and fragment.applier.knows(p)]
@@ -265,7 +305,7 @@ class RoundScheduler:
         first = [p for p in holders if self._schedule(fragment).progress.any_leaving([p])]
         chosen = voters + policy.select_members(
             known, first=first, fragment=fragment.index, version=version,
-            most=max(min(policy.known_places(), most), most - len(others)) - len(voters),
+            most=max(0, max(min(policy.known_places(), most), most - len(others)) - len(voters)),
         )
         return chosen + policy.select_members(
             others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)

@@ -43,6 +43,9 @@ SPOKEN_FORMATS = (1, 3)
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 format 3 only in runs that require it"""
 
+MAX_SEATS = 48
+"""with their reserve and some guests, they fill the 64 places of a round"""
+
 
 @dataclass(frozen=True)
 class ModelConfig:
@@ -156,13 +159,19 @@ class AveragingConfig:
     adaptive: bool = False
     """[Follow the peers that contribute](#adaptive-runs): `train` and `tokens_per_round` describe a run of one peer,
     and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
+    seats: int = 48
+    """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
+    turns. For `local` runs of format 3"""
+    min_round_s: float = 10.0
+    """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
+    so slow lines make them rarer"""
 
 
 LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
-    "last_bits", "fine_embeddings", "adaptive",
+    "last_bits", "fine_embeddings", "adaptive", "seats", "min_round_s",
 )
 """settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
 CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
@@ -343,7 +352,8 @@ def load_run(path: str | Path) -> RunConfig:
     document = load_yaml(Path(path))
     if isinstance(document, dict) and "format" not in document:
         averaging = document.get("averaging")
-        if document.get("share_text") or (isinstance(averaging, dict) and averaging.get("adaptive")):
+        keys = ("adaptive", "seats", "min_round_s")
+        if document.get("share_text") or (isinstance(averaging, dict) and any(map(averaging.get, keys))):
             document = {**document, "format": SPOKEN_FORMATS[1]}
     return run_from_dict(document, origin=str(path))
 
@@ -448,6 +458,10 @@ def _check_run(run: RunConfig) -> None:
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", f"the format is {run.format}")
+    sets_seats = (averaging.seats, averaging.min_round_s) != (AveragingConfig.seats, AveragingConfig.min_round_s)
+    why = f"the format is {run.format} and the mode {averaging.mode}"
+    has_seats = run.format >= 3 and averaging.mode == "local"
+    need(has_seats or not sets_seats, "averaging.seats and min_round_s need format 3 and mode local", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")
@@ -470,6 +484,8 @@ def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None
     fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
+    need(2 <= averaging.seats <= MAX_SEATS, f"averaging.seats must be 2 to {MAX_SEATS}", f"got {averaging.seats}")
+    need(0 <= averaging.min_round_s <= 86_400, "averaging.min_round_s must be 0 to 86400")
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
     need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
     need(1 <= averaging.last_bits <= 4, "averaging.last_bits must be 1, 2, 3 or 4", f"got {averaging.last_bits}")

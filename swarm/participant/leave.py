@@ -57,6 +57,8 @@ def needs_us(status: Status, heads: list[Head | None]) -> bool:
     peer has. If it leaves as well, two more are that it has not finished (it trains, or has a contribution pending), or
     that it has a round that this peer lacks. So peers that leave together end with the same weights. `heads`: of this
     peer."""
+    if status.is_dormant:
+        return False  # it has no seat, and does not follow the rounds
     both = [
         (theirs.tokens, ours.tokens, pending)
         for theirs, ours, pending in zip(status.heads, heads, status.pending, strict=False)

@@ -130,7 +130,7 @@ class Mover:
         snapshot, me = self._snapshot_and_self()
         if self._fragments.keys() != set(range(*self.target)) or self.serving != self.target:
             await self._move_one_fragment(snapshot, me)
-        elif self._may_move:
+        elif self._may_move and self._context.averager.may_train():  # without a seat it sees few peers that serve
             self._decide(snapshot, me)
 
     def _snapshot_and_self(self) -> tuple[PlacementSnapshot, PlacedPeer]:

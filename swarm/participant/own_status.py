@@ -7,6 +7,7 @@ from enum import Enum, auto
 
 from swarm.averaging.averager import Averager
 from swarm.config import SPOKEN_FORMATS
+from swarm.events import Activity, Warning
 from swarm.network.wire.records import Status
 from swarm.participant.arrive import SwarmEntry
 from swarm.participant.mover import Mover
@@ -49,7 +50,11 @@ class OwnStatus:
         spares = averager.spares if averager is not None and averager.is_serving else None
         planned = list(self.plan.fragment_span) if self.plan is not None else None
         is_training = trainer is not None and self.phase is not PeerPhase.STOPPED
+        is_training = is_training and averager is not None and averager.may_train()
         serving = planned if is_training else None
+        text = self.shared_text.status() if self.shared_text else None
+        if text is not None and averager is not None and not averager.may_train():
+            text = text.model_copy(update={"readings": {}})  # others read the rows that it had claimed
         return Status(
             run_id=entry.run.run_id, name=self.name, role=self.role,
             maddrs=entry.connection.dialable_maddrs()[:MAX_OWN_MADDRS], reach=entry.connection.reachability.reach,
@@ -63,5 +68,29 @@ class OwnStatus:
             loss=trainer.loss if trainer else None, leaving=self.phase is not PeerPhase.ACTIVE,
             formats=list(SPOKEN_FORMATS), abstains=averager.abstains() if averager else [],
             caught=averager.context.reputation.caught() if averager else [],
-            text=self.shared_text.status() if self.shared_text else None,
+            text=text,
+            duty=averager.standby.duty if averager else "training",
+            notices=averager.standby.notices if averager else [],
         )
+
+
+def standby_activity(averager: Averager) -> Activity | None:
+    """What a peer without a seat tells its user. None: it may train."""
+    doing = {
+        "following": "it follows the rounds, checks them, and measures the model",
+        "applying": "this one was drawn, and asks for the next free seat",
+        "waiting": "this one uses next to no power until it is drawn",
+    }.get(averager.standby.duty)
+    seats = averager.context.run.averaging.seats
+    return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}") if doing else None
+
+
+def outdated_model_warning(averager: Averager) -> Warning | None:
+    """For a peer that leaves without having followed the newest rounds."""
+    own, swarm = min((state.tokens for state in averager.states()), default=0), averager.standby.tokens
+    if own >= swarm:
+        return None
+    return Warning(
+        f"this peer had no seat, so its model is the one after {own:,} of the swarm's {swarm:,} tokens. For the newest"
+        " one, give swarm export the address of a peer that has trained: --initial-peers"
+    )

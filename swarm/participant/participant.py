@@ -47,7 +47,7 @@ from swarm.participant.arrive import Meeting, SwarmEntry, enter_swarm
 from swarm.participant.assemble import PartBuilder, set_up_training
 from swarm.participant.contributor_book import ContributorBook
 from swarm.participant.join_line import JoinLine
-from swarm.participant.own_status import OwnStatus, PeerPhase
+from swarm.participant.own_status import OwnStatus, PeerPhase, outdated_model_warning
 from swarm.participant.peer_text import PeerText
 from swarm.participant.recovery import Recovery
 from swarm.participant.report import ProgressReporter
@@ -410,6 +410,8 @@ class Participant:
             if lost:
                 late = f"{lost} tokens of this peer did not get into a round within {leave.FINAL_ROUND_S:.0f} s"
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
+            if warning := outdated_model_warning(self.averager):
+                self.bus.emit(warning)
             self.write_checkpoint()
         if self._status.shared_text is not None and not self.is_complete():
             self._status.shared_text.warn_before_leaving()

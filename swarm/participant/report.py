@@ -15,7 +15,7 @@ from swarm.events import Activity, Contributors, Event, Progress, Warning
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
-from swarm.participant.own_status import OwnStatus, PeerPhase
+from swarm.participant.own_status import OwnStatus, PeerPhase, standby_activity
 from swarm.train.loop.trainer import Trainer
 from swarm.train.loop.whole import WholeModelTrainer
 from swarm.train.optim.grpo import GrpoOptimizer
@@ -81,7 +81,8 @@ class ProgressReporter:
             if (idle is not None) != self._was_idle:
                 self._was_idle = idle is not None
                 yield idle or Warning("this peer has a part in the training", NO_WORK_TOPIC, is_over=True)
-            activity = self._activity_of(trainer, missing, span, is_idle=idle is not None)
+            standing_by = standby_activity(averager) if averager is not None else None
+            activity = standing_by or self._activity_of(trainer, missing, span, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity

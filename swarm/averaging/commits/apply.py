@@ -11,6 +11,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Callable, Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -28,6 +29,7 @@ from swarm.averaging.state.course import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.roster import Roster
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
@@ -68,6 +70,8 @@ class Applier:
         self.history.saw(ledger.state.version, ledger.state.digest)
         self.start_is_valid = start_is_valid
         """False: the start that this machine drew is not the run's, so it must be downloaded before anything else"""
+        self.roster_before: Roster | None = None
+        """under which the commit was made that was applied last"""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self._context, self._gets_results_pushed, self._on_applied = context, gets_results_pushed, on_applied
@@ -99,6 +103,7 @@ class Applier:
     def knows(self, peer_id: str) -> bool:
         """Has that peer contributed to this one's state, as far as it remembers, or has this peer joined through it?"""
         named = any(entry.peer_id == peer_id for entry in self.ledger.state.contributor_history)
+        named = named or peer_id in self.voters.newest_committee
         return named or self.history.has_contributor(peer_id) or peer_id in self._context.trusted
 
     def is_stranger(self, peer_id: str) -> bool:
@@ -107,10 +112,15 @@ class Applier:
 
     def proven(self, peers: list[str]) -> list[str]:
         """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
+        if (roster := self.ledger.state.course.roster) is not None:
+            committee = set(roster.committee)
+            return [peer_id for peer_id in peers if peer_id in committee]
         return standing.proven(self._context.run, self.ledger.state, peers)
 
     def may_lead(self, peer_id: str) -> bool:
         """Whether that peer may open a round even if others who have trained could."""
+        if (roster := self.ledger.state.course.roster) is not None:
+            return peer_id in roster.committee
         return not self.is_stranger(peer_id) and (peer_id in self._context.trusted or bool(self.proven([peer_id])))
 
     def has_majority(self, commit: Commit) -> bool:
@@ -177,6 +187,8 @@ class Applier:
                 return False
             if not commit.opening.has_right_bits(self.run_at(state), state.tokens):
                 raise BadMessage("a commit of a round with other bits a value")
+            if not commit.opening.has_right_seating(self._context.run, state):
+                raise BadMessage("a commit of a round with another roster")
             self._context.amendments.check_opening(commit.opening, state)
             share = commit.contributions.get(self._context.keypair.peer_id)
             async with self._context.applying:
@@ -213,6 +225,7 @@ class Applier:
             if replaces:
                 self.voters.on_moved_over()
             self.history.add(commit, new_state.digest)
+            self.roster_before = state.course.roster
         self._on_applied(commit)
         self._emit_round(commit, clock() - began, counted=self._own_share.record(kept))
         return True
@@ -303,6 +316,8 @@ class Applier:
         run = self.run_at(state)
         check_sizes(run, state, commit, average)
         new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
+        if (roster := commit.roster_after(run, state.course.roster)) is not new.course.roster:
+            new = replace(new, course=new.course.model_copy(update={"roster": roster}))
         if commit.opening.amendment is not None:
             new = amended_state(new, commit.opening.amendment, earlier)
         new.digest  # noqa: B018 - hash here, in a worker thread

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar
 from swarm.averaging.commits.amendments import KnownAmendments
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.history import ResultStore
+from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.unlinked import UnlinkedReducers
 from swarm.config import RunConfig
 from swarm.events import Event
@@ -61,6 +62,8 @@ class Context:
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)
     reputation: Reputation = field(init=False)
     unlinked: UnlinkedReducers = field(init=False, default_factory=UnlinkedReducers)
+    rosters: dict[int, Roster | None] = field(init=False, default_factory=dict)
+    """the newest known roster of each fragment that this peer holds (averaging/seats/standby.py)"""
     tasks: set[asyncio.Future[Any]] = field(default_factory=set)
     applying: asyncio.Semaphore = field(init=False)
     """limits how many fragments apply a commit at the same time: each takes memory for a while"""

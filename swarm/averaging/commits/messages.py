@@ -18,15 +18,17 @@ from typing import Annotated, ClassVar, Literal, NamedTuple
 from pydantic import Field
 
 from swarm.averaging.state import standing
-from swarm.averaging.state.contribution import KeptShare, KeptShares, mean_share
+from swarm.averaging.state.contribution import KeptShare, KeptShares
 from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS, round_bits
-from swarm.averaging.state.rules import FormatRules, rules_of_format
+from swarm.averaging.state.roster import Roster, RoundOutcome, next_roster
+from swarm.averaging.state.rules import FormatRules, rules_of, rules_of_format
 from swarm.config import MAX_FRAGMENTS, RunConfig
+from swarm.config.run import MAX_SEATS
 from swarm.errors import BadMessage
 from swarm.network.wire.keys import Keypair, verify
-from swarm.network.wire.records import Contact, Digest, Hashed, PeerIdText, Strict
+from swarm.network.wire.records import Contact, Digest, Hashed, PeerIdText, Strict, TokenCount
 
 Signature = Annotated[str, Field(pattern=r"^[0-9a-f]{128}$")]
 MemberIndex = Annotated[int, Field(ge=0, lt=MAX_MEMBERS)]
@@ -44,11 +46,22 @@ class Part(Hashed):
     owner: MemberIndex
 
 
+class Seating(Hashed):
+    """What an opening says about seats (state/roster.py). Members compare it with their state before they sign, so it
+    tells a peer without that state how far the run is."""
+
+    roster: Digest | Literal[""]
+    """hash of the roster of the version before; empty if there is none"""
+    tokens: TokenCount
+    """of the version before"""
+    applicants: Annotated[list[PeerIdText], Field(max_length=MAX_SEATS)]
+
+
 class Opening(Hashed):
     """One attempt at a round: its members, and who reduces which part. The opener makes it and sends it to all
     members."""
 
-    ADDED: ClassVar = {"format": 1, "amendment": None}
+    ADDED: ClassVar = {"format": 1, "amendment": None, "seating": None}
 
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
     version: Annotated[int, Field(ge=1, le=2**40)]
@@ -72,6 +85,22 @@ class Opening(Hashed):
     """codec, outer step and rules of the round (swarm/config/run.py, `SPOKEN_FORMATS`)"""
     amendment: Amendment | None = None
     """holds from the version that the round makes"""
+    seating: Seating | None = None
+
+    @property
+    def has_roster(self) -> bool:
+        return self.seating is not None and bool(self.seating.roster)
+
+    def has_right_seating(self, run: RunConfig, base: GlobalState) -> bool:
+        roster = base.course.roster
+        if self.seating is None:
+            return roster is None or self.party_of is not None
+        said = self.seating.roster, self.seating.tokens
+        return rules_of(run).has_seats and said == (roster.hash if roster else "", base.tokens)
+
+    def is_endorsement(self, value: object) -> bool:
+        """Whether `value` is a set of this opening's applicants, with one bit for each."""
+        return type(value) is int and 0 <= value < 2 ** len(self.seating.applicants if self.seating else ())
 
     @property
     def rules(self) -> FormatRules:
@@ -107,6 +136,8 @@ class Opening(Hashed):
         edges = [0, *(part.end for part in self.parts)]
         if len(set(self.members)) != len(self.members):
             raise BadMessage("an opening names a member twice")
+        if self.seating is not None and len(set(self.seating.applicants)) != len(self.seating.applicants):
+            raise BadMessage("an opening names an applicant twice")
         starts = [part.start for part in self.parts]
         if starts != edges[:-1] or edges[-1] != num_blocks or any(part.start >= part.end for part in self.parts):
             raise BadMessage("the parts of an opening do not tile the fragment")
@@ -167,7 +198,7 @@ class PartResult(Hashed):
 
 
 class Commit(Hashed):
-    ADDED: ClassVar = {"signatures": []}
+    ADDED: ClassVar = {"signatures": [], "endorsements": []}
 
     opening: Opening
     contributors: Annotated[list[Contributor], Field(min_length=1, max_length=MAX_MEMBERS)]
@@ -176,6 +207,8 @@ class Commit(Hashed):
     signatures: Annotated[list[Signature | Literal[""]], Field(max_length=MAX_MEMBERS)] = []
     """of the opening's members, for the tokens that they contributed, 0 included; "" where one did not answer. None in
     format 1"""
+    endorsements: Annotated[list[int], Field(max_length=MAX_MEMBERS)] = []
+    """of each member, signed with its tokens (`Opening.is_endorsement`). Empty if no member endorses anybody"""
 
     @property
     def tokens(self) -> int:
@@ -229,12 +262,31 @@ class Commit(Hashed):
         """The contributors that at least one reducer has not left out."""
         if not all(result.kept for result in self.results):
             return frozenset(self.contributions)
-        return frozenset(peer_id for peer_id in self.contributions if mean_share(self.kept_of(peer_id)) > 0)
+        in_order = sorted(self.contributors, key=lambda one: one.member)
+        return frozenset(
+            peer_id for place, one in enumerate(in_order) if any(result.kept[place] for result in self.results)
+            for peer_id in (one.party.tokens if one.party is not None else [self.opening.members[one.member]])
+        )
 
     def counted_tokens(self, run: RunConfig, base: GlobalState) -> dict[str, int]:
         """Peer id -> its tokens that count when this commit is applied to `base`."""
         claimed = {peer_id: share.tokens for peer_id, share in self.contributions.items()}
         return standing.counted_tokens(run, base, claimed, self.used)
+
+    def roster_after(self, run: RunConfig, roster: Roster | None) -> Roster | None:
+        """The roster of the version that this commit makes from one with `roster`."""
+        if not rules_of(run).has_seats:
+            return None
+        used = {peer_id: self.contributions[peer_id].tokens for peer_id in self.used}
+        workers = used.keys() - standing.negligible(used, run.averaging.tokens_per_round)
+        opening = self.opening
+        voters = roster.committee if roster is not None else [p for p in opening.members if p in workers]
+        votes = [bits for p, bits in zip(opening.members, self.endorsements, strict=False) if p in voters]
+        endorsed = [
+            peer_id for index, peer_id in enumerate(opening.seating.applicants if opening.seating else ())
+            if 2 * sum(bits >> index & 1 for bits in votes) > len(voters)
+        ]
+        return next_roster(run, roster, RoundOutcome(opening.base, self.signers, workers, endorsed))
 
     def check(self, num_blocks: int, *, max_claim: int) -> None:
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
@@ -242,6 +294,8 @@ class Commit(Hashed):
         opening.check(num_blocks)
         if opening.party_of:
             raise BadMessage("a commit of a subgroup instead of a round")
+        if not opening.rules.has_seats and (opening.seating is not None or self.endorsements):
+            raise BadMessage("a commit about seats in a format that has none")
         members = [contributor.member for contributor in self.contributors]
         if len(set(members)) != len(members) or max(members) >= len(opening.members):
             raise BadMessage("a commit with a contributor that is not a member or is named twice")
@@ -266,8 +320,13 @@ class Commit(Hashed):
         tokens = {contributor.member: contributor.tokens for contributor in self.contributors}
         if len(self.signatures) != len(self.opening.members) or not all(self.signatures[member] for member in tokens):
             raise BadMessage("a commit without the signature of each contributor")
-        for member, signature in enumerate(self.signatures):
-            message = member_message(self.opening.id, tokens.get(member, 0))
+        endorsements = self.endorsements or [0] * len(self.signatures)
+        if len(endorsements) != len(self.signatures) or not all(map(self.opening.is_endorsement, endorsements)):
+            raise BadMessage("a commit with endorsements that do not match its members and applicants")
+        for member, (signature, endorsed) in enumerate(zip(self.signatures, endorsements, strict=True)):
+            if endorsed and not signature:
+                raise BadMessage("a commit with an endorsement that nobody signed")
+            message = member_message(self.opening.id, tokens.get(member, 0), endorsed)
             if signature and not verify(self.opening.members[member], message, bytes.fromhex(signature)):
                 raise BadMessage("a commit with a contribution that its member did not sign")
 
@@ -286,9 +345,9 @@ def canonical_bytes(message: Hashed) -> bytes:
     return json.dumps(message.document, sort_keys=True, separators=(",", ":")).encode()
 
 
-def member_message(opening_id: str, tokens: int) -> bytes:
+def member_message(opening_id: str, tokens: int, endorsed: int = 0) -> bytes:
     """What a member signs when it takes part in an opening."""
-    return _signed("member", opening_id, tokens)
+    return _signed("member", opening_id, tokens, *([endorsed] if endorsed else []))
 
 
 def push_message(opening_id: str, part: int, tokens: int, peers: int, data_hash: str) -> bytes:
@@ -322,12 +381,13 @@ def commit_message(opening_id: str, contributors: Sequence[Contributor], results
 
 def make_commit(
     keypair: Keypair, opening: Opening, contributors: list[Contributor], results: list[PartResult],
-    signatures: list[str] | None = None,
+    signatures: list[str] | None = None, endorsements: Sequence[int] = (),
 ) -> Commit:
-    """`signatures`: see `Commit.signatures`."""
+    """`signatures`, `endorsements`: see `Commit`."""
     signature = keypair.sign(commit_message(opening.id, contributors, results)).hex()
     return Commit(
-        opening=opening, contributors=contributors, results=results, signature=signature, signatures=signatures or []
+        opening=opening, contributors=contributors, results=results, signature=signature, signatures=signatures or [],
+        endorsements=list(endorsements) if any(endorsements) else [],
     )
 
 

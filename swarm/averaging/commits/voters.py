@@ -8,6 +8,9 @@ This peer and others abstain for `ABSTAIN_S` after they were asleep, alone, or i
 gone on meanwhile, and then they follow it. Without that, two laptops that wake up together would outvote the one that
 has trained all night.
 
+A state with a roster (averaging/state/roster.py) names its voters. A commit that most of them have signed is valid
+whoever is alive. One with fewer signatures is judged as above, and only by a peer that is linked to the committee.
+
 Two histories meet after a network was parted. If the fork is short, the side wins that more of those have signed who
 contributed just before it; only a draw is decided by tokens, and then by the lower digest. For longer forks see
 long_forks.py.
@@ -16,6 +19,7 @@ long_forks.py.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -31,6 +35,7 @@ from swarm.network.wire.records import Head, Status
 ABSTAIN_S = 30.0
 ASLEEP_S = 3.0
 """a peer that did nothing for this long was asleep, or stopped"""
+KEPT_CONFIRMED = 8
 
 
 def weigh(weights: Mapping[str, float], peers: Iterable[str]) -> float:
@@ -50,6 +55,12 @@ class Voters:
         """until then it may have missed versions: because it was asleep, or alone, or in another history"""
         self.is_newcomer = True
         """this peer has not taken part yet: it follows those that it has joined (averaging/sync/heads.py)"""
+        self.sees_committee = True
+        """this peer would have heard of each member of its roster's committee that is alive"""
+        self.newest_committee: Collection[str] = ()
+        """of a newer version than this peer has, as a notice tells (averaging/seats/notices.py)"""
+        self._confirmed: deque[str] = deque(maxlen=KEPT_CONFIRMED)
+        """digests at which most of the newest committee has stood. They move on while such a state is downloaded"""
 
     def look(self, now: float) -> None:
         """Called several times a second while this peer takes part and is awake."""
@@ -58,7 +69,7 @@ class Voters:
         self._looked_at = now
         if was_asleep:
             self._asleep_until = now + ABSTAIN_S
-        if not self._holders():
+        if not any(map(self._follows_rounds, self._context.directory.alive().values())):
             self._away_until = now + ABSTAIN_S
 
     def on_moved_over(self) -> None:
@@ -91,6 +102,11 @@ class Voters:
 
     def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
         """Whether a version that leads on from `state`, where this peer is, has enough supporters."""
+        if (roster := state.course.roster) is not None:
+            if roster.is_majority(supporters):
+                return True
+            if not self.sees_committee or self._looked_at < self._asleep_until < math.inf:
+                return False
         weights = self._weights(recent_contributors(state.contributor_history, state.version))
         holders = self._holders()
         others = {peer_id: self._fragment in status.abstains for peer_id, status in holders.items()}
@@ -130,6 +146,10 @@ class Voters:
         if self.is_newcomer or state.digest == head.digest or self.goes_by_tokens():
             return outranks(head.tokens, head.digest, state)
         there = set(self._standing_at({head.digest}))
+        if 2 * len(there.intersection(self.newest_committee)) > len(self.newest_committee):
+            self._confirmed.append(head.digest)
+        if head.digest in self._confirmed and outranks(head.tokens, head.digest, state):
+            return True  # while this peer stood by, all whom it knew may have been replaced
         if found.common is None:
             if not state.tokens:
                 return self._follows_from_start(state, there)
@@ -197,7 +217,10 @@ class Voters:
 
     def _holders(self) -> dict[str, Status]:
         alive = self._context.directory.alive()
-        return {peer_id: status for peer_id, status in alive.items() if status.head(self._fragment) is not None}
+        return {peer_id: status for peer_id, status in alive.items() if self._follows_rounds(status)}
+
+    def _follows_rounds(self, status: Status) -> bool:
+        return status.head(self._fragment) is not None and not status.is_dormant
 
 
 @dataclass(frozen=True)

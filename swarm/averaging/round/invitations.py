@@ -34,6 +34,8 @@ class Replies:
     """member -> tokens that it contributes"""
     signatures: dict[int, str] = field(default_factory=dict)
     """member -> its signature for these tokens; none in rounds of format 1 and in subgroups"""
+    endorsements: dict[int, int] = field(default_factory=dict)
+    """member -> the applicants that it has endorsed with that signature"""
     subgroups: dict[int, Subgroup] = field(default_factory=dict)
     """member -> the subgroup that it leads, if any"""
     failed: set[str] = field(default_factory=set)
@@ -85,7 +87,8 @@ class Invitations:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     self._hear(task, opening, tasks[task], replies)
-            if reducers & replies.silent:  # the others that have not answered were silent for as long
+            # the others that have not answered were silent for as long, unless the reducer's link ended at once
+            if reducers & replies.silent and clock() - began >= MIN_REPLY_S:
                 late = {opening.members[tasks[task]] for task in pending} - self._coming[1]
                 replies.failed |= late
                 replies.silent |= late
@@ -118,35 +121,40 @@ class Invitations:
 
     def _hear(self, answered: asyncio.Future[dict[str, Any]], opening: Opening, member: int, replies: Replies) -> None:
         peer_id = opening.members[member]
+        # with a roster the committee's majority decides, so that no single seat can hold up the rounds
+        one_can_stop = not opening.party_of and not opening.has_roster
         try:
             answer = answered.result()
         except NetworkError as error:
             log.info("round of fragment %d: %s: %s", opening.fragment, peer_id[-6:], error)
             refused = isinstance(error, PeerRefused)
-            replies.busy |= refused and BUSY_REASON in str(error) and not opening.party_of
+            replies.busy |= refused and BUSY_REASON in str(error) and one_can_stop
             replies.failed.add(peer_id)
             if not refused and peer_id not in self._coming[1]:
                 replies.silent.add(peer_id)
             return
         self._deadlines.answered(peer_id)
         tokens = answer.get("tokens")
-        if answer.get("elsewhere") is True and not opening.party_of:
+        if answer.get("elsewhere") is True and one_can_stop:
             replies.at_other_version.append(peer_id)
         elif type(tokens) is int and 0 <= tokens <= self._max_tokens and self._is_subgroup(  # True is an int
             answer.get("party"), opening, member, tokens, replies
-        ) and self._is_signed(answer.get("signature"), opening, member, tokens, replies):
+        ) and self._is_signed(answer, opening, member, tokens, replies):
             replies.tokens[member] = tokens
         else:
             replies.failed.add(peer_id)
 
-    def _is_signed(self, said: Any, opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
+    def _is_signed(self, answer: dict[str, Any], opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
         """Note a member's signature. False: the commit needs one, and there is none that is valid."""
         if not opening.rules.signs_work or opening.party_of:
             return True
+        said, endorsed = answer.get("signature", ""), answer.get("endorsed", 0)
+        if not opening.is_endorsement(endorsed):
+            return False
         with contextlib.suppress(ValueError, TypeError):
-            message = member_message(opening.id, tokens)
+            message = member_message(opening.id, tokens, endorsed)
             if len(said) == 128 and verify(opening.members[member], message, bytes.fromhex(said)):
-                replies.signatures[member] = said.lower()
+                replies.signatures[member], replies.endorsements[member] = said.lower(), endorsed
                 return True
         return False
 

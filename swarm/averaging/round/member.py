@@ -27,6 +27,7 @@ from swarm.averaging.commits.messages import (
     member_message,
     push_message,
 )
+from swarm.averaging.round import admission
 from swarm.averaging.round.patience import OpenerPatience
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.subgroup import SubgroupLeader
@@ -98,6 +99,8 @@ class Member:
             return f"this peer is at version {state.version}"
         if not opening.has_right_bits(self._applier.run, state.tokens):
             return "that round would have other bits a value"
+        if not opening.has_right_seating(self._context.run, state):
+            return "that round would have another roster"
         self._context.amendments.check_opening(opening, state)
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= opening.format <= newest:
@@ -112,9 +115,7 @@ class Member:
         current = self._current.opening.round_opener if self._current and is_busy else opening.round_opener
         if opening.opener != self._me and not self._context.has_room_for(self._fragment):
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
-        order = policy.rendezvous_order(
-            [current, opening.round_opener], fragment=self._fragment, version=opening.version
-        )
+        order = admission.opening_order(state, [current, opening.round_opener])
         return None if order[0] == opening.round_opener else f"{BUSY_REASON} with the round of {current[-6:]}"
 
     def _distrusts(self, opening: Opening) -> str | None:
@@ -127,6 +128,8 @@ class Member:
             return "its work was wrong"
         if not self._applier.may_lead(opening.opener) and not opening.party_of and self._has_known_leaders(statuses):
             return "somebody who has trained will open it"
+        if admission.has_too_many_guests(self._context, self._applier.ledger.state, opening):
+            return "too many of its members have no seat"
         if self._patience.refuses(
             opening.opener, version=opening.version, limit_s=self._patience_s(opening), now=now
         ):
@@ -149,7 +152,7 @@ class Member:
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {
             p: status.reach for p, status in statuses.items()
-            if status.head(self._fragment) is not None and not status.leaving
+            if status.head(self._fragment) is not None and not status.leaving and not status.is_dormant
         }
         leaders = policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
         return any(self._applier.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
@@ -176,6 +179,12 @@ class Member:
             return False
         opener = self._current.opening.opener
         return opener == self._me or self._context.endpoint.is_responsive(opener)
+
+    def seconds_in(self, opening_id: str) -> float | None:
+        """How long this peer has been in that opening; None if it is not in it."""
+        if self._current is None or self._current.opening.id != opening_id:
+            return None
+        return asyncio.get_running_loop().time() - self._current.began
 
     def gets_results_pushed(self, opening_id: str) -> bool:
         """Do the reducers of that opening push their results to this peer, and does it take them?"""
@@ -255,8 +264,9 @@ class Member:
         """The answer to an opener, with this peer's signature for the commit."""
         if not opening.rules.signs_work:
             return answer
-        message = member_message(opening.id, answer["tokens"])
-        return {**answer, "signature": self._context.keypair.sign(message).hex()}
+        endorsed = admission.endorsement(self._context, self._applier.ledger.state, opening)
+        signature = self._context.keypair.sign(member_message(opening.id, answer["tokens"], endorsed)).hex()
+        return {**answer, "signature": signature, **({"endorsed": endorsed} if endorsed else {})}
 
     async def _contribute_to_subgroup(self, current: _Current, subgroup: Opening) -> dict[str, Any]:
         current.subgroups.append(subgroup)

@@ -14,6 +14,7 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Contributor, Opening, Part, make_commit
 from swarm.averaging.commits.oversized import OversizedResult
+from swarm.averaging.round.admission import seating_for
 from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations
 from swarm.averaging.round.member import Member
@@ -114,7 +115,7 @@ class Opener:
             nonce=self._context.nonce(), push_s=self.deadlines.push_s(),
             bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
             crowded=self._crowded, format=policy.round_format(run, formats),
-            amendment=self._context.amendments.next_for(state),
+            amendment=self._context.amendments.next_for(state), seating=seating_for(self._context, state),
         )
 
     async def _attempt(self, opening: Opening) -> tuple[Commit | None, set[str]]:
@@ -148,7 +149,8 @@ class Opener:
             replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
             for member in range(len(opening.members))
         ] if opening.rules.signs_work else []
-        commit = make_commit(self._context.keypair, opening, named, results, signatures)
+        endorsements = [replies.endorsements[member] if said else 0 for member, said in enumerate(signatures)]
+        commit = make_commit(self._context.keypair, opening, named, results, signatures, endorsements)
         if not self._applier.has_majority(commit):
             return None, set()  # nobody would follow it: those who are missing may be in a round of their own
         self._announced = opening.id

@@ -39,6 +39,8 @@ from swarm.network.wire import records
 
 CHECKED = 0.03
 """the part of all results that is made again, by one member or another"""
+CHECKED_BY_RESERVE = 0.1
+"""the same for the reserve of a roster, which has the time for it"""
 TOLERANCE, CHANCE_VALUES = 0.05, 3
 """Two results are the same if they differ by at most this part of their length, and this many values more: in rounds of
 one bit, a value that is rounded the other way changes its sign"""
@@ -97,6 +99,9 @@ class PartChecker:
         if self._me not in opening.members:
             return None
         usual, reputation = CHECKED / max(1, len(opening.members) - 1), self._context.reputation
+        roster = self._applier.roster_before
+        if roster is not None and self._me in (reserve := roster.with_role("reserve")):
+            usual = CHECKED_BY_RESERVE / len(reserve)
         chance, chosen = self._context.chance, []
         for index, part in enumerate(opening.parts):
             reducer = opening.reducer_of(part)

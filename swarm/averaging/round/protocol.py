@@ -17,6 +17,9 @@ again without it; if the opener fails, the next in rank opens. Every wait has a 
 
 from __future__ import annotations
 
+import statistics
+from collections import deque
+
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit, Opening, PartResult
@@ -24,6 +27,8 @@ from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
 from swarm.averaging.round.reducer import ContributorTokens
+
+MEASURED_ROUNDS = 5
 
 
 class FragmentRounds:
@@ -36,6 +41,14 @@ class FragmentRounds:
         )
         self.opener = Opener(context, applier, self.member)
         self._checker = PartChecker(context, applier, self.member.reducer.trust)
+        self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
+        self._recent_s: deque[float] = deque(maxlen=MEASURED_ROUNDS)
+
+    def rest_s(self) -> float:
+        """The least time from a commit to the next opening, if the fragment has a roster. It is as long as a round
+        takes on the members' lines, which leaves half of these to downloads and to their owners."""
+        round_s = statistics.median(self._recent_s or [0.0])
+        return max(round_s, self._min_round_s - round_s)
 
     def _on_joined(self, opening_id: str) -> None:
         self.opener.give_way(opening_id)
@@ -50,6 +63,11 @@ class FragmentRounds:
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the rounds of its version."""
-        self.opener.give_way(commit.opening.id)
+        opening = commit.opening
+        if (seconds := self.member.seconds_in(opening.id)) is not None:
+            self._recent_s.append(seconds)
+            if opening.has_roster and opening.opener != self._me:  # a seat opens too few rounds to learn from its own
+                self.opener.deadlines.committed(seconds)
+        self.opener.give_way(opening.id)
         self._checker.on_commit(commit)
         self.member.on_commit(commit)

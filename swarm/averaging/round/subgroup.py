@@ -106,7 +106,7 @@ class SubgroupLeader:
         for peer_id, status in self._context.directory.alive().items():
             head = status.head(self._fragment)
             level = head is not None and 0 < opening.version - head.version <= OLDEST
-            if level and peer_id not in opening.members:
+            if level and peer_id not in opening.members and not status.is_dormant:
                 waiting.append(peer_id)
         return policy.select_subgroup(
             waiting, opening.members, self._me, fragment=self._fragment, version=opening.version

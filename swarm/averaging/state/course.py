@@ -13,6 +13,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from swarm.averaging.state.roster import Roster
 from swarm.averaging.state.rules import rules_of
 from swarm.config import MAX_FRAGMENTS, RunConfig
 from swarm.errors import BadMessage, ConfigError
@@ -120,6 +121,8 @@ class Course(Strict):
     """the usual size of recent results (result_size.py)"""
     amendments: Annotated[list[AppliedChanges], Field(max_length=MAX_LISTED_AMENDMENTS)] = []
     """oldest first"""
+    roster: Roster | None = None
+    """None: every holder trains"""
 
     @property
     def changes(self) -> Changes:

@@ -21,6 +21,8 @@ class FormatRules:
     """reducing, votes and the token count depend on what a peer has contributed (standing.py)"""
     is_amendable: bool = False
     """the owner can change the run while it trains (course.py)"""
+    has_seats: bool = False
+    """only a bounded number of peers train a fragment at a time (roster.py)"""
 
 
 FORMAT_RULES = {
@@ -28,11 +30,11 @@ FORMAT_RULES = {
     2: FormatRules(signs_work=True, is_protected=True),
     3: FormatRules(
         signs_work=True, is_protected=True, holds_back=True, bounds_results=True, requires_standing=True,
-        is_amendable=True,
+        is_amendable=True, has_seats=True,
     ),
 }
 _SYNC_RULES = {
-    number: replace(rules, holds_back=False, bounds_results=False, requires_standing=False)
+    number: replace(rules, holds_back=False, bounds_results=False, requires_standing=False, has_seats=False)
     for number, rules in FORMAT_RULES.items()
 }
 """`sync` runs want the exact mean of all gradients, and have neither drift nor a contributor history"""

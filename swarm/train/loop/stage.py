@@ -20,7 +20,7 @@ from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.trainer import DRAIN_S, WAIT_S, Trainer
+from swarm.train.loop.trainer import DRAIN_S, STANDBY_POLL_S, WAIT_S, Trainer
 
 QUIET_S = 1.5
 """A leaving peer waits until no microbatch has arrived for this long. Other peers may leave at the same time, and still
@@ -110,11 +110,17 @@ class StageTrainer(Trainer):
                 if self._run.averaging.mode == "sync":
                     await self._step_forever(origin, stream)
                 else:
-                    await origin.run(until=self._is_origin_over)
+                    await self._run_while_seated(origin)
             await origin.finish()
         except Exception as error:
             self.error = error
             self._stop.set()
+
+    async def _run_while_seated(self, origin: Origin) -> None:
+        while not self._is_origin_over():
+            await origin.run(until=lambda: self._is_origin_over() or not self._averager.may_train())
+            if not self._is_origin_over():
+                await asyncio.sleep(STANDBY_POLL_S)
 
     def _is_origin_over(self) -> bool:
         return self._origin_ends or self._leaving.is_set()

@@ -26,6 +26,8 @@ RECENT_LOSSES = 50
 SPEED_WINDOW_S = 20.0
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
+STANDBY_POLL_S = 0.25
+"""the same while the run has no seat for this peer"""
 DRAIN_S = 15.0
 """when leaving: for the microbatches of other peers that are still under way here"""
 NICENESS = 10
@@ -117,7 +119,7 @@ class Trainer(ABC):
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""
         self._serving.boundary.run_pending()
-        if self._serving.work.run_next(wait_s=WAIT_S):
+        if self._serving.work.run_next(wait_s=WAIT_S if self._averager.may_train() else STANDBY_POLL_S):
             self._worked_at = time.monotonic()
 
     def _drain(self, *, deadline: float, quiet_s: float = 0.0) -> None:

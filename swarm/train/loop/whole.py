@@ -14,7 +14,7 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.network.network import Network
 from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.trainer import DRAIN_S, Trainer
+from swarm.train.loop.trainer import DRAIN_S, STANDBY_POLL_S, Trainer
 from swarm.train.optim.inner import InnerOptimizer
 
 SYNC_POLL_S = 0.05
@@ -44,11 +44,19 @@ class WholeModelTrainer(Trainer):
     def _train(self) -> None:
         with contextlib.suppress(TextClosed):
             while not self._stop.is_set():
+                if not self._averager.may_train():
+                    self._stand_by()
+                    continue
                 self._serving.run_pending_work()
                 self._restart_optimizers()
                 self._inner_step()
                 self._serving.steps.step_due()
         self._drain(deadline=time.monotonic() + DRAIN_S)
+
+    def _stand_by(self) -> None:
+        """The run has no seat for this peer. Rounds may still write to the weights, and microbatches be under way."""
+        self._serving.boundary.run_pending(wait_s=STANDBY_POLL_S)
+        self._serving.run_pending_work(is_idle=True)
 
     def _inner_step(self) -> None:
         batch = self._stream.next_batch(self._run.train.batch_sequences)

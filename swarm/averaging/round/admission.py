@@ -1,0 +1,129 @@
+"""Which peers without a seat apply for one, which of them the members of a round endorse, and whom an opener invites.
+
+All peers draw a ticket from the roster's seeds. Only those with a low ticket apply, so the seats hear of a few dozen
+applicants however large the swarm is. The opener lists the best ones, each member signs those that it ranks highly
+itself, and the commit admits the applicants that most of the committee has endorsed (state/roster.py). So an opener can
+delay an applicant, but cannot bring in its friends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.messages import Opening, Seating
+from swarm.averaging.state import policy
+from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.roster import Roster, guest_places, is_owner, lot, reserve_places
+from swarm.config.run import MAX_SEATS, RunConfig
+from swarm.network.wire.records import Status
+
+WINNERS_PER_PLACE = 2
+"""winners of one draw for each place in the reserve or free seat"""
+ESTIMATE_SLACK = 2.0
+"""members accept tickets up to this multiple of their own limit, since peers estimate the swarm's size differently"""
+MAX_VERSIONS_BEHIND = 2
+"""a peer that is further behind is still downloading"""
+
+
+def estimated_holders(context: Context) -> float:
+    """Of one fragment, if other peers hold as many fragments as this one."""
+    return context.directory.estimated_peers() * max(1, len(context.rosters)) / context.run.fragments
+
+
+def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:
+    """The highest ticket that wins among this many holders. From 1 on, all do."""
+    places = reserve_places(run.averaging.seats) + run.averaging.seats - len(roster.with_role("trainer"))
+    return WINNERS_PER_PLACE * places / max(1.0, holders - len(roster.seats))
+
+
+def seating_for(context: Context, state: GlobalState) -> Seating | None:
+    """What an opener adds to the round that follows `state`."""
+    roster, applicants = state.course.roster, ranked_applicants(context, state)
+    if roster is None:
+        return Seating(roster="", tokens=state.tokens, applicants=applicants) if applicants else None
+    # seats may also end with this commit
+    places = min(MAX_SEATS, roster.open_places(context.run) + reserve_places(context.run.averaging.seats) // 2)
+    return Seating(roster=roster.hash, tokens=state.tokens, applicants=applicants[:places])
+
+
+def endorsement(context: Context, state: GlobalState, opening: Opening) -> int:
+    """The applicants of an opening that this member endorses: bit i stands for the i-th one."""
+    if opening.seating is None:
+        return 0
+    named, roster = opening.seating.applicants, state.course.roster
+    places = context.run.averaging.seats if roster is None else roster.open_places(context.run)
+    best = ranked_applicants(context, state)[:places + reserve_places(context.run.averaging.seats)]
+    return sum(1 << index for index, peer_id in enumerate(named) if peer_id in best)
+
+
+def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
+    """The peers that this one would admit, best first. Without a roster, these are the trainers of another fragment."""
+    run, fragment, roster = context.run, state.fragment, state.course.roster
+    others = _other_rosters(context, fragment)
+    if roster is None:
+        return next((other.with_role("trainer") for other in others.values()), [])
+    listed, limit = set(roster.peers), ESTIMATE_SLACK * winning_ticket(run, roster, estimated_holders(context))
+    ranks: dict[str, tuple[int, float]] = {}
+    for peer_id, status in context.directory.alive().items():
+        if (
+            peer_id in listed or status.head(fragment) is None or status.duty == "waiting" or status.leaving
+            or context.reputation.is_caught(peer_id)
+        ):
+            continue
+        first = min(status.held())  # a peer draws lots for its first fragment, and the others follow
+        if is_owner(run, peer_id):
+            ranks[peer_id] = 0, 0.0
+        elif first < fragment and first in others:
+            if peer_id in others[first].peers:
+                ranks[peer_id] = 1, others[first].peers.index(peer_id)
+        elif first < fragment and not status.stands_by:  # this peer cannot see the roster of that fragment
+            ranks[peer_id] = 2, roster.ticket(peer_id)
+        elif (ticket := roster.ticket(peer_id)) < limit:
+            ranks[peer_id] = 3, ticket
+    return sorted(ranks, key=ranks.__getitem__)
+
+
+def invitees(context: Context, state: GlobalState, holders: Sequence[str], statuses: Mapping[str, Status]) -> set[str]:
+    """Those of `holders` that are invited to the round that follows a state with a roster: its peers, and some guests.
+    The first round of a roster has room for all, because those who got no seat have trained until then."""
+    roster, fragment = state.course.roster, state.fragment
+    assert roster is not None
+    current = [
+        peer_id for peer_id in holders if not statuses[peer_id].stands_by or (
+            (head := statuses[peer_id].head(fragment)) and head.version >= state.version - MAX_VERSIONS_BEHIND
+        )
+    ]
+    listed = set(roster.peers)
+    invited = {peer_id for peer_id in current if peer_id in listed}
+    guests = [p for p in current if p not in listed and statuses[p].pending[fragment:fragment + 1] > [0]]
+    if roster.rounds:
+        seated = {peer_id for other in _other_rosters(context, fragment).values() for peer_id in other.peers}
+        guests.sort(key=lambda peer_id: (peer_id not in seated, lot(state.digest, peer_id)))
+        del guests[max(0, min(guest_places(context.run.averaging.seats), policy.MAX_MEMBERS - 1 - len(invited))):]
+    return invited.union(guests)
+
+
+def has_too_many_guests(context: Context, state: GlobalState, opening: Opening) -> bool:
+    """Whether the opener has filled the round with peers that are not on the roster. A round that is opened from
+    outside the committee is one of survivors, which all may join."""
+    roster = state.course.roster
+    if roster is None or not roster.rounds or opening.opener not in roster.committee:
+        return False
+    return opening.crowded or len(set(opening.members) - set(roster.peers)) > guest_places(context.run.averaging.seats)
+
+
+def opening_order(state: GlobalState, peers: Sequence[str]) -> list[str]:
+    """The order in which these peers may open the round that follows `state`."""
+    if state.course.roster is None:
+        return policy.rendezvous_order(peers, fragment=state.fragment, version=state.version + 1)
+    return state.course.roster.opening_order(peers, version=state.version + 1)
+
+
+def awake(peers: Collection[str], statuses: Mapping[str, Status]) -> list[str]:
+    """Those of `peers` that are alive and follow the rounds."""
+    return [peer_id for peer_id in peers if peer_id in statuses and not statuses[peer_id].is_dormant]
+
+
+def _other_rosters(context: Context, fragment: int) -> dict[int, Roster]:
+    return {index: one for index, one in sorted(context.rosters.items()) if one is not None and index != fragment}

@@ -1,0 +1,197 @@
+"""Spreads the newest commit of a fragment from neighbour to neighbour, to peers that do not follow its rounds.
+
+A status names the version of the notice that a peer has. A peer that is behind fetches it from one neighbour, so each
+peer receives a notice once and sends it about once, whatever the size of the swarm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+
+from swarm.averaging.commits.apply import Applier
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.messages import Commit
+from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake
+from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
+from swarm.averaging.seats.view import RosterNotice, RosterView, patience_s, view_of_notice
+from swarm.averaging.state.contributor_history import recent_contributors
+from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.network.wire import frames, records
+from swarm.network.wire.records import Head, Status
+
+MAX_ROSTER_NOTICE_BYTES = 192 * 1024
+NOTICE_S = 10.0
+"""deadline of one request"""
+NOTICE_PAUSE_S = 3.0
+"""between two requests for one fragment"""
+SHUN_S = 120.0
+"""a peer that gave no valid notice is not asked for this long"""
+POLLED_PEERS = 15
+"""if a fifth of all peers lie, they are most of these in under one poll of 200"""
+
+log = logging.getLogger(__name__)
+
+
+class RosterWatch:
+    """Of one fragment at one peer, on the network's event loop."""
+
+    def __init__(self, context: Context, applier: Applier) -> None:
+        self._context, self.applier, self.fragment = context, applier, applier.fragment
+        self.view: RosterView | None = None
+        """None: as far as this peer knows, the fragment has never had a roster"""
+        self.notice: RosterNotice | None = None
+        self._encoded = b""
+        self._source = ""
+        """the peer that gave the notice; empty if this peer made it"""
+        self._digest = ""
+        """of the state that was looked at last"""
+        self._ask_at = -math.inf
+        self._shunned: dict[str, float] = {}
+
+    def encoded_notice(self) -> bytes:
+        """Raises PeerRefused."""
+        if self.notice is None:
+            raise PeerRefused("this peer has no notice of that fragment")
+        self._encoded = self._encoded or json.dumps(self.notice.model_dump(), separators=(",", ":")).encode()
+        return self._encoded
+
+    def is_behind(self, *, by: int) -> bool:
+        """Whether the swarm is known to be more than `by` versions ahead of this peer's state."""
+        return self.view is not None and self.view.version > self.applier.ledger.state.version + by
+
+    def is_overtaken(self, now: float, *, by: int = 0) -> bool:
+        """`is_behind` while rounds go on. After a silence, nobody may have the newer version any more."""
+        return self.view is not None and self.is_behind(by=by) and not self.view.silences(now)
+
+    def is_worth_following(self, status: Status, head: Head, now: float) -> bool:
+        """Of the `head` of a peer with this `status`. Peers that stand by have old states, which are worth neither a
+        comparison nor a download."""
+        if status.stands_by and head.tokens <= self.applier.ledger.state.tokens:
+            return False
+        view = self.view
+        return view is None or view.is_own or head.version >= view.version - MAX_VERSIONS_BEHIND or bool(
+            view.silences(now)
+        )
+
+    def introduce(self) -> None:
+        """Give the directory the addresses of the committee."""
+        if self.notice is not None and self._source:
+            self._context.directory.hear_of(self.notice.contacts, source=self._source)
+
+    # -- this peer's own state --------------------------------------------------------------------------------------
+
+    def look_at_state(self, now: float, commit: Commit | None = None) -> None:
+        """`commit`: that was just applied."""
+        state, view = self.applier.ledger.state, self.view
+        is_first, is_news, self._digest = not self._digest, state.digest != self._digest, state.digest
+        if not (is_news or commit) or (view is not None and not view.is_own and view.version > state.version):
+            return
+        roster = state.course.roster or (view.roster if view is not None else None)
+        if roster is None:
+            return
+        self.view = RosterView(
+            state.version, roster, is_dissolved=state.course.roster is None, signed_tokens=state.tokens,
+            claimed_tokens=state.tokens, heard_at=now, is_own=True, is_confirmed=not is_first,
+            patience_s=patience_s(self._context.run, commit.opening.push_s if commit is not None else 0.0),
+        )
+        before = self.applier.roster_before
+        if commit is not None and before is not None:
+            contacts = self._context.directory.contacts(roster.committee, max_maddrs=MADDRS_PER_MEMBER)
+            self._keep(RosterNotice(commit=commit, roster=before, contacts=contacts), source="")
+
+    def _keep(self, notice: RosterNotice, *, source: str) -> None:
+        self.notice, self._encoded, self._source = notice, b"", source
+
+    # -- notices of others ------------------------------------------------------------------------------------------
+
+    def look_at_others(self, statuses: Mapping[str, Status], now: float, *, follows: bool) -> None:
+        """Fetch a newer notice if a neighbour has one. `follows`: this peer applies the next commit by itself."""
+        if now < self._ask_at:
+            return
+        has = self.notice.version + follows if self.notice is not None else 0
+        has = max(has, self.applier.ledger.state.version - 1)
+        newer = [p for p, status in statuses.items() if status.notices[self.fragment:self.fragment + 1] > [has]]
+        self._shunned = {peer_id: until for peer_id, until in self._shunned.items() if until > now}
+        sources = [p for p in newer if p not in self._shunned and (self.view is not None or self.applier.knows(p))]
+        if not sources:
+            return
+        chance, self._ask_at = self._context.chance, math.inf
+        holders = [peer_id for peer_id, status in statuses.items() if status.head(self.fragment) is not None]
+        is_poll = 2 * len(newer) > len(holders) and self._is_lost(statuses, now)
+        # drawn from all holders: liars are always among those with a newer notice
+        polled = chance.sample(holders, min(len(holders), POLLED_PEERS)) if is_poll else []
+        trusted = [p for p in sources if p in self._context.trusted and self.notice is None]
+        first = chance.choice(trusted or sources)
+        self._context.spawn(self._update(first, [p for p in polled if p in newer], num_polled=len(polled)))
+
+    def _is_lost(self, statuses: Mapping[str, Status], now: float) -> bool:
+        """Whether the committee that this peer knows may have been replaced while it was away."""
+        view = self.view
+        if view is None or (view.is_confirmed and not view.silences(now)):
+            return False
+        return not view.roster.is_majority(awake(view.roster.committee, statuses))
+
+    async def _update(self, first: str, polled: list[str], *, num_polled: int) -> None:
+        """Ask `first`. If that does not help, take what more than half of `num_polled` peers agree on."""
+        clock = asyncio.get_running_loop().time
+        try:
+            offers = await self._ask([first])
+            found = self._believed(offers, clock())
+            if not found and polled:
+                offers = await self._ask(polled)
+                found = self._believed(offers, clock()) or _agreed(offers, num_polled)
+            if found:
+                source = max(found, key=lambda peer_id: offers[peer_id].version)
+                self._take(offers[source], source, clock())
+            self._shunned |= {peer_id: clock() + SHUN_S for peer_id in (first, *offers) if peer_id not in found}
+        finally:
+            self._ask_at = clock() + NOTICE_PAUSE_S
+
+    def _believed(self, offers: Mapping[str, RosterNotice], now: float) -> list[str]:
+        """The peers whose notices this one believes. A newcomer believes its join line, as it does for the model."""
+        view, state = self.view, self.applier.ledger.state
+        trusted = self._context.trusted if view is None or not view.is_confirmed else ()
+        recent = recent_contributors(state.contributor_history, state.version)
+        return [
+            peer_id for peer_id, notice in offers.items()
+            if peer_id in trusted or (notice.is_signed_by(recent) if view is None else view.believes(notice, now))
+        ]
+
+    def _take(self, notice: RosterNotice, source: str, now: float) -> None:
+        if self.notice is None or notice.version > self.notice.version:
+            self._keep(notice, source=source)
+        if self.view is None or notice.version > self.view.version:
+            self.view = view_of_notice(self._context.run, notice, now)
+        elif notice.version == self.view.version:
+            self.view = replace(self.view, is_confirmed=True)
+
+    async def _ask(self, sources: list[str]) -> dict[str, RosterNotice]:
+        """Valid notices by the peer that gave them."""
+        async def ask(peer_id: str) -> RosterNotice | None:
+            try:
+                _, body = await self._context.endpoint.call(
+                    peer_id, "notice", {"fragment": self.fragment}, deadline_s=NOTICE_S,
+                    max_answer=MAX_ROSTER_NOTICE_BYTES, maddrs=self._context.directory.maddrs(peer_id),
+                )
+                notice = records.parse(RosterNotice, frames.parse_json(body))
+                notice.check(self._context.run, self.fragment)
+                if self.notice is not None and notice.version <= self.notice.version:
+                    raise BadMessage("an older notice than its status names")
+                return notice
+            except NetworkError as error:
+                log.info("fragment %d: no notice from %s: %s", self.fragment, peer_id[-6:], error)
+                return None
+
+        answers = await asyncio.gather(*map(ask, sources))
+        return {peer_id: notice for peer_id, notice in zip(sources, answers, strict=True) if notice is not None}
+
+
+def _agreed(offers: Mapping[str, RosterNotice], num_asked: int) -> list[str]:
+    """The peers whose notices are signed by the committee that more than half of those asked know."""
+    committees = [notice.roster.committee for notice in offers.values()]
+    return [peer_id for peer_id, notice in offers.items() if 2 * sum(map(notice.is_signed_by, committees)) > num_asked]

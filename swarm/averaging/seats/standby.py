@@ -1,0 +1,143 @@
+"""Decides what a peer does in a run that has more peers than seats (state/roster.py). In any other run it trains.
+
+    training    it has a seat
+    following   it is in the reserve, or hands in its last work: it applies commits, checks results and validates
+    applying    its ticket has won: it is linked to the committee, and waits to be admitted
+    waiting     it fetches one notice a round from a neighbour, and serves the text and the checkpoint that it has
+
+A peer trains all of its fragments or none, so the first of them that has a roster decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Mapping
+
+from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.messages import Commit
+from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake, estimated_holders, winning_ticket
+from swarm.averaging.seats.notices import RosterWatch
+from swarm.averaging.seats.view import RosterView
+from swarm.averaging.state.roster import is_owner
+from swarm.averaging.state.rules import rules_of
+from swarm.network.wire.records import Duty, Status
+
+STANDBY_LOOK_S = 1.0
+LINKING_S = 30.0
+"""time to link to a committee. Before it is over, a member that is not linked may well be alive"""
+HAND_IN_ROUNDS = 4
+"""a peer without a seat follows this many rounds to hand in its drift. What is left then waits for its next turn"""
+
+_Views = Mapping[RosterWatch, RosterView]
+
+log = logging.getLogger(__name__)
+
+
+class Standby:
+    """One for each peer, on the network's event loop. Any thread may read `duty`, `notices` and `tokens`."""
+
+    def __init__(
+        self, context: Context, watches: Callable[[], list[RosterWatch]], *, total_tokens: Callable[[], int],
+        on_change: Callable[[], None],
+    ) -> None:
+        """`watches`: of the fragments held, in their order. `on_change` hears of each new `duty`."""
+        self._context, self._watches, self._me = context, watches, context.keypair.peer_id
+        self._total_tokens, self._on_change = total_tokens, on_change
+        self.duty: Duty = "training"
+        self.notices: list[int] = []
+        """as in `Status`"""
+        self.tokens = 0
+        """of the swarm, as far as notices tell a peer that does not train; otherwise 0"""
+        self._looked_at, self._linking_since = -math.inf, math.inf
+        self._limits_links = False
+        self._trained_until = -math.inf
+        """the newest version of its first fragment at which this peer trained"""
+
+    def is_dormant(self) -> bool:
+        return self.duty in ("waiting", "applying")
+
+    def tick(self, now: float) -> None:
+        """Called several times a second."""
+        if now - self._looked_at >= STANDBY_LOOK_S:
+            try:
+                self.look()
+            except Exception:  # a bug here must not end the rounds
+                log.exception("cannot tell whether this peer has a seat")
+
+    def on_commit(self, watch: RosterWatch, commit: Commit) -> None:
+        watch.look_at_state(asyncio.get_running_loop().time(), commit)
+        if watch.view is not None:
+            self.look()
+
+    def look(self) -> None:
+        self._looked_at = now = asyncio.get_running_loop().time()
+        if not rules_of(self._context.run).has_seats:
+            return
+        statuses, watches = self._context.directory.alive(), self._watches()
+        for watch in watches:
+            watch.look_at_state(now)
+            watch.look_at_others(statuses, now, follows=not self.is_dormant())
+        views = {watch: watch.view for watch in watches if watch.view is not None}
+        rosters = {watch.fragment: view.roster for watch, view in views.items() if not view.is_dissolved}
+        self._context.rosters = {watch.fragment: rosters.get(watch.fragment) for watch in watches}
+        versions = {watch.fragment: watch.notice.version for watch in watches if watch.notice is not None}
+        self.notices = [versions.get(index, 0) for index in range(self._context.run.fragments)] if versions else []
+        before, self.duty = self.duty, self._decide(views, statuses, now) if views else "training"
+        self.tokens = 0 if self.duty == "training" else min(view.tokens(now) for view in views.values())
+        if self.duty == "training" and watches:
+            self._trained_until = watches[0].applier.ledger.state.version
+        self._link(views, statuses, now)
+        if self.duty != before:
+            self._on_change()
+
+    def _decide(self, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
+        in_force = [view for view in views.values() if not view.is_dissolved]
+        view = next(iter(in_force or views.values()))
+        is_behind = any(watch.is_behind(by=MAX_VERSIONS_BEHIND) for watch in views)
+        present = awake(view.roster.committee, statuses)
+        has_stalled = view.silences(now) > 0 and self._has_linked(now)
+        is_deserted = has_stalled and not present
+        if not in_force:
+            if self.duty == "waiting" and not self._wins(view, now):
+                return "waiting"  # all at once would be too many again
+            return "following" if is_behind and not is_deserted else "training"
+        if self._me in view.roster.with_role("trainer") and not is_behind:
+            return "training"
+        has_drift = any(watch.applier.ledger.pending_tokens for watch in views)
+        hands_in = has_drift and next(iter(views.values())).version < self._trained_until + HAND_IN_ROUNDS
+        is_listed = any(self._me in one.roster.peers for one in in_force)
+        if not (is_listed or hands_in or self._wins(view, now)):
+            return "waiting"
+        if is_deserted:
+            return "training"
+        is_over = min(one.tokens(now) for one in views.values()) >= self._total_tokens()
+        follows = is_listed or hands_in or is_over or (has_stalled and not view.roster.is_majority(present))
+        return "following" if follows else "applying"
+
+    def _wins(self, view: RosterView, now: float) -> bool:
+        """Twice as many tickets win after each silence, until some peers go on with the run (I5)."""
+        run = self._context.run
+        limit = winning_ticket(run, view.roster, estimated_holders(self._context)) * 2**view.silences(now)
+        return is_owner(run, self._me) or bool(view.roster.ticket(self._me) < limit)
+
+    def _has_linked(self, now: float) -> bool:
+        return now - self._linking_since >= LINKING_S
+
+    def _link(self, views: _Views, statuses: Mapping[str, Status], now: float) -> None:
+        """Keep links to the peers that this one needs, and tell the voters how far these can be relied on."""
+        self._linking_since = math.inf if self.duty == "waiting" else min(self._linking_since, now)
+        needed: set[str] = set()
+        for watch, view in views.items():
+            voters = watch.applier.voters
+            voters.sees_committee = self._has_linked(now) and not watch.is_overtaken(now, by=1)
+            voters.newest_committee = view.roster.committee if watch.is_behind(by=0) else ()
+            if self.duty != "waiting":
+                needed.update(view.roster.committee if self.duty == "applying" else view.roster.peers)
+                if any(peer_id not in statuses and peer_id != self._me for peer_id in view.roster.committee):
+                    watch.introduce()
+        limits_links = self.duty != "training" or any(not view.is_dissolved for view in views.values())
+        if limits_links or self._limits_links:
+            self._context.directory.keep_linked(needed - {self._me} if limits_links else None)
+        self._limits_links = limits_links

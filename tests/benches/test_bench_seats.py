@@ -1,0 +1,24 @@
+"""scripts/bench.py seats: a swarm with far more peers than seats, in simulation."""
+
+from __future__ import annotations
+
+import bench
+import pytest
+from benches import seats
+
+from swarm.errors import ConfigError
+
+
+@pytest.mark.slow
+def test_a_small_version_has_one_history_and_loses_nothing() -> None:
+    result = seats.measure(bench.make_parser().parse_args(["seats", "--quick"]))
+    [row] = result["rows"]
+    assert (row["histories"], row["lost_tokens"], row["misled"]) == (1, 0, 0) and row["rounds"] >= 8
+    assert row["duties"]["waiting"]["cpu_share"] < row["duties"]["training"]["cpu_share"]
+    assert "waiting" in seats.table(result)
+
+
+@pytest.mark.parametrize("nonsense", [["--peers", "50"], ["--rounds", "0"], ["--lying", "50"], ["--uplink", "0"]])
+def test_nonsense_is_refused_before_anything_is_played(nonsense: list[str]) -> None:
+    with pytest.raises(ConfigError, match="at least twice"):
+        seats.measure(bench.make_parser().parse_args(["seats", *nonsense]))

@@ -1,0 +1,251 @@
+"""Simulated swarms with more peers than seats. `go_on` checks I1 and I2 with the books of the fault schedules."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import json
+import random
+
+import pytest
+
+from swarm.averaging.commits.messages import Commit
+from swarm.averaging.seats.view import RosterNotice, view_of_notice
+from swarm.errors import BadMessage
+from swarm.network.wire import records
+from swarm.participant.own_status import outdated_model_warning, standby_activity
+from swarm.testing.faults.books import BROKEN
+from swarm.testing.faults.loop import play
+from swarm.testing.faults.peer import Disk
+from swarm.testing.large import liars
+from swarm.testing.large.swarm import LargeSwarm
+
+slow = pytest.mark.slow
+
+
+def play_seats(story, size=9, *, seats=4, seed=0, **options):
+    """`story` begins when the roster is formed."""
+    async def told(loop):
+        swarm = LargeSwarm(loop, size, seats=seats, seed=seed, **{"founders": size, **options})
+        while swarm.roster() is None:
+            await swarm.go_on(1)
+        await story(swarm)
+
+    BROKEN.clear()
+    play(told, random.Random(seed))
+
+
+def applier_of(peer):
+    return peer.averager._fragments[0].applier
+
+
+def with_duty(swarm, *duties):
+    return [peer for peer in swarm.honest() if peer.duty in duties]
+
+
+def rows_of(swarm, peer_ids):
+    return [row for row, peer in swarm.peers.items() if peer.id in peer_ids]
+
+
+def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices():
+    async def story(swarm):
+        await swarm.go_on(3)
+        dormant = with_duty(swarm, "waiting", "applying")
+        before = {peer: (peer.trained[0], peer.averager.states()[0].version) for peer in dormant}
+        await swarm.go_on(2)
+        await asyncio.sleep(9)
+        state, roster = swarm.state(), swarm.roster()
+        assert {peer.id for peer in with_duty(swarm, "training")} == set(roster.committee) and len(dormant) == 3
+        assert {peer.id for peer in with_duty(swarm, "following")} == set(roster.with_role("reserve"))
+        for peer in dormant:
+            assert (peer.trained[0], peer.averager.states()[0].version) == before[peer]
+            assert state.credit[peer.id] == peer.trained[0] > 0
+            assert peer.watch.view.version >= state.version - 1
+            assert peer.averager.states()[0].tokens < peer.averager.swarm_tokens() <= state.tokens
+            assert "for a seat: 4 peers train" in standby_activity(peer.averager).text
+            assert "had no seat" in outdated_model_warning(peer.averager).text
+        for peer in with_duty(swarm, "training"):
+            assert standby_activity(peer.averager) is None and outdated_model_warning(peer.averager) is None
+        check_commits_and_notices(swarm, dormant[0])
+
+    play_seats(story)
+
+
+def check_commits_and_notices(swarm, dormant):
+    trainer = with_duty(swarm, "training")[0]
+    notice, applier, run = trainer.watch.notice, applier_of(trainer), swarm.run
+    state, committee = applier.ledger.state, notice.roster.committee
+    assert view_of_notice(run, notice, 0.0).roster == state.course.roster, "it follows from the commit alone"
+
+    # a peer that knows nobody decides from the state
+    voters = applier_of(dormant).voters
+    voters.sees_committee = False
+    assert voters.accept(state, committee[:3])
+    assert not voters.accept(state, [*committee[:2], *swarm._rows.keys() - {*committee}])
+
+    forged = records.parse(RosterNotice, json.loads(liars.forged_notice(run, swarm.keys[-2:] + [swarm._new_key()])))
+    forged.check(run, 0)
+    assert not dormant.watch.view.believes(forged, swarm.loop.time())
+    with pytest.raises(BadMessage, match="another roster"):
+        RosterNotice(commit=notice.commit, roster=forged.roster).check(run, 0)
+    for endorsements in ([1 << 60] * len(notice.commit.signatures), [0], [-1] * len(notice.commit.signatures)):
+        changed = records.parse(Commit, {**notice.commit.document, "endorsements": endorsements})
+        with pytest.raises(BadMessage, match="endorsement"):
+            changed.check(applier.layout.num_blocks, max_claim=10**9)
+
+    rounds = trainer.averager._fragments[0].rounds
+    opening = rounds.opener._make_opening(committee[1:], committee)
+    assert "another roster" in rounds.member.refuse_reason(opening.model_copy(update={"seating": None}))
+    [member] = [peer for peer in swarm.honest() if peer.id == committee[1]]
+    crowded = rounds.opener._make_opening([p for p in swarm._rows if p != trainer.id], [trainer.id])
+    assert "no seat" in member.averager._fragments[0].rounds.member.refuse_reason(crowded)
+
+
+def test_a_swarm_with_a_seat_for_everybody_has_no_roster_and_sends_nothing_new():
+    async def story(loop):
+        swarm = LargeSwarm(loop, 3, seats=3, founders=3)
+        await swarm.go_on(2)
+        for peer in swarm.honest():
+            commit = applier_of(peer).history.commit(1)
+            assert "seating" not in commit.document["opening"] and "endorsements" not in commit.document
+            assert swarm.roster() is None and peer._needed is None and not peer.status().notices
+
+    play(story, random.Random(0))
+
+
+@slow
+def test_all_peers_take_turns_and_rounds_keep_their_distance():
+    async def story(swarm):
+        first, began = set(swarm.roster().committee), swarm.loop.time()
+        credit = swarm.state().credit
+        await swarm.go_on(45)
+        gained = {p for p, tokens in swarm.state().credit.items() if tokens > credit.get(p, 0) + 5000}
+        assert len(gained - first) >= 4 and swarm.keys[0].peer_id in swarm.roster().committee
+        assert swarm.loop.time() - began >= 44 * swarm.run.averaging.min_round_s
+
+    play_seats(story)
+
+
+@slow
+def test_all_fragments_seat_the_same_peers():
+    async def story(swarm):
+        for _ in range(5):
+            await swarm.go_on(6)
+            trainers = {peer.id for peer in with_duty(swarm, "training")}
+            assert 5 <= len(trainers) <= 7
+            for fragment in range(3):
+                assert len(trainers - set(swarm.roster(fragment).peers)) <= 1
+                assert swarm.state(fragment).version >= swarm.state().version - 2
+        assert all(max(peer.averager.pending()) <= 2000 for peer in swarm.honest())
+
+    play_seats(story, 20, seats=6, values=(640, 640, 640))
+
+
+@slow
+@pytest.mark.parametrize("surviving_seats", [0, 1, 3])
+def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
+    async def story(swarm):
+        await swarm.go_on(6)
+        for row in rows_of(swarm, swarm.roster().peers[surviving_seats:]):
+            swarm.kill(row)
+        await swarm.go_on(10, limit_s=900)
+        await asyncio.sleep(120)
+        digests = [peer.averager.states()[0].digest for peer in with_duty(swarm, "training")]
+        history = swarm.books._path_to(swarm.state().digest)
+        assert len(digests) >= min(6, len(swarm.peers)) and set(digests) <= history.keys()
+
+    play_seats(story, 16, seats=8)
+
+
+@slow
+def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
+    """Its state is older than all commits that are kept, and it believes the committee that its neighbours name."""
+    monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 4)
+
+    async def story(swarm):
+        await swarm.go_on(4)
+        [row] = rows_of(swarm, [with_duty(swarm, "waiting", "applying")[0].id])
+        away, known = swarm.peers.pop(row), rows_of(swarm, swarm.state().credit)
+        away.save()
+        away.kill()
+        for fresh, old in enumerate(known, start=9):
+            swarm.start(fresh, Disk(states={0: swarm.state()}, known={p.id for p in swarm.honest()}))
+            swarm.kill(old)
+            await swarm.go_on(7)
+        assert swarm.roster() is not None and not set(swarm.roster().peers) & away.averager.states()[0].credit.keys()
+        back = swarm.start(row, dataclasses.replace(away.disk, known=set(), trusted=frozenset({"nobody"})))
+        for _ in range(60):
+            await swarm.go_on(1)
+            if back.id in swarm.roster().committee:
+                break
+        assert back.id in swarm.roster().committee and not back.disk.left
+
+    play_seats(story, 17, founders=9)
+
+
+@slow
+def test_waiting_peers_learn_that_the_run_is_complete():
+    async def story(swarm):
+        while swarm.state().tokens < swarm.run.train.total_tokens:
+            await swarm.go_on(1)
+        for peer in swarm.honest():
+            peer.training, peer.averager.leaving = False, True
+        await asyncio.sleep(90)
+        assert all(peer.averager.is_complete() for peer in swarm.honest())
+
+    play_seats(story, 30, total_tokens=30_000)
+
+
+@slow
+def test_a_minority_cannot_bring_in_its_friends():
+    async def story(swarm):
+        owner, friend = swarm.peers[0], swarm._new_key().peer_id
+        opener = owner.averager._fragments[0].rounds.opener
+        make = opener._make_opening
+
+        def with_friend(members, reducers):
+            opening = make(members, reducers)
+            return opening.model_copy(update={"seating": opening.seating.model_copy(update={"applicants": [friend]})})
+
+        liars.admit_only_liars(owner, {friend})
+        opener._make_opening = with_friend
+        for row in rows_of(swarm, swarm._rows.keys() - swarm.roster().committee):
+            swarm.kill(row)  # so that the reserve has room
+        for _ in range(8):
+            await swarm.go_on(1)
+            assert friend not in swarm.roster().peers
+        proposed = [c for c in applier_of(owner).history.since(1, limit=99) if friend in c.opening.seating.applicants]
+        assert proposed and all(commit.endorsements[0] == 1 for commit in proposed)
+
+    play_seats(story)
+
+
+@slow
+@pytest.mark.parametrize("seed", range(12))
+def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
+    async def story(swarm):
+        dice, loop = random.Random(seed), swarm.loop
+        swarm.network.loss = dice.choice((0.0, 0.02))
+        for _ in range(6):
+            await asyncio.sleep(dice.uniform(1, 30))
+            row, fault, for_s = dice.choice(sorted(swarm.peers)), dice.random(), dice.uniform(2, 60)
+            peer = swarm.peers[row]
+            if fault < 0.4:
+                swarm.peers.pop(row).save()
+                peer.kill()
+                loop.call_later(for_s, swarm.start, row, peer.disk)
+            elif fault < 0.6:
+                peer.process.frozen = True
+                loop.call_later(for_s, peer.process.thaw)
+            else:
+                side = {key.peer_id for key in dice.sample(swarm.keys, dice.randint(1, 6))}
+                swarm.network.cut(side)
+                loop.call_later(for_s, swarm.network.heal, side)
+        await asyncio.sleep(60)
+        swarm.network.loss = 0.0
+        await swarm.go_on(15)
+        history = swarm.books._path_to(swarm.state().digest)
+        awake = with_duty(swarm, "training", "following")
+        assert len(awake) >= 5 and all(peer.averager.states()[0].digest in history for peer in awake)
+
+    play_seats(story, 12, seats=5, seed=seed)
