@@ -1,9 +1,9 @@
 """swarm plan: what a run needs and how fast it would be, before anybody starts it.
 
 For machines with 6, 8, 12 and 24 GB of GPU memory (or --memory): how many peers are enough, what each of them holds,
-and what each sends over the whole run, compared with data parallelism. With lines (--line, --topology) also the speed
-of the swarm and what limits it, how long rounds take, days, and cost. Memory is planned as peers plan it for
-themselves. No weights are loaded, and no peer is asked.
+and what each sends over the whole run, compared with data parallelism; and how many peers the run can use. With lines
+(--line, --topology) also the speed of the swarm and what limits it, how long rounds take, days, and cost. Memory is
+planned as peers plan it for themselves. No weights are loaded, and no peer is asked.
 
     swarm plan --run gpt-jt
     swarm plan --run gpt-jt --line 40/100/30ms --gpu rtx-3090
@@ -17,9 +17,11 @@ import dataclasses
 import json
 import math
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.config import ModelConfig, RunConfig, load_run
+from swarm.config.reader import load_yaml
 from swarm.errors import ConfigError
 from swarm.forecast.hardware import UTILISATION
 from swarm.forecast.report import format_plan
@@ -70,7 +72,8 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     replicas = options.replicas or min(REPLICAS, len(found) if found and len(found) > 1 else REPLICAS)
     found = found and found.first(replicas)
     run = with_known_shape(load_run(run_file(options.run)))
-    from swarm.forecast.needs import (  # imports torch
+    from swarm.averaging.state import outer_step  # imports torch
+    from swarm.forecast.needs import (
         PUBLISHED_BYTES,
         PUBLISHED_DDP_BYTES,
         costs_of,
@@ -78,6 +81,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         fewest_machines,
         scaled_to,
     )
+    from swarm.forecast.useful_peers import describe_peers
     from swarm.train.holding.planner import planner_of
 
     if found is not None and run.averaging.mode == "sync":
@@ -85,7 +89,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
             "speed and rounds can be forecast for `local` runs only", why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
-    run = scaled_to(run, replicas)
+    as_written, run = run, scaled_to(run, replicas)
     costs, planner = costs_of(run), planner_of(run, on_gpu=False, main_bytes=0, gpu_bytes=0)
     planner = dataclasses.replace(planner, least_in_flight=options.microbatches)
     needs = [fewest_machines(planner, machine) for machine, _ in machines]
@@ -105,7 +109,16 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         "published": {"ddp_bytes": PUBLISHED_DDP_BYTES, "bytes": PUBLISHED_BYTES},
         "comparison": compare_traffic(run, costs, described_machines, replicas=replicas),
         "machines": described_machines,
+        "peers": describe_peers(
+            as_written, has_seats=has_seats(as_written, run_file(options.run)), lines=found,
+            round_bytes=costs.round_bytes, round_values=costs.round_values, buffers=outer_step.num_buffers(run),
+        ),
     }  # fmt: skip
+
+
+def has_seats(run: RunConfig, path: str | Path) -> bool:
+    """Of a new run from this file, which gets the newest format unless the file names one."""
+    return run.averaging.mode == "local" and (run.format >= 3 or "format" not in load_yaml(Path(path)))
 
 
 def check_plan_options(options: argparse.Namespace) -> None:

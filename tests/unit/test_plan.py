@@ -47,6 +47,21 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
     return [peer["fragments"] for peer in machine["peers"]]
 
 
+@pytest.mark.parametrize(("changes", "useful", "words"), [
+    ({}, 48, "beyond 48, peers stand by"), ({"format": 2}, 200, "a round has no step for each"),
+    ({"averaging": {"tokens_per_round": 5 * 2048 * 16}}, 5, "rounds are then at least 10"),
+    ({"averaging": {"adaptive": True, "seats": 9}}, 9, "5.0 times as fast as one"),
+])
+def test_it_says_how_many_peers_a_run_can_use(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, Any], useful: int, words: str
+) -> None:
+    file = run_file(tmp_path, model={"config": {**SMALL, "n_positions": 2048}}, fragments=2, **changes)
+    found = planned("--run", file, "--memory", "16GB", "--line", "20/100/30ms", capsys=capsys)
+    assert found["peers"]["useful"] == useful
+    text = "\n".join(plan.format_plan(found))
+    assert f"can use {useful} peers for each fragment" in text and words in text
+
+
 def test_gpt_j_on_the_usual_machines(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned("--run", run_file(tmp_path), capsys=capsys)
     assert found["trained_parameters"] == GPT_J and found["rounds"] == 541
