@@ -4,14 +4,18 @@ Every peer has a libp2p daemon, sockets, a DHT node and an averager of its own (
 through the first one. They learn made-up things of a tiny fragment; then they stop, and what is left goes into last
 rounds. One row: how long until everybody had met everybody, rounds, how many took part in one, how long one took, and
 whether in the end all agree (I1) and every token is in a commit (I2). On a small machine this measures the machine.
+
+With --demo-fragments the run has the newest format, so peers beyond its seats stand by. Their heads are old, and are
+not compared. Tokens are those of the first fragment.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from multiprocessing import get_context
 from typing import Any
@@ -19,6 +23,7 @@ from typing import Any
 import psutil
 
 from benches import table as tables
+from swarm.config.run import MAX_SEATS
 from swarm.errors import ConfigError, SwarmError
 from swarm.testing.forked import LOADED
 
@@ -39,6 +44,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--bits", type=int, default=4, choices=(2, 4, 8, 32), help="on the wire (4)")
     parser.add_argument("--places", type=int, default=64, metavar="N", help="in a round; the rest comes along (64)")
     parser.add_argument("--seed", type=int, default=0, help="of the peers' identities")
+    parser.add_argument(
+        "--demo-fragments", type=int, default=0, metavar="N",
+        help="this many fragments of the demo's size in the newest format (the demo has 4), instead of a tiny one",
+    )
+    parser.add_argument("--seats", type=int, default=MAX_SEATS, metavar="N", help=f"of such a run ({MAX_SEATS})")
+    parser.add_argument("--versions", type=int, metavar="N", help="end learning at this version, before --seconds")
 
 
 class Process:
@@ -50,6 +61,8 @@ class Process:
         self.process.start()
         theirs.close()
         self.maddrs: list[str] = []
+        self.count: dict[str, Any] | None = None
+        """of the peers, by the DHT"""
         self.newest: dict[int, dict[str, Any]] = {}
         self.rounds: dict[int, list[dict[str, Any]]] = defaultdict(list)
 
@@ -59,6 +72,7 @@ class Process:
             while self.end.poll():
                 said = self.end.recv()
                 self.maddrs = said.get("maddrs", self.maddrs)
+                self.count = said.get("count", self.count)
                 for peer in said.get("peers", ()):
                     self.rounds[peer["number"]] += peer.pop("rounds")
                     self.newest[peer["number"]] = peer
@@ -105,14 +119,18 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
     num_processes = min(options.processes, count)
     every_s = max(0.5, options.round_s / 10)
-    tokens = round(count * 100 / every_s * options.round_s)
+    trainers = min(count, options.seats) if options.demo_fragments else count
+    tokens = round(trainers * 100 / every_s * options.round_s)
     shares = [count * (i + 1) // num_processes - count * i // num_processes for i in range(num_processes)]
     swarm: list[Process] = []
     began = time.monotonic()
     try:
         for number, share in enumerate(shares):
             first = sum(shares[:number])
-            task = Task(first, share, options.seed, every_s, tokens, options.bits, options.places)
+            task = Task(
+                first, share, options.seed, every_s, tokens, options.bits, options.places, options.demo_fragments,
+                options.seats, options.round_s,
+            )
             swarm.append(Process(serve, task))
         for process in swarm:  # one after the other, or a small machine has no time for any of them
             process.tell([maddr for other in swarm for maddr in other.maddrs])
@@ -124,19 +142,26 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             process.tell("learn")
         sent = sum(peer["bytes_sent"] for peer in _newest(swarm))
         print(f"everybody has met everybody after {met - began:.0f} s", flush=True)
-        least_known = count
-        while time.monotonic() - met < seconds:
+        least_known, version = count, 0
+        while time.monotonic() - met < seconds and version < (options.versions or math.inf):
             _listen(swarm)
+            if version < (version := max(peer["version"] for peer in _newest(swarm))):
+                duties = dict(Counter(peer["duty"] for peer in _newest(swarm)))
+                print(f"version {version} after {time.monotonic() - met:.0f} s: {duties}", flush=True)
             least_known = min(least_known, _least_known(swarm))
             time.sleep(LOOK_S)
         learnt_s = time.monotonic() - met
         used_later_s, memory = _usage(swarm)
         sent = sum(peer["bytes_sent"] for peer in _newest(swarm)) - sent
+        swarm[-1].tell("count")  # now, because peers that leave are not counted
+        _wait(swarm, lambda: swarm[-1].count is not None, STOP_S, "the count", must=False)
+        print(f"the DHT counts {swarm[-1].count}", flush=True)
         for process in swarm:
             process.tell("settle")
         settled = _wait(swarm, lambda: _is_settled(_newest(swarm)), SETTLE_S, "the last rounds", must=False)
         return {
-            "peers": count, "processes": num_processes, "met_s": met - began, "learnt_s": learnt_s, "settled": settled,
+            "dht_count": swarm[-1].count, "peers": count, "processes": num_processes, "met_s": met - began,
+            "learnt_s": learnt_s, "settled": settled,
             "bytes_sent_per_peer_s": sent / count / learnt_s, "cores": (used_later_s - used_s) / learnt_s,
             "memory_bytes": memory, "least_known": least_known,
             **summary(_newest(swarm), [rounds for process in swarm for rounds in process.rounds.values()], since=met),
@@ -154,16 +179,17 @@ def summary(
     """Of what each peer said in the end, and of its rounds; those that ended before `since` are not counted, for not
     all had met."""
     digests, contributors = defaultdict(set), {}
-    applied: dict[int, list[float]] = defaultdict(list)
+    applied: dict[tuple[int, int], list[float]] = defaultdict(list)
     for rounds in rounds_of_peers:
         for each in rounds:
-            digests[each["version"]].add(each["digest"])
+            key = each.get("fragment", 0), each["version"]
+            digests[key].add(each["digest"])
             if each["at"] >= since:
-                contributors[each["version"]] = each["contributors"]
-                applied[each["version"]].append(each["seconds"])
+                contributors[key] = each["contributors"]
+                applied[key].append(each["seconds"])
     tokens = max(peer["tokens"] for peer in peers)
     trained, pending = (sum(peer[key] for peer in peers) for key in ("trained", "pending"))
-    heads = {(peer["version"], peer["digest"]) for peer in peers}
+    heads = {(peer["version"], peer["digest"]) for peer in _awake(peers)}
     return {
         "rounds": len(contributors), "whole_rounds": sum(n == len(peers) for n in contributors.values()),
         "contributors": tables.spread(list(contributors.values())) if contributors else None,
@@ -171,8 +197,14 @@ def summary(
         "heads": len(heads), "truths_of_a_version": max(map(len, digests.values()), default=0),
         "trained_tokens": trained, "committed_tokens": tokens, "pending_tokens": pending,
         "lost_tokens": trained - tokens - pending,
-        "left_behind": sum(peer["version"] < max(p["version"] for p in peers) for peer in peers),
+        "left_behind": sum(peer["version"] < max(p["version"] for p in peers) for peer in _awake(peers)),
+        "dormant": len(peers) - len(_awake(peers)),
     }
+
+
+def _awake(peers: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Those that follow the rounds."""
+    return [peer for peer in peers if peer.get("duty") not in ("waiting", "applying")]
 
 
 def _newest(swarm: list[Process]) -> list[dict[str, Any]]:
@@ -185,6 +217,7 @@ def _least_known(swarm: list[Process]) -> int:
 
 
 def _is_settled(peers: list[dict[str, Any]]) -> bool:
+    peers = _awake(peers)
     return not any(peer["pending"] for peer in peers) and len({(p["version"], p["digest"]) for p in peers}) == 1
 
 

@@ -23,8 +23,8 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import initial_state
-from swarm.averaging.state.layout import fragment_layout
-from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.averaging.state.layout import FragmentLayout, fragment_layout
+from swarm.config import SPOKEN_FORMATS, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import SwarmError
 from swarm.events import Event, Round
 from swarm.model.fragments import FragmentSpec, TensorSpec
@@ -37,18 +37,33 @@ LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (
     TensorSpec("norm", (64,), needs_more_bits=True), TensorSpec("matrix", (128, 256), needs_more_bits=False),
 )))
 """129 blocks: every one of 64 peers owns a part"""
+DEMO_ROWS = 976
+"""of 256 values each: a fragment of the demo run has 250,000"""
 TOKENS = 100
 """of a step"""
 START_S, TELL_S = 120.0, 1.0
 TRIES = 3
 
 
-def run_of(seed: int, tokens_per_round: int, bits: int) -> RunConfig:
+def run_of(task: Task) -> RunConfig:
+    seats = {"seats": task.seats, "min_round_s": task.round_s} if task.demo_fragments else {}
     return RunConfig(
-        name="many", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), seed=seed,
-        fragments=1, train=TrainConfig(total_tokens=10**12),
-        averaging=AveragingConfig(tokens_per_round=tokens_per_round, max_round_s=600.0, bits=bits),
+        name="many", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), seed=task.seed,
+        fragments=task.demo_fragments or 1, train=TrainConfig(total_tokens=10**12),
+        averaging=AveragingConfig(tokens_per_round=task.tokens_per_round, max_round_s=600.0, bits=task.bits, **seats),
+        format=SPOKEN_FORMATS[1] if task.demo_fragments else 1,
     )
+
+
+def layouts_of(run: RunConfig) -> dict[int, FragmentLayout]:
+    if run.format == 1:
+        return {0: LAYOUT}
+    return {
+        index: fragment_layout(FragmentSpec(index, (index, index + 1), (
+            TensorSpec(f"{index}.norm", (144,), needs_more_bits=True),
+            TensorSpec(f"{index}.matrix", (DEMO_ROWS, 256), needs_more_bits=False),
+        ))) for index in range(run.fragments)
+    }
 
 
 class ManyPeer:
@@ -70,16 +85,19 @@ class ManyPeer:
         self.network.run(self._begin(initial_peers))
 
     async def _begin(self, initial_peers: Sequence[str]) -> None:
-        network, start = self.network, torch.zeros(LAYOUT.numel)
+        network, layouts = self.network, layouts_of(self._run)
+        starts = {index: initial_state(index, torch.zeros(layout.numel), 1) for index, layout in layouts.items()}
         network.start_directory(run_id=self._run.run_id, my_status=self._status)
         for maddr in initial_peers:
             network.directory.add_contact(maddr.rsplit("/", 1)[-1], [maddr])
-        self._parameters = {name: torch.nn.Parameter(view.clone()) for name, view in LAYOUT.views(start)}
+        self._parameters = {
+            name: torch.nn.Parameter(view.clone())
+            for index, layout in layouts.items() for name, view in layout.views(starts[index].weights)
+        }
         context = Context(
             self._run, network.keypair, network.endpoint, network.directory, Boundary(), self._hear
         )
-        self.averager = Averager(context, {0: LAYOUT}, {0: initial_state(0, start, 1)}, self._parameters)
-        self.averager.set_valid_starts({0: True})
+        self.averager = Averager(context, layouts, starts, self._parameters)
         self.averager.start()
 
     async def learn(self) -> None:
@@ -88,11 +106,15 @@ class ManyPeer:
     async def _learn(self) -> None:
         dice = random.Random(self.number)
         generator = torch.Generator().manual_seed(self.number)
+        # drawn once, since drawing for each step would take most of the machine
+        steps = [(one, torch.randn(one.shape, generator=generator)) for one in self._parameters.values()]
         while True:
             await asyncio.sleep(self._every_s * dice.uniform(0.5, 1.5))
+            if not self.averager.may_train():
+                continue
             with torch.no_grad():
-                for parameter in self._parameters.values():
-                    parameter.add_(torch.randn(parameter.shape, generator=generator), alpha=1e-3)
+                for parameter, step in steps:
+                    parameter.add_(step, alpha=1e-3)
             self.trained += TOKENS
             self.averager.trained(TOKENS)
 
@@ -109,21 +131,23 @@ class ManyPeer:
 
     def _status(self) -> Status:
         averager = getattr(self, "averager", None)
+        is_training = self._learning is not None and self.averager.may_train()
+        seats = {"duty": averager.standby.duty, "notices": averager.standby.notices} if averager else {}
         return Status(
             run_id=self._run.run_id, name=f"peer {self.number}", role="trainer", maddrs=self.network.maddrs[:2],
             heads=averager.heads() if averager else [], pending=averager.pending() if averager else [],
-            tokens=self.trained, tokens_per_s=TOKENS / self._every_s if self._learning else 0.0,
-            leaving=bool(averager and averager.leaving),
+            tokens=self.trained, tokens_per_s=TOKENS / self._every_s if is_training else 0.0,
+            leaving=bool(averager and averager.leaving), formats=[1, self._run.format], **seats,
         )
 
     async def tell(self) -> dict[str, Any]:
-        [state] = self.averager.states()
+        state = self.averager.states()[0]
         rounds, self.rounds = self.rounds, []
         return {
             "number": self.number, "known": len(self.network.directory.alive()), "version": state.version,
             "digest": state.digest, "tokens": state.tokens, "pending": self.averager.pending()[0],
             "trained": self.trained, "rounds": rounds, "at": time.monotonic(),
-            "bytes_sent": self.network.endpoint.bytes_sent,
+            "bytes_sent": self.network.endpoint.bytes_sent, "duty": self.averager.standby.duty,
         }
 
     async def stop_averaging(self) -> None:
@@ -148,6 +172,10 @@ class Task:
     bits: int
     places: int
     """in a round"""
+    demo_fragments: int
+    """0: one tiny fragment in format 1; otherwise this many of the demo's size, in the newest format"""
+    seats: int
+    round_s: float
 
 
 def started(number: int, run: RunConfig, folder: Path, every_s: float, initial_peers: Sequence[str]) -> ManyPeer:
@@ -166,10 +194,10 @@ def started(number: int, run: RunConfig, folder: Path, every_s: float, initial_p
 
 def serve(task: Task, end: Connection) -> None:
     """The life of a process. `end`: gives addresses to join through (none: this process has the first peer), is told
-    those of its own first peer and, once a second, of all its peers; gives "learn", "settle" and "stop"."""
+    those of its own first peer and, once a second, of all its peers; gives "learn", "settle", "count", "stop"."""
     torch.set_num_threads(1)
     policy.MAX_MEMBERS = task.places
-    run, peers = run_of(task.seed, task.tokens_per_round, task.bits), []
+    run, peers = run_of(task), []
     with tempfile.TemporaryDirectory(prefix="many-") as folder, contextlib.suppress(EOFError, OSError):
         try:
             initial = end.recv()
@@ -186,6 +214,11 @@ def serve(task: Task, end: Connection) -> None:
                 word = end.recv()
                 if word == "stop":
                     break
+                if word == "count":
+                    count = peers[0].network.run(peers[0].network.dht.count_peers(run.run_id))
+                    keys = ("peers", "error", "look_ups") if count is not None else ()
+                    end.send({"count": {key: getattr(count, key) for key in keys}})
+                    continue
                 for peer in peers:
                     peer.network.run(peer.learn() if word == "learn" else peer.settle())
         finally:
