@@ -6,7 +6,7 @@
     |  |- NobodyAnswers   no initial peer answered
     |  `- NotAdmitted     the run is for invited people, or its owner has removed this peer (exit code 77)
     |- NetworkError       one call to one peer failed
-    |  |- PeerGone        the connection broke or the deadline passed
+    |  |- PeerGone        the connection broke or the call timed out
     |  |- PeerRefused     the peer refused, and gave its reason
     |  `- BadMessage      the peer sent something that breaks the protocol
     |- StateError         downloaded or stored state is missing or does not match its hash
@@ -23,7 +23,7 @@ from collections.abc import Iterable
 
 
 class SwarmError(Exception):
-    """Base of all errors that a user may see. `what` happened, `why`, and what to `do`."""
+    """Base class of user-facing errors. It says `what` happened, `why`, and what to `do`."""
 
     exit_code = 1
 
@@ -91,13 +91,13 @@ class DiskFull(HomeError):
 
 
 def one_line(error: BaseException, *, whole: bool = False) -> str:
-    """The first line of any error's text, or `whole`: all its lines as one; at most 300 characters. Without a text, the
-    error's type."""
+    """The first line of an error's message, or with `whole` all lines joined; at most 300 characters. For an empty
+    message, the error's type."""
     text = str(error).strip()
     return " ".join((text if whole else text.partition("\n")[0]).split())[:300] or type(error).__name__
 
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
-    """A question for somebody who mistyped one of the `known` words; empty where none is alike."""
+    """Suggest the most similar of the `known` words; empty if none is similar."""
     alike = difflib.get_close_matches(word, list(known), n=1)
     return f"did you mean {alike[0]}?" if alike else ""

@@ -23,13 +23,13 @@ class Event:
 
 @dataclass(frozen=True)
 class Check(Event):
-    """One line of the checklist of a peer's start and end. `name`: files, run file, page, device, memory, network,
-    reachable, state, text, training, leaving."""
+    """One line of the checklist that a peer prints when it starts and ends. `name` is a short topic, such as files,
+    device, memory, network, state or training."""
 
     kind: ClassVar[str] = "check"
     name: str
     text: str
-    """what was chosen, and why"""
+    """What was chosen, and why"""
     seconds: float
 
 
@@ -40,42 +40,42 @@ class Ready(Event):
     peer_id: str
     maddrs: list[str]
     join: str
-    """the whole command to send to a friend; in a run for invited people it needs a ticket, too"""
+    """The complete join command. A private run also needs a ticket"""
     invite: str = ""
-    """in such a run: the command that makes an invitation"""
+    """In a private run, the command that creates an invitation"""
     to_add: str = ""
-    """what a friend has to add to the join command"""
+    """What a friend must add to the join command"""
     install: str = ""
-    """the join command for a friend who does not have the program yet"""
+    """The join command for a friend who has not installed the program"""
     note: str = ""
-    """who cannot use these addresses, and what helps"""
+    """Who cannot reach these addresses, and how to fix that"""
 
 
 @dataclass(frozen=True)
 class NewAddress(Ready):
-    """The line for friends has changed."""
+    """The join command has changed."""
 
     kind: ClassVar[str] = "address"
 
 
 @dataclass(frozen=True)
 class Activity(Event):
-    """What the peer does from now on."""
+    """The peer's state has changed."""
 
     kind: ClassVar[str] = "activity"
     state: str
     """starting, training, waiting, paused, leaving or complete"""
     text: str = ""
-    """why, and until when"""
+    """The reason, and how long it will last"""
 
 
 @dataclass(frozen=True)
 class Progress(Event):
     kind: ClassVar[str] = "progress"
     tokens: int
-    """trained by this peer since it started"""
+    """Tokens trained by this peer since it started"""
     swarm_tokens: int
-    """trained by the whole swarm: tokens in committed rounds, of the fragment with the fewest"""
+    """Tokens of the whole swarm in committed rounds; the minimum over fragments"""
     loss: float
     """mean over the recent inner steps of this peer, in nats per token"""
     tokens_per_s: float
@@ -87,12 +87,12 @@ class Progress(Event):
     fragments: list[int] = field(default_factory=list)
     """numbers of the fragments that this peer holds"""
     data_parallel_bytes: int = 0
-    """bytes that data parallelism would have sent for the same inner steps (bf16 gradients at every step); 0 for
-    a peer that holds only a part of the model, where the comparison means nothing"""
+    """Bytes that data parallelism would have sent for the same inner steps (bf16 gradients at every step); 0 for a
+    pipeline stage, for which the comparison does not apply"""
     trained_tokens: int = 0
-    """`swarm_tokens`, and those that wait for a round"""
+    """`swarm_tokens` plus the tokens that await a round"""
     total_tokens: int = 0
-    """at which the run is complete"""
+    """Tokens at which the run is complete"""
     seconds_left: float | None = None
     """None while nothing trains"""
     memory_bytes: int = 0
@@ -129,9 +129,9 @@ class Warning(Event):  # users' scripts know it by this name
     kind: ClassVar[str] = "warning"
     text: str
     topic: str = ""
-    """of a warning that holds until the next one with the same topic"""
+    """If set, the warning stays active until the next one with the same topic"""
     is_over: bool = False
-    """the topic needs no more attention"""
+    """Whether the problem of this topic is resolved"""
 
 
 @dataclass(frozen=True)
@@ -144,23 +144,23 @@ class Contributors(Event):
 
 @dataclass(frozen=True)
 class Validation(Event):
-    """How the swarm's model does on this peer's held-out text."""
+    """A measurement of the swarm's model on this peer's validation set."""
 
     kind: ClassVar[str] = "validation"
     swarm_tokens: int
     loss: float
     right: int = 0
-    """answers of which the model gives every token"""
+    """Answers that the model predicts token for token"""
     questions: int = 0
     """0 for plain text"""
     samples: list[dict[str, str]] = field(default_factory=list)
-    """`prompt` and `text`: what the model writes after the same prompts each time. Empty if there was no time"""
+    """`prompt` and `text` of generations from fixed prompts. Empty if there was no time for them"""
     targets: int = 0
     """tokens over which `loss` is the mean"""
     held_out: str = ""
-    """digest of the text; only results with the same one can be compared"""
+    """Digest of the validation set. Only results with the same digest are comparable"""
     weights_time: float = 0.0
-    """seconds since 1970 at which these were the swarm's newest weights; 0 if that is not known"""
+    """Unix time at which these were the swarm's newest weights; 0 if unknown"""
     ranks_pairs: bool = False
     """`questions` are preference pairs, `right` those that are ranked right, and `loss` is DPO's"""
     reward: float | None = None
@@ -184,7 +184,7 @@ class Complete(Event):
     kind: ClassVar[str] = "complete"
     summary: list[str]
     next_steps: dict[str, str]
-    """what one can do -> the command"""
+    """Maps each suggested next step to its command"""
 
 
 @dataclass(frozen=True)
@@ -209,7 +209,7 @@ Listener = Callable[[Event], None]
 
 
 class Bus:
-    """Hands each event to every listener, in the order of emission. Safe from any thread; listeners must not block."""
+    """Delivers each event to every listener, in order. Thread-safe; listeners must not block."""
 
     def __init__(self) -> None:
         self._listeners: list[Listener] = []

@@ -1,7 +1,7 @@
-"""Reading and writing of bytes, seconds, counts and addresses, and of text that came from other people.
+"""Parses and formats bytes, durations, counts and addresses, and sanitises untrusted text.
 
-Units are decimal (1 MB = 1,000,000 bytes) as on network links and disks; KiB, MiB and GiB are understood too.
-Pure functions, standard library only.
+Units are decimal (1 MB = 1,000,000 bytes), as for network links and disks; KiB, MiB and GiB are also accepted. Pure
+functions, standard library only.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def format_seconds(seconds: float) -> str:
 
 
 def format_time_left(seconds: float) -> str:
-    """As exactly as it can be known: "40 s", "12 min", "3.5 h", "4 days"."""
+    """Format an estimate with a suitable precision: "40 s", "12 min", "3.5 h", "4 days"."""
     if seconds < 90:
         return f"{5 * math.ceil(seconds / 5)} s"
     if seconds < 90 * 60:
@@ -100,7 +100,7 @@ def format_time_left(seconds: float) -> str:
 
 
 def format_layers(blocks: Iterable[int]) -> str:
-    """Blocks, counted from 0, as people count layers: [2, 3, 6] -> "layers 3-4, 7"."""
+    """Format 0-based block indices as 1-based layers: [2, 3, 6] -> "layers 3-4, 7"."""
     layers = {block + 1 for block in blocks}
     firsts, lasts = (sorted(one for one in layers if one + step not in layers) for step in (-1, 1))
     spans = [f"{first}-{last}" if last > first else f"{first}" for first, last in zip(firsts, lasts, strict=True)]
@@ -160,7 +160,7 @@ def _scale(value: float, units: list[str], *, space: str) -> str:
     if not math.isfinite(value):
         return "?"
     size, unit = abs(value), 0
-    # 999.96 would be written "1000": what counts is what is left after rounding
+    # 999.96 would be written "1000": choose the unit after rounding
     while unit < len(units) - 1 and float(_digits(size, unit)) >= 1000:
         size, unit = size / 1000, unit + 1
     sign = "-" if value < 0 and float(_digits(size, unit)) else ""

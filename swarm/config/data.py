@@ -19,18 +19,18 @@ from swarm.errors import ConfigError
 
 @dataclass(frozen=True)
 class TextFormat:
-    """Which columns of a row hold what. The format of plain text has one column, `text_field`, and names none here."""
+    """The column names of a format. Plain text has a single column, `text_field`, and lists none here."""
 
     prompt_and_answer: tuple[tuple[str, str], ...] = ()
-    """names that data sets give to the two columns of a task; the first pair that a row has is read"""
+    """Possible names of a task's prompt and answer columns. The first pair that a row has is used"""
     definition: str = ""
-    """a column that every row must have: what the task is, in words"""
+    """A required column with the task's description"""
     row_id: str = ""
-    """a column that rows may have: an id that is unique in its task"""
+    """An optional column with an id that is unique within the task"""
 
 
 TASK_COLUMNS = (("inputs_pretokenized", "targets_pretokenized"), ("inputs", "targets"))
-"""bigscience/P3 has the token ids of another model under the plain names, and its words under the long ones"""
+"""In bigscience/P3 the short names hold another model's token ids, and the long names hold the text"""
 FORMATS = {
     "text": TextFormat(),
     "p3": TextFormat(TASK_COLUMNS),  # https://arxiv.org/abs/2110.08207
@@ -49,7 +49,7 @@ POST_TRAINING_FORMATS = {"dpo": "pairs", "grpo": "prompts"}
 """objective -> the format of its sources"""
 CAUSAL_OBJECTIVES = ("causal", "answers", *POST_TRAINING_FORMATS)
 OBJECTIVES = ("causal", "answers", "prefix", "ul2", "ul2r")
-"""those whose loss is the cross-entropy"""
+"""The objectives whose loss is the cross-entropy"""
 MAX_SHOTS, MAX_GROUP_SIZE = 64, 256
 BUILTIN_REWARDS = ("exact", "number", "regex", "json")
 REWARD_FILE = re.compile(r"[^\x00-\x1f]+\.py:[A-Za-z_]\w*")
@@ -58,7 +58,7 @@ REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
 
 @dataclass(frozen=True)
 class DataConfig:
-    """The text of a run with a single one: exactly one of `stdlib`, `files` and `hub`."""
+    """The text of a run with a single source: exactly one of `stdlib`, `files` and `hub`."""
 
     stdlib: bool = False
     """Train on the Python standard library and its documentation: about 10 MB that every machine has"""

@@ -1,1 +1,1 @@
-"""A new run from one line: its text, settings that suit the model and the text, and what the run would do."""
+"""Starts a run from one command line: finds its data, chooses its settings, and previews it."""

@@ -1,5 +1,5 @@
-"""The text that a person names for a new run: a file, a folder or a pattern. Needs no large library, so that a wrong
-path is answered at once."""
+"""Finds the files that `--data` names for a new run: a file, a folder or a pattern. It imports no large library, so
+that a wrong path is reported immediately."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from swarm.errors import ConfigError
 @dataclass(frozen=True)
 class ChosenText:
     name: str
-    """what the files are called together, such as "letters": a name for the run"""
+    """A name for the run, derived from the files, such as "letters"."""
     pattern: str
     """the files, as a run config names them"""
     summary: str
@@ -52,6 +52,6 @@ def run_name(text: str) -> str:
 
 
 def with_tilde(path: str) -> str:
-    """A path in the user's folder as ~/..., because others who join a run see the paths in its config."""
+    """Abbreviate the user's folder as ~, because peers that join a run see the paths in its config."""
     home = str(Path.home())
     return f"~{path[len(home) :]}" if home != "/" and path.startswith(f"{home}/") else path

@@ -1,4 +1,4 @@
-"""A run config as YAML for people to edit: every key that differs from its default, and the commonly edited ones."""
+"""Writes a run config as editable YAML, with the keys that differ from their defaults or are often edited."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mistakes that a look at the files shows. They are told before the large libraries are loaded, which takes seconds."""
+"""Checks that need only the file system. They run before the large libraries are imported, which takes seconds."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ LITTLE_TEXT_BYTES = 20_000
 
 
 def check_early(config: PeerConfig) -> str:
-    """A warning, or nothing. Raises ConfigError for a run file that cannot be used, and for files and folders that do
-    not exist."""
+    """Return a warning or "". Raises ConfigError for an invalid run file, and for missing files and folders."""
     if config.open_port:
         require("miniupnpc", "--open-port")
     if config.model is not None:
@@ -51,7 +50,7 @@ def check_run_file(config: PeerConfig) -> int:
 
 
 def warn_of_little_text(num_bytes: int) -> str:
-    """A warning where the files are so small that nothing general can be learnt from them."""
+    """Return a warning if the files are too small for a model to generalise from."""
     if not 0 < num_bytes < LITTLE_TEXT_BYTES:
         return ""
     return (

@@ -1,4 +1,4 @@
-"""A run from `--model` and `--data`: the run file that the home folder has for this command, or a new one."""
+"""Finds the run file for a command with `--model` and `--data` in the home folder, or writes a new one."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
 
 
 def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
-    """The new run that `config` asks for with its model and text, and how much text that is. Raises ConfigError."""
+    """Return the new run that `config` describes, and the size of its text. Raises ConfigError."""
     from swarm.new_run.settings import USUAL_SWARM, choose_settings  # not at the top, since it imports torch
 
     assert config.data is not None, "parse_peer_config asks for it"

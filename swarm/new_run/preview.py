@@ -1,5 +1,5 @@
-"""`swarm peer --new-swarm --check`: what a run would read, learn and need on this machine. Nothing is started, and
-nothing is written outside the Hugging Face hub's own cache."""
+"""`swarm peer --new-swarm --check`: previews a run's data, objective and resource needs on this machine. Nothing is
+started, and nothing is written outside the Hugging Face cache."""
 
 from __future__ import annotations
 

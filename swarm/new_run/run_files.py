@@ -75,7 +75,7 @@ class RunFile:
 
     @property
     def is_edited(self) -> bool:
-        """False where that is not known."""
+        """False if that is unknown."""
         return self.inputs is not None and self.inputs.file_digest != _digest(self.path.read_bytes())
 
 
@@ -118,8 +118,8 @@ def add_run_file(
 def matching_files(
     files: list[RunFile], options: RunOptions, *, home: Path, expected_peers: int | None
 ) -> list[RunFile]:
-    """The files that a command with these options may mean, the most likely one first. Raises ConfigError where only a
-    file that cannot be read may be meant."""
+    """The files that match these options, the most likely one first. Raises ConfigError if the only candidate cannot be
+    read."""
     if stored := [file for file in files if file.inputs is not None and file.inputs.options == options]:
         return stored
     return _matching_by_content([file for file in files if file.inputs is None], options, home, expected_peers or 0)
@@ -170,7 +170,7 @@ def is_private(run: RunConfig) -> bool:
 
 
 def _normalised(name: str) -> str:
-    """One spelling for a path, from whichever folder the command was given. A hub id stays as it is."""
+    """Normalise a path so that it does not depend on the working directory. A hub id is unchanged."""
     return with_tilde(os.path.normpath(os.path.expanduser(name))) if name.startswith(("/", "~")) else name
 
 
@@ -180,7 +180,7 @@ def _settings(run: RunConfig) -> tuple[object, ...]:
 
 
 def _read_inputs(run_file: Path) -> StoredInputs | None:
-    """None where they are missing or damaged."""
+    """None if they are missing or damaged."""
     try:
         document = json.loads(_inputs_path(run_file).read_bytes())
         inputs: StoredInputs = dataclass_from_dict(StoredInputs, document, origin="", at="")

@@ -1,4 +1,4 @@
-"""Settings that suit a model and the amount of text, for people who do not want to choose them.
+"""Default hyperparameters for a given model and amount of data.
 
 They describe a run of one peer. The run is adaptive, so it scales them to the peers that take part
 (averaging/state/scaling.py).
@@ -42,47 +42,47 @@ from swarm.new_run.post_training import (
 )
 
 DEFAULT_EPOCHS = 3.0
-"""as in TRL; a model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
+"""As in TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
 HELD_OUT_PERCENT = 5.0
 LONGEST_SEQUENCE, USUAL_SEQUENCE, SHORTEST_SEQUENCE = 1024, 256, 64
 """Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text"""
 FEWEST_SEQUENCES = 32
-"""rows that even a tiny text should fill"""
+"""Minimum number of rows that even a tiny text should fill"""
 CHATS_PER_SEQUENCE = 2
-"""a row has room for the longest chat this many times, so that little of it is padding"""
+"""A row fits the longest chat this many times, which keeps padding low"""
 USUAL_STEPS, FEWEST_STEPS, LARGEST_STEP_TOKENS = 800, 20, 8192
-"""Steps grow only in a run that has the usual number of them, since peers can share many small steps better than a few
-large ones"""
+"""The batch size grows only once a run has the usual number of steps, since many small steps parallelise better than a
+few large ones"""
 WARMUP_SHARE, INNER_RAMP_STEPS = 0.03, 5
 PEER_BETAS = (0.5, 0.998)
-"""A peer takes few steps between two rounds, so its first moment must follow quickly. It sees a rare token less often
-than one process would, so its second moment must remember for longer"""
+"""A peer takes few steps between rounds, so its first moment must adapt quickly. It sees a rare token less often than a
+single process would, so its second moment needs a longer memory"""
 LORA_RATE, LORA_RATE_SIZE, RATE_EXPONENT = 7e-4, 10_000_000, 0.35
-"""LoRA's learning rate for a model whose layers times squared width are this size (135 M parameters), and the power by
-which it falls with that size: 1.7e-4 for 8 B parameters"""
+"""LoRA's learning rate at this value of layers times squared width (135 M parameters), and the exponent with which it
+decreases for larger models: 1.7e-4 for 8 B parameters"""
 LORA_LEARNING_RATES = 10
 """LoRA's learning rate, as a multiple of the one for all weights (https://thinkingmachines.ai/blog/lora/)"""
 HIGHEST_LORA_RATE, HIGHEST_FULL_RATE = 1e-3, 2e-4
 FP32_BASE_PARAMETERS = 200_000_000
-"""a smaller base whose weights are not stored in bfloat16 stays exact"""
+"""A smaller base that is not stored in bfloat16 is kept in fp32"""
 BASE_MEMORY_SHARE = 0.5
-"""a base is quantised to nf4 if it would take more of the memory in bfloat16"""
+"""A base is quantised to nf4 if in bfloat16 it would take more than this share of the memory"""
 FRAGMENT_PARAMETERS, FEWEST_FRAGMENTS = 200_000_000, 4
 SHORTEST_ROUND_STEPS, LONGEST_ROUND_STEPS, USUAL_ROUNDS = 4, 20, 200
 FULL_ROUND_TOKENS, FEWEST_ROUNDS = 4096, 20
-"""a round of all weights costs as much processor time as training about a thousand tokens, so it has at least this
-many, unless the run would have too few rounds"""
+"""A round of all weights costs as much CPU time as training about a thousand tokens. This is therefore its minimum
+length, unless the run would have too few rounds"""
 FULL_BITS, LORA_BITS, LONGEST_UPLOAD_S = 2, (4, 2), 60
-"""Adapters get the most of these bits with which a peer sends its share within this time"""
+"""Adapters use the highest of these precisions at which a peer can upload its share within this time"""
 UPLOAD_SHARE = 0.2
-"""share of the time for which rounds that are opened by the clock may fill a connection"""
+"""Maximum share of the time for which timer-triggered rounds may saturate a connection"""
 
 
 @dataclass(frozen=True)
 class ExpectedSwarm:
     peers: int
     upload_bytes_per_s: int
-    """of the slowest one"""
+    """Upload speed of the slowest peer"""
 
 
 USUAL_SWARM = ExpectedSwarm(4, 1_250_000)
@@ -138,7 +138,7 @@ def choose_rate(*, layers: int, width: int, lora: bool) -> float:
 
 
 def choose_base(parameters: int, *, is_bf16: bool, memory_bytes: int) -> str:
-    """The format of a frozen base: one that changes no weight if memory allows it."""
+    """Choose the format of a frozen base: a lossless one if memory allows it."""
     if 2 * parameters > BASE_MEMORY_SHARE * memory_bytes:
         return "nf4"
     return "fp32" if not is_bf16 and parameters < FP32_BASE_PARAMETERS else "bf16"
@@ -164,7 +164,7 @@ def _steps_for(run: RunConfig, size: TextSize, *, most: int, epochs: float | Non
 
 
 def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float | None = None) -> TrainConfig:
-    """Rows, steps and the length of a run on a text of `tokens`. `most`: the longest row that the model allows."""
+    """Choose the row length, batch size and run length for `tokens` of text. `most` is the model's longest row."""
     total, length = (epochs or DEFAULT_EPOCHS) * tokens, most
     while length // 2 >= max(SHORTEST_SEQUENCE, CHATS_PER_SEQUENCE * longest_chat) and (
         tokens < FEWEST_SEQUENCES * length or (length > USUAL_SEQUENCE and total < USUAL_STEPS * length)
@@ -183,7 +183,7 @@ def _train_config(length: int, sequences: int, total: int) -> TrainConfig:
 
 
 def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
-    """Rounds for a run whose model and steps are chosen. They take longer by themselves where a connection is slow."""
+    """Choose the averaging settings. On a slow connection, rounds get longer automatically."""
     train = run.train
     step = train.sequence_length * train.batch_sequences
     tokens = min(max(train.total_tokens // USUAL_ROUNDS, SHORTEST_ROUND_STEPS * step), LONGEST_ROUND_STEPS * step)
@@ -202,6 +202,6 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
 
 
 def rounded(count: float) -> int:
-    """To two digits, because nobody wants to read more, and a text that changes a little gives the same run."""
+    """Round to two significant digits, for readability and so that a slightly changed text gives the same run."""
     digits = max(0, len(str(int(count))) - 2)
     return max(1, int(round(count, -digits)))

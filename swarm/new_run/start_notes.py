@@ -1,4 +1,4 @@
-"""What the starter of a run is told once its id is known: who can join, and whether earlier training is unused."""
+"""Notes for the user who starts a run: who can join, and whether earlier training is left unused."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def _restart_notes(
         f"friends need a new line. Changed: {_changes(earlier, run)}"
     )
     yield Warning(f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`")
-    yield Warning(f"to go on from its weights, run `{start_words('export')} {folder} {where}`, then {then}")
+    yield Warning(f"to continue from its weights, run `{start_words('export')} {folder} {where}`, then {then}")
 
 
 def _changes(earlier: RunConfig, run: RunConfig) -> str:

@@ -1,4 +1,4 @@
-"""What a peer tells its owner about itself and the swarm: progress, names of contributors, missing fragments."""
+"""Reports a peer's view of itself and the swarm to the user: progress, contributors and missing fragments."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ MAX_NAMES = 1000
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
 DOWNLOAD_METHODS = ("state", "chunk", "base", "tokenizer", "text_manifest", "text_held", "text_chunk")
-"""with which other peers join or catch up"""
+"""RPC methods that other peers call to join or catch up"""
 
 
 class ProgressReporter:
-    """Makes the events of each second. News is told once."""
+    """Creates the events for each second. Each change is reported once."""
 
     def __init__(self, run: RunConfig, blocks: Sequence[tuple[int, int]], *, was_idle: bool = False) -> None:
-        """`blocks`: [first, end) of each fragment; `was_idle`: the owner has had the `no_work_warning`."""
+        """`blocks`: [first, end) of each fragment. `was_idle`: the `no_work_warning` was already shown."""
         self._run, self._blocks = run, blocks
         self._activity: Activity | None = None
         self._names: set[str] = set()
-        """contributors that were told of"""
+        """Contributors that were already reported"""
         self._missing: list[int] = []
-        """fragments that no peer held the last time"""
+        """Fragments that had no holder at the last check"""
         self._was_idle = was_idle
         self._data_parallel: DataParallelTraffic | None = None
 
@@ -94,7 +94,7 @@ class ProgressReporter:
             return Activity("waiting", "for peers that join through this one")
         if missing:
             layers = format_layers(block for index in missing for block in range(*self._blocks[index]))
-            return Activity("waiting", f"for somebody with {layers}")
+            return Activity("waiting", f"for a peer with {layers}")
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: nobody else sends this one work")
         if span and span[0] > 0 and not trainer.tokens:
@@ -107,9 +107,9 @@ class ProgressReporter:
 def with_outlook(
     progress: Progress, statuses: Collection[Status], *, total: int, is_stuck: bool, is_adaptive: bool = False
 ) -> Progress:
-    """With how far the run is and how long it will take. `statuses`: of this peer and all others; `total`: tokens of
-    the run; `is_stuck`: a fragment has no holder, so the speeds that peers have measured are of the past;
-    `is_adaptive`: the run counts progress, which grows more slowly than the tokens of several peers."""
+    """Add the run's progress and remaining time. `statuses` includes this peer, and `total` is the run's length in
+    tokens. `is_stuck`: a fragment has no holder, so the measured speeds are stale. `is_adaptive`: the run counts
+    progress, which grows more slowly than the tokens of several peers."""
     committed, pending = Counter[int](), defaultdict[int, list[int]](list)
     for status in statuses:
         for index, (head, tokens) in enumerate(zip(status.heads, status.pending, strict=False)):
@@ -149,7 +149,7 @@ def progress_event(
     trainer: Trainer | None, averager: Averager | None, others: Collection[Status], endpoint: Endpoint, *,
     swarm_tokens: int, data_parallel: DataParallelTraffic | None = None,
 ) -> Progress | None:
-    """None until a loss is known. A peer that draws no text shows the mean loss of the others."""
+    """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
     known = [status.loss for status in others if status.loss is not None]
     loss = trainer.loss if trainer and trainer.loss is not None else (sum(known) / len(known) if known else None)
     if loss is None:
@@ -166,8 +166,8 @@ def progress_event(
 
 
 def new_names(statuses: Iterable[tuple[str, Status]], known: Collection[str]) -> list[str]:
-    """Names that are not `known` yet, of peers that have trained. Only names that their owners chose count, not those
-    made from peer ids. At most MAX_NAMES in all, since a stranger could send new ones for ever."""
+    """Names, not yet `known`, of peers that have trained. Only names that users chose count, not generated ones. The
+    total is limited to MAX_NAMES, since an untrusted peer could send new names indefinitely."""
     found = {
         status.name for peer_id, status in statuses
         if status.role == "trainer" and status.tokens > 0 and status.name and status.name != friendly_name(peer_id)
@@ -182,8 +182,8 @@ def missing_fragments(num_fragments: int, held: Collection[int], others: Mapping
 
 
 def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments: int) -> Warning | None:
-    """For a peer with the fragments [first, end) of `span`, if those that draw text all hold the whole model. Such
-    peers train by themselves, and send no microbatches."""
+    """A warning for a peer with the fragments [first, end) of `span`, if all peers that read data hold the whole model.
+    Such peers train locally and send no microbatches."""
     ends = {stage[1] for status in others if (stage := status.target or status.serving) and stage[0] == 0}
     if span[0] == 0 or ends != {num_fragments}:
         return None
@@ -196,7 +196,7 @@ def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments
 
 def missing_fragments_warning(missing: list[int]) -> Warning:
     if not missing:
-        return Warning("every fragment has somebody who holds it", "fragments", is_over=True)
+        return Warning("every fragment has a holder", "fragments", is_over=True)
     names = ", ".join(map(str, missing))
     flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
     return Warning(f"nobody here holds fragment {names}: training waits for a peer that does ({flag})", "fragments")

@@ -1,4 +1,4 @@
-"""The texts of several lines that all views share: the line for friends, and the end of a run."""
+"""Multi-line texts that all views share: the join command, and the summary at the end of a run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def join_block(ready: Ready) -> str:
 
 
 def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
-    """(what it is, the command, what else to know)"""
+    """Return (title, command, notes)."""
     title, command, notes = "Send this to a friend:", ready.join, [ready.to_add, ready.note]
     if ready.invite:
         title, command = "Only invited people can join. The run's starter invites a friend with:", ready.invite

@@ -1,8 +1,8 @@
-"""What people and their scripts see of a peer: `--ui plain`, `live` or `json`.
+"""The terminal output of a peer: `--ui plain`, `live` or `json`.
 
 A `ViewThread` listens to the bus and only queues events; its thread writes them. Otherwise a paused terminal (Ctrl+S, a
-mouse selection) or a slow reader would stop training, and other peers would take this one for dead. After a broken pipe
-it writes nothing, and training goes on.
+mouse selection) or a slow reader would block training, and other peers would consider this one dead. After a broken
+pipe it writes nothing, and training continues.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def make_ui(
     clock: Callable[[], float] = time.monotonic,
     interval_s: float = 3.0,
 ) -> ViewThread:
-    """A listener for `Bus.listen`, to be closed at the end. `kind`: one of KINDS; `verbose`: with a line for each
-    round; `interval_s`: seconds between two status lines, at least."""
+    """Create a listener for `Bus.listen`, which the caller must close. `kind` is one of KINDS. `verbose` adds a line
+    per round. `interval_s` is the minimum time between two status lines."""
     if kind not in KINDS:
         raise ConfigError(f"--ui {kind} is unknown", do=f"use one of {', '.join(KINDS)}")
     if kind == "auto":
@@ -131,7 +131,7 @@ class JsonView:
 
 
 class PlainView:
-    """Lines for people, pipes and log files: checklist, join command, then a status line every few seconds."""
+    """Plain lines for terminals, pipes and log files: checklist, join command, then periodic status lines."""
 
     def __init__(self, stream: TextIO, *, verbose: bool, interval_s: float) -> None:
         self._stream, self._verbose, self._interval_s = stream, verbose, interval_s

@@ -1,4 +1,4 @@
-"""Who has trained how much, for people: rows for the page, the monitor and the model card."""
+"""Formats each contributor's share of the training for the page, the monitor and the model card."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from swarm.network.wire.keys import friendly_name
 
 
 def contributor_rows(credit: Credit, names: Mapping[str, str], *, most: int = MAX_LISTED) -> list[dict[str, Any]]:
-    """Peer id, name, tokens and share of at most so many peers, and a last row without a peer id for all others.
-    `names`: peer id -> the name that its owner chose, where it is known."""
+    """Rows of peer id, name, tokens and share for the largest contributors, and a last row without a peer id for all
+    others. `names` maps peer ids to the names that their users chose."""
     total = sum(credit.values())
     listed = [(peer_id, tokens) for peer_id, tokens in credit.items() if peer_id != OTHERS and tokens][:most]
     rows: list[tuple[str | None, str, int]] = [

@@ -1,4 +1,4 @@
-"""All that is known of a running peer, as data: for its page, for `swarm status` and for Prometheus."""
+"""Collects the state of a running peer for its web page, `swarm status` and Prometheus."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ if TYPE_CHECKING:
     from swarm.network.wire.records import Status as PeerStatus
 
 MAX_POINTS = 600
-"""of the loss curve; when there are more, every other one is removed"""
+"""Limit on the points of the loss curve; beyond it, every other point is dropped"""
 MAX_ROWS = 100
-"""of the tables of peers and of contributors"""
+"""Limit on the rows of the tables of peers and contributors"""
 SECRET_CHECKS = ("page", "phone")
-"""they have the link with which the peer is steered"""
+"""Checks that contain the secret link that controls the peer"""
 METRICS = {
     "loss": ("loss", "Recent training loss of this peer, in nats per token"),
     "tokens": ("peer_tokens_total", "Tokens that this peer has trained since it started"),
@@ -74,7 +74,7 @@ class Dashboard:
         self._peer = peer
 
     def recall(self, folder: Path) -> None:
-        """Begin with what a run's folder says of the last time, so that a paused peer shows how far it is."""
+        """Restore the last progress from a run's folder, so that a paused peer can show it."""
         self._run_id, last = folder.name, last_progress(folder)
         self.recall_validations(folder)
         if last is not None:
@@ -82,7 +82,7 @@ class Dashboard:
             self._status = apply_event(self._status, idle)
 
     def recall_validations(self, folder: Path) -> None:
-        """Begin with the held-out curve in a run's folder."""
+        """Restore the validation curve from a run's folder."""
         record = read_validations(folder)
         with self._lock:
             self._status = dataclasses.replace(self._status, validations=() if record is None else record.curve)
@@ -94,14 +94,14 @@ class Dashboard:
         if peer is None:
             found = page_data(status, curve, {})
         else:
-            from swarm.ui.contributors import contributor_rows  # imports torch, which a paused peer has not
+            from swarm.ui.contributors import contributor_rows  # imports torch, which a paused peer has not loaded
 
             rows = contributor_rows(*peer.contributors(), most=MAX_ROWS)
             found = page_data(status, curve, peer.alive_statuses, rows, blocks=peer.blocks)
         return dict(json_safe({**found, "run_id": found["run_id"] or self._run_id}))
 
     def lines(self) -> list[str]:
-        """The same in short, for a terminal."""
+        """A short summary for a terminal."""
         status = self._status
         run_id = status.ready.run_id if status.ready else self._run_id
         warnings = [f"warning: {printable(text)}" for text in reversed(status.warnings)]
@@ -125,7 +125,7 @@ class Dashboard:
 
 
 class Curve:
-    """Losses with their seconds since the start. Of a long run it keeps fewer and fewer of them."""
+    """The loss over time since the start. It is downsampled as the run gets longer."""
 
     def __init__(self) -> None:
         self.points: list[tuple[float, float]] = []

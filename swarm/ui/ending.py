@@ -1,4 +1,4 @@
-"""What a peer says when its run is complete: how good the model is, and what one can do with it."""
+"""The summary of a completed run: validation results and next steps."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from swarm.ui.status import validation_line
 
 
 def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] = (), stays: bool = False) -> Complete:
-    """`swarm`: addresses to ask for the model, where this peer holds only a part. `stays`: it goes on answering."""
+    """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving."""
     summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
     where = "" if home.path == default_home().expanduser().absolute() else f" --home {shlex.quote(str(home.path))}"
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where

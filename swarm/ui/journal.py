@@ -1,8 +1,7 @@
-"""Every event as a JSON line with its time, in events.jsonl of the run's folder, for plots and bug reports.
+"""Logs every event with its time to events.jsonl in the run's folder, for plots and bug reports.
 
-The file stays under `MAX_JOURNAL_BYTES`: when it gets there, frequent events in its older part are thinned out evenly,
-so that a plot still covers the whole run. When the disk is full the journal stops with one warning, and training
-goes on.
+The file stays under `MAX_JOURNAL_BYTES`: at that size, frequent events in its older part are downsampled, so that a
+plot still covers the whole run. If the disk is full, the journal stops with one warning and training continues.
 """
 
 from __future__ import annotations
@@ -31,8 +30,7 @@ class Journal:
     """A listener for `Bus.listen`."""
 
     def __init__(self, folder: Path, *, warn: Callable[[str], None], clock: Callable[[], float] = time.time) -> None:
-        """Appends to the file of earlier starts. `warn` is called once, where the journal has to stop; `clock`: seconds
-        since 1970."""
+        """Appends to an existing file. `warn` is called once if the journal has to stop. `clock` returns Unix time."""
         self.path = folder / JOURNAL_FILE
         self._warn, self._clock = warn, clock
         self._descriptor: int | None = None
@@ -85,19 +83,19 @@ class Journal:
     def _stop(self, error: OSError | HomeError) -> None:
         self.close()  # first, because `warn` can lead to another event
         why = error.summary if isinstance(error, HomeError) else error.strerror or error
-        self._warn(f"no more events are written to {self.path}: {why}; training goes on")
+        self._warn(f"no more events are written to {self.path}: {why}; training continues")
 
     @staticmethod
     def _end_half_a_line(descriptor: int) -> None:
-        """Begin a new line, where a full disk or a loss of power has left half of one."""
+        """Start a new line if a full disk or a power failure has left a partial one."""
         size = os.fstat(descriptor).st_size
         if size and os.pread(descriptor, 1, size - 1) != b"\n":
             os.write(descriptor, b"\n")
 
 
 def thinned_lines(lines: Sequence[bytes], max_bytes: int) -> list[bytes]:
-    """Journal lines within `max_bytes`, in their order. Rare kinds of events are kept whole. The others share the rest
-    equally, and keep the first line of each of as many equal periods as fit."""
+    """Downsample journal lines to `max_bytes`, keeping their order. Rare kinds of events are kept completely. The
+    others share the remaining space equally, and keep the first line of each of a number of equal periods."""
     by_kind: dict[bytes, list[tuple[float, int]]] = {}
     for index, line in enumerate(lines):
         if match := _LINE_START.match(line):

@@ -76,7 +76,7 @@ class LiveView:
             self._draw()
 
     def idle(self) -> None:
-        if not self._started:  # the first event takes seconds, and people want to see that something goes on
+        if not self._started:  # the first event takes seconds, so show that the peer is starting
             self._start()
             self._draw()
         elif self._stale:
@@ -117,8 +117,8 @@ def check_row(check: Check) -> RenderableType:
 
 
 def panel(status: UiState, width: int) -> RenderableType:
-    """What to draw, `width` columns wide. What the peer does comes first, then warnings, the newest first. Each has one
-    line here, and stands above the panel in full."""
+    """Build the panel, `width` columns wide: the peer's state, then warnings, newest first. Each warning has one line
+    here, and is printed in full above the panel."""
     style = "bold yellow" if status.activity.state in ("waiting", "paused") else "bold"
     parts: list[RenderableType] = [Text(fold_fields(headline(status), width - FRAME), style)]
     parts += [

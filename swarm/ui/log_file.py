@@ -1,4 +1,4 @@
-"""What a peer has said, with the time, in peer.log of its home folder. Old lines make room for new ones."""
+"""Writes a peer's output with timestamps to peer.log in its home folder. The log is rotated."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class LogFile(RotatingFileHandler):
             self.handle(logging.makeLogRecord({"msg": line}))
 
     def handleError(self, record: logging.LogRecord) -> None:
-        """A full disk is told by what writes checkpoints."""
+        """A full disk is reported by the checkpoint writer instead."""
 
     def flush(self) -> None:
         with contextlib.suppress(OSError):
@@ -44,5 +44,5 @@ class LogFile(RotatingFileHandler):
             super().close()
 
     def _open(self) -> Any:
-        """For its owner only, since it has the page's secret link."""
+        """Only the user can read the file, since it contains the page's secret link."""
         return open(self.baseFilename, "a", encoding="utf-8", opener=lambda path, flags: os.open(path, flags, 0o600))

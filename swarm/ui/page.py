@@ -42,7 +42,7 @@ PAGE_HEADERS = {
 
 
 def page_key(home: Path) -> str:
-    """The secret in the page's link. It stays the same, so that a page that is left open outlasts a restart."""
+    """The secret in the page's link. It is persistent, so an open page keeps working after a restart."""
     with contextlib.suppress(OSError, ValueError):
         if re.fullmatch("[0-9a-f]{20}", key := (home / "page.key").read_text(encoding="ascii")):
             return key
@@ -53,14 +53,14 @@ def page_key(home: Path) -> str:
 
 
 class Page:
-    """Answers until it is closed."""
+    """Serves requests until it is closed."""
 
     def __init__(
         self, port: int | None, dashboard: Dashboard, *, obey: Callable[[dict[str, Any]], object], key: str,
         phone: bool = False,
     ) -> None:
-        """`port` None: the first free one from `FIRST_PORT` on, or any. `obey` gets the owner's commands. Raises
-        ConfigError where `port` is taken."""
+        """If `port` is None, use the first free one from `FIRST_PORT` on, or any. `obey` handles the user's commands.
+        Raises ConfigError if `port` is in use."""
         self.dashboard, self.obey, self.key = dashboard, obey, key
         self.read_at = float("-inf")
         self._server = _listen("" if phone else HOST, port, type("Handler", (_Handler,), {"page": self}))
@@ -74,7 +74,7 @@ class Page:
         return next((self.url.replace(HOST, str(ip)) for ip in local), None)
 
     def wait_for_browsers(self) -> None:
-        """Give pages that are open the time to fetch the last news."""
+        """Give open pages time to fetch the final state."""
         if time.monotonic() - self.read_at < BROWSER_POLL_S:
             time.sleep(BROWSER_POLL_S)
 
@@ -123,7 +123,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(200, Path(__file__).with_name("page.html").read_text(encoding="utf-8"), "text/html")
         elif name == "status.json":
             document = self.page.dashboard.document()
-            if not self._has_key():  # the prompts are from the owner's files
+            if not self._has_key():  # the prompts are from the user's files
                 document["validations"] = [{**one, "samples": []} for one in document["validations"]]
             self._answer(200, json.dumps(document, allow_nan=False), "application/json")
             self.page.read_at = time.monotonic()

@@ -1,4 +1,4 @@
-"""What every view of a swarm says of its peers: the monitor, the page in a browser, and the demo."""
+"""Summaries of peers for the monitor, the web page and the demo."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 def summarise_peer(status: Status) -> dict[str, Any]:
-    """What a peer says of itself, as plain data."""
+    """A peer's status as plain data."""
     return {
         "name": status.name, "role": status.role, "loss": status.loss, "tokens_per_s": round(status.tokens_per_s, 1),
         "leaving": status.leaving,
@@ -18,6 +18,6 @@ def summarise_peer(status: Status) -> dict[str, Any]:
 
 
 def mean_reported_loss(losses: Iterable[float | None]) -> float | None:
-    """Of the peers that have one; None where there is none yet."""
+    """The mean over the peers that report one; None if none does."""
     known = [loss for loss in losses if loss is not None]
     return sum(known) / len(known) if known else None

@@ -1,4 +1,4 @@
-"""What the views show, computed from the events so far.
+"""The state that the views show, computed from the events so far.
 
 `apply_event` is pure, so that a journal can be replayed into any view (an idea of exo and Psyche). `status_line` always
 has its fields in the same order.
@@ -18,8 +18,8 @@ KEPT_ROUNDS = 8
 KEPT_WARNINGS = 4
 COUNTED_ROUNDS = 20
 WARNING_SHOWN_S = 600.0
-"""for a warning without a topic, which tells of something that has happened"""
-LOSS_EXPLAINED = "The loss says how badly the model guesses the next token. Lower is better."
+"""How long a warning without a topic, which reports a past event, stays visible"""
+LOSS_EXPLAINED = "The loss is the model's error in predicting the next token. Lower is better."
 DPO_EXPLAINED = "The loss starts at 0.693, and falls as the model prefers the chosen answers."
 REWARD_EXPLAINED = "The reward should rise. No signal: prompts whose answers all got the same one."
 
@@ -35,7 +35,7 @@ class UiState:
     version: int = 0
     """the highest version seen of any fragment"""
     warned: tuple[tuple[float, Warning], ...] = ()
-    """the last few that are not over, each with its time, oldest first"""
+    """The most recent unresolved warnings with their times, oldest first"""
     activity: Activity = field(default_factory=lambda: Activity("starting"))
     validations: tuple[Validation, ...] = ()
     """the curve of the held-out loss"""
@@ -86,7 +86,7 @@ def apply_event(status: UiState, event: Event, now: float = 0.0) -> UiState:
 
 
 def headline(status: UiState) -> str:
-    """What matters most, such as `training  34 % done  about 12 min left`."""
+    """The peer's state and progress, such as `training  34 % done  about 12 min left`."""
     if status.left is not None:
         return f"left: {printable(status.left)}"
     return "  ".join([activity_line(status.activity), *outlook_fields(status)])

@@ -29,12 +29,12 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
     with contextlib.closing(made) as page, browser.new_page(viewport={"width": 360, "height": 700}) as tab:
         for event in (
             Progress(1, 2, 3.0, 0.0, count, trained_tokens=25, total_tokens=100), Warning(HTML),
-            Activity("waiting", "for somebody with layers 3-4"),
+            Activity("waiting", "for a peer with layers 3-4"),
             Validation(0, 5.0, samples=[{"prompt": HTML, "text": HTML}]),
         ):
             page.dashboard(event)
         tab.goto(page.url)
-        expect(tab.get_by_role("status")).to_have_text("waiting for somebody with layers 3-4")
+        expect(tab.get_by_role("status")).to_have_text("waiting for a peer with layers 3-4")
         expect(tab.get_by_role("log")).to_contain_text(HTML)
         expect(tab.get_by_role("heading", name="nobody holds layers 3-4")).to_contain_text(f"{count} peer")
         expect(tab.get_by_role("cell", name="layers 1-2")).to_have_count(min(count, 100))

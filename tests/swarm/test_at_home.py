@@ -109,7 +109,7 @@ def test_a_peer_with_a_part_says_for_whom_it_waits_and_can_stay_for_an_export(tm
     run = write_run(tmp_path, train={"total_tokens": 2_000}, averaging=QUICK)
     with Swarm(tmp_path) as swarm:
         first = swarm.start_peer("--new-swarm", "--run", str(run), "--fragments", "0:1", "--stay")
-        wait_for(swarm, lambda: first.last("activity", "text") == "for somebody with layer 2")
+        wait_for(swarm, lambda: first.last("activity", "text") == "for a peer with layer 2")
         join = ["--initial-peers", *first.last("ready", "maddrs")]
         other = swarm.start_peer(*join, "--fragments", "1:2", "--stay")
         wait_for(swarm, lambda: "complete" in first.newest and "complete" in other.newest)

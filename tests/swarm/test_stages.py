@@ -97,7 +97,7 @@ def test_a_peer_says_what_nobody_holds_and_that_it_is_over(tmp_path: Path) -> No
         swarm.wait_for(lambda: bool(said), timeout_s=30, what="a word")
         assert said == ["nobody here holds fragment 2, 3: training waits for a peer that does (--fragments 2:4)"]
         swarm.start_peer("--initial-peers", *swarm.peers[0].last("ready", "maddrs"), "--fragments", "2:4")
-        over = "every fragment has somebody who holds it"
+        over = "every fragment has a holder"
         swarm.wait_for(lambda: over in said, timeout_s=60, what="the other one")
         assert said[-1] == over and said[1:-1] in ([], [
             "nobody here holds fragment 3: training waits for a peer that does (--fragments 3:4)"

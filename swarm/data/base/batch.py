@@ -5,7 +5,7 @@ segment (prefix, length), the first `prefix` tokens see each other, the others s
 count from 0. The tokens after the prefix are predicted, except the first token of the segment, which has nothing before
 it. So nothing is learnt from a segment (n, n): it is padding.
 
-With a negative prefix, a segment goes on with the text of the one before it, under causal attention. Its first -prefix
+With a negative prefix, a segment continues the text of the one before it, under causal attention. Its first -prefix
 tokens are given and not predicted. So a chat is (0, 1), (-question, question + answer), (-question, ..), and so on.
 
 A fork, (keep, 0), has no tokens: the segment after it continues only the first `keep` tokens of the text. So a prompt
@@ -29,11 +29,11 @@ class Batch:
     tokens: torch.Tensor
     """int64 [sequences, length]"""
     segments: tuple[tuple[Segment, ...], ...] | None = None
-    """the segments of each row, whose lengths add up to the row's. None: each row is one causal segment"""
+    """Segments of each row, whose lengths add up to the row length. None means that each row is one causal segment"""
     weights: tuple[tuple[float, ...], ...] | None = None
-    """of each row, one for each of its `answer_lengths`, for losses that weight answers"""
+    """Per row, one weight for each entry of `answer_lengths`, for losses that weight answers"""
     records: tuple[str, ...] | None = None
-    """of each row, the sample as JSON, where the row stands for a prompt whose answers are yet to be sampled"""
+    """Per row, the sample as JSON, if the row stands for a prompt whose answers have yet to be sampled"""
 
     def __post_init__(self) -> None:
         if self.segments is None:
@@ -50,29 +50,29 @@ class Batch:
         return len(self.tokens)
 
     def numel(self) -> int:
-        """Number of tokens, with padding: what counts as trained in the swarm."""
+        """Number of tokens including padding. The swarm counts these as trained."""
         return self.tokens.numel()
 
     @property
     def num_targets(self) -> int:
-        """Number of tokens that are predicted, over which a loss is the mean."""
+        """Number of predicted tokens. A loss is the mean over them."""
         if self.segments is None:
             return len(self.tokens) * (self.tokens.shape[1] - 1)
         return sum(count_row_targets(row) for row in self.segments)
 
     @property
     def answer_lengths(self) -> list[list[int]]:
-        """Of each row, the number of targets in each segment that has any."""
+        """Per row, the number of targets in each segment that has any."""
         rows = self.segments or [((0, self.tokens.shape[1]),)] * len(self)
         return [[count for segment in row if (count := count_row_targets([segment]))] for row in rows]
 
     @property
     def num_segments(self) -> int:
-        """Segments in all rows together; 0 if each row is one causal segment."""
+        """Total number of segments; 0 if each row is one causal segment."""
         return sum(len(row) for row in self.segments or ())
 
     def split(self, sequences: int) -> list[Batch]:
-        """Parts of `sequences` sequences each; the last part may have fewer."""
+        """Split into batches of `sequences` sequences; the last one may be smaller."""
         return [self.slice_rows(slice(first, first + sequences)) for first in range(0, len(self), sequences)]
 
     def slice_rows(self, rows: slice) -> Batch:

@@ -1,4 +1,4 @@
-"""Random numbers that follow from a text, such as a run's seed with a peer's name: the same on every machine."""
+"""Random number generators that are seeded by a string and give the same numbers on every machine."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def seeded_rng(key: str, *position: object) -> np.random.RandomState:
 
 
 def shuffled_numbers(count: int, rng: np.random.RandomState) -> np.ndarray[Any, np.dtype[np.uint32]]:
-    """The numbers below `count` in the order of `rng.permutation(count)`, in half of its memory."""
+    """The same result as `rng.permutation(count)`, in half the memory."""
     numbers = np.arange(count, dtype=np.uint32)
     rng.shuffle(numbers)
     return numbers

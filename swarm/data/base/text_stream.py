@@ -1,5 +1,5 @@
-"""Where training gets its text: one stream of documents end to end (concatenated_stream.py), or a mixture of sources
-(mixture.py)."""
+"""The interface through which training reads batches. It is implemented by a stream of concatenated documents
+(concatenated_stream.py) and by a mixture of sources (mixture.py)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarm.data.base.batch import Batch
 
 class TextStream(Protocol):
     may_wait: bool
-    """whether `next_batch` may wait for text"""
+    """Whether `next_batch` may block"""
 
     def next_batch(self, num_sequences: int) -> Batch:
         """The next sequences. Raises TextClosed after `close`."""
@@ -20,14 +20,14 @@ class TextStream(Protocol):
         """The position after the last batch, as JSON data."""
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Continue where `state()` was taken. Raises StateError, and changes nothing, if it does not fit this text."""
+        """Resume from `state()`. Raises StateError, and changes nothing, if the state belongs to other data."""
 
     def close(self) -> None:
         """End the stream and wake a thread that waits for text. Can be called from any thread, and more than once."""
 
 
 async def next_batch_async(stream: TextStream, num_sequences: int) -> Batch:
-    """`next_batch` for an event loop, which a mixture that waits for a source must not block."""
+    """Call `next_batch` without blocking the event loop."""
     if stream.may_wait:
         return await asyncio.to_thread(stream.next_batch, num_sequences)
     return stream.next_batch(num_sequences)

@@ -1,7 +1,7 @@
-"""Training examples of chats: only what the assistant says is learnt, and always after its question.
+"""Turns chats into training examples. Only the assistant's messages have a loss, and each follows its question.
 
-A chat that is longer than a row is divided between its turns, and each part repeats the system prompt. A single turn
-that is too long loses the middle of its longest messages, down to half of the row, and then the end of its answer.
+A chat that is longer than a row is split between turns, and each part repeats the system prompt. In a single turn that
+is too long, the middle of the longest messages is removed, down to half a row, and then the answer is truncated.
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ class ChatExamples:
         self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, train_on_inputs: bool = False,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`tokenizer`: with a chat template; `length`: tokens of a row; `end`: token id that ends a text;
-        `train_on_inputs`: all turns are learnt."""
+        """`tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
+        `train_on_inputs`, all turns have a loss."""
         self._tokenizer, self._length, self._warn = tokenizer, length, warn
         self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
         self._train_on_inputs = train_on_inputs
         self._warned: set[str] = set()
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
-        """Raises ConfigError if none of these chats can be learnt. `warn` is told once of those that the template
-        refuses, and once of those that are too long."""
+        """Raises ConfigError if none of the chats is usable. Warns once about chats that the template rejects, and once
+        about chats that are too long."""
         refusals: list[TemplateError] = []
         cuts: Counter[str] = Counter()
         num_long = num_made = 0
@@ -136,7 +136,7 @@ class ChatExamples:
     def _shortened(
         self, messages: list[Message], examples: list[TrainingExample], tools: Any, cut: set[str]
     ) -> list[TrainingExample]:
-        """`examples`: the one of these `messages`, which have one answer to learn."""
+        """Shorten `messages`, which have one answer with a loss. `examples` is their current encoding."""
         tokens, _, ((given, _), *_) = examples[-1]
         wanted, omitted = max(self._length // 2, self._length - (len(tokens) - given)), 0
         for _ in range(3):  # the count is not exact, since tokens merge differently around a cut
@@ -155,7 +155,7 @@ class ChatExamples:
         return [TrainingExample(tokens[: self._length], 0, ((given, min(len(tokens), self._length)),))]
 
     def _without_middles(self, messages: list[Message], count: int) -> list[Message]:
-        """The messages with about `count` tokens fewer, taken from the longest ones that are not learnt."""
+        """Remove about `count` tokens from the middle of the longest messages that have no loss."""
         encode = self._template.tokens.encode
         offsets = [[] if is_learnt(message) else encode(message["content"]).offsets for message in messages]
         sizes, gap = sorted(map(len, offsets), reverse=True), len(encode(OMISSION).ids)

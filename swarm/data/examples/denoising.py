@@ -28,11 +28,11 @@ from swarm.data.text.special_tokens import MODES, NLG, NLU, S2S, SpecialTokens
 class Denoiser:
     mode: str
     share: float
-    """part of a text's tokens that gets this denoiser"""
+    """Fraction of a text's tokens that this denoiser handles"""
     rate: float
-    """part of a text's tokens that is hidden, on average"""
+    """Mean fraction of tokens that are masked"""
     span: float = 0.0
-    """tokens of a hidden span, on average. 0: everything after a random position is hidden, at most twice the rate"""
+    """Mean length of a masked span. 0 masks everything after a random position, up to twice the rate"""
 
 
 UL2 = (
@@ -41,23 +41,23 @@ UL2 = (
     Denoiser(NLG, 1 / 7, 0.15, 64), Denoiser(NLG, 1 / 7, 0.5, 64),
     Denoiser(S2S, 1 / 7, 0.25),
 )
-"""table 1 of the paper, in equal parts"""
+"""The denoisers in table 1 of the paper, with equal shares"""
 UL2R = (
     Denoiser(S2S, 0.5, 0.5), Denoiser(NLU, 0.25, 0.15, 3), Denoiser(NLG, 0.125, 0.15, 32), Denoiser(NLG, 0.125, 0.5, 3),
 )
-"""as PaLM was trained further with UL2R; S may split a text anywhere"""
+"""The denoisers with which PaLM was adapted in UL2R. S may split a text anywhere"""
 
 
 class DenoisingObjective:
     """The objectives `ul2` and `ul2r` (objectives.py)."""
 
     def __init__(self, denoisers: Sequence[Denoiser], *, length: int, special: SpecialTokens) -> None:
-        """`length`: tokens of a row; `special` must have modes and sentinels."""
+        """`length` is the row length. `special` must have mode tokens and sentinels."""
         self._denoisers, self._length, self._end = denoisers, length, special.end
         self._modes = dict(zip(MODES, special.modes, strict=True))
         self._sentinels = np.array(special.sentinels, dtype=np.int32)
         self.windows = [window(one, length, len(special.sentinels)) for one in denoisers]
-        """longest piece of text that each denoiser takes at once, in tokens"""
+        """Maximum window of each denoiser, in tokens"""
         self._least = min(self.windows)
         self._shares = list(itertools.accumulate(one.share for one in denoisers))
 
@@ -81,8 +81,8 @@ class DenoisingObjective:
         return found
 
     def _choose(self, left: int, rng: np.random.RandomState) -> int:
-        """Number of the next denoiser, with `left` tokens of the text left. Denoisers with longer windows are drawn
-        less often, so that each has its share of the tokens."""
+        """Draw the index of the next denoiser when `left` tokens remain. Denoisers with longer windows are drawn less
+        often, so that each gets its share of the tokens."""
         odds = self._shares  # if each takes all that is left
         if left > self._least:
             each = zip(self._denoisers, self.windows, strict=True)
@@ -117,7 +117,7 @@ def window(one: Denoiser, length: int, num_sentinels: int) -> int:
 
 
 def split_at(num_tokens: int, rate: float, rng: np.random.RandomState) -> int:
-    """Number of tokens that are given. The hidden rest is uniform up to twice the rate, and at least one token."""
+    """Draw the prefix length. The masked suffix is uniform up to twice the rate, and at least one token."""
     return min(num_tokens - 1, num_tokens - round(num_tokens * 2 * rate * rng.random_sample()))
 
 
@@ -154,12 +154,12 @@ def hide(text: Ids, starts: Ids, lengths: Ids, sentinels: Ids) -> tuple[Ids, Ids
 
 
 def _round(value: float, rng: np.random.RandomState) -> int:
-    """Rounds up or down at random, so that the mean is the value."""
+    """Stochastic rounding, which is unbiased."""
     return int(value + rng.random_sample())
 
 
 def _cut(total: int, parts: int, rng: np.random.RandomState) -> Ids:
-    """int64 [parts], each at least 1, that add up to `total`; all ways are equally likely."""
+    """A uniformly random composition of `total` into `parts` positive integers, as int64 [parts]."""
     edges = np.empty(parts + 1, dtype=np.int64)
     edges[0], edges[-1] = 0, total
     edges[1:-1] = rng.permutation(total - 1)[: parts - 1] + 1

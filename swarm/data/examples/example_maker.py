@@ -1,4 +1,4 @@
-"""From samples to training examples: those of a source's format under the objective of a phase."""
+"""Turns samples into training examples, according to the source's format and the phase's objective."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class ExampleMaker(Protocol):
 
 
 class WordedExamples:
-    """An ExampleMaker for documents and for tasks, which get their wording here."""
+    """An ExampleMaker for documents and tasks. Tasks are rendered with a prompt template first."""
 
     def __init__(self, objective: Objective, tokenizer: PreTrainedTokenizerBase) -> None:
         self._objective, self._tokenizer = objective, tokenizer
@@ -43,8 +43,7 @@ def make_example_maker(
     format_name: str, objective: str, tokenizer: PreTrainedTokenizerBase, special: SpecialTokens, *, length: int,
     train_on_inputs: bool = False, warn: Callable[[str], None] = lambda text: None,
 ) -> ExampleMaker:
-    """`length`: tokens of a row. Raises ConfigError for an objective that the length or the vocabulary does not
-    allow."""
+    """`length` is the row length. Raises ConfigError if it or the vocabulary does not suit the objective."""
     if objective == "dpo":
         return PairRows(tokenizer, length=length, end=special.end, warn=warn)
     if objective == "grpo":

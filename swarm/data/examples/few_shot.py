@@ -1,8 +1,8 @@
-"""How a task is worded for the model: solved examples, then the question, with random separators and labels.
+"""Renders tasks as few-shot prompts: solved examples, then the question, with random separators and labels.
 
-The wordings are those that GPT-JT was trained with (the loaders of https://github.com/DS3Lab/CocktailSGD). They vary,
-so that a model learns the task and not the layout. A prompt of Natural-Instructions begins with the task's definition
-two times in three, and with the list of labels every second time, if there are only a few labels.
+The templates are those that GPT-JT was trained with (the loaders of https://github.com/DS3Lab/CocktailSGD). They vary
+so that a model learns the task rather than the layout. A Natural-Instructions prompt starts with the task's definition
+with probability 2/3, and with the list of labels, if there are only a few, with probability 1/2.
 """
 
 from __future__ import annotations
@@ -19,17 +19,16 @@ BETWEEN_EXAMPLES = ("\n", "\n\n", "\n\n", "\n\n\n", "\n###\n", "\n---\n")
 BEFORE_ANSWER = ("\n", "\n", "\n\n", " ")
 ANSWER_WORDS = ("Output:", "Output:", "Ans:", "A:", "Answer:", "Label:", "Label:")
 INPUT_WORDS = ("Input: ", "Given: ", "Context: ", "Example: ", "Question: ", "", "", "", "", "")
-"""before a question of Natural-Instructions; the prompts of P3 have their own words"""
+"""Prefixes for Natural-Instructions questions; P3 prompts bring their own"""
 DEFINITIONS, LABELS = 2 / 3, 1 / 2
-"""how often a prompt of Natural-Instructions has its definition and its list of labels"""
+"""Probabilities that a Natural-Instructions prompt includes its definition and its list of labels"""
 MAX_LABELS = 10
 EXAMPLES_A_LABEL = 3
-"""with fewer examples for each different answer, the answers do not count as labels"""
+"""Minimum number of examples per distinct answer for the answers to count as labels"""
 
 
 class SampleGroup(NamedTuple):
-    """Samples of one task: the last is the question, those before it are shown with their answers. Or one document, or
-    one chat."""
+    """One document, one chat, or samples of one task: few-shot examples followed by the question."""
 
     samples: tuple[Sample, ...]
     labels: tuple[str, ...] = ()
@@ -39,11 +38,10 @@ class SampleGroup(NamedTuple):
 def group_samples(
     samples: Sequence[Sample], rng: np.random.RandomState, *, shots: int, room_chars: int
 ) -> list[SampleGroup]:
-    """Groups in random order, with each sample in exactly one. Tasks are never mixed in a group.
+    """Partition the samples into groups, in random order. A group never mixes tasks.
 
-    `shots`: largest number of solved examples in a group; the number is drawn for each. `room_chars`: about the longest
-    group, unless a single sample is longer.
-    """
+    The number of few-shot examples is drawn per group, up to `shots`. `room_chars` is the approximate maximum length of
+    a group, which only a single sample may exceed."""
     made: list[SampleGroup] = []
     tasks: defaultdict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
@@ -104,7 +102,7 @@ def render_prompt_and_answer(group: SampleGroup, rng: np.random.RandomState) -> 
 
 
 def _answer(text: str) -> str:
-    """The answer after a space, or as far indented as its first line is: code must keep that."""
+    """Prefix the answer with a space, unless its first line is indented: code must keep its indentation."""
     first = text.rfind("\n", 0, len(text) - len(text.lstrip())) + 1
     answer = text[first:].rstrip()
     return answer if answer[:1].isspace() else " " + answer

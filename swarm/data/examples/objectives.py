@@ -25,13 +25,13 @@ from swarm.errors import ConfigError
 DENOISERS_BY_OBJECTIVE = {"ul2": UL2, "ul2r": UL2R}
 MIN_LENGTH = 8
 MIN_SENTINELS = 8
-"""with fewer, a text would be cut into pieces of a few words"""
+"""Fewer sentinels would limit windows to a few words"""
 
 
 @dataclass(frozen=True)
 class CausalObjective:
     length: int
-    """tokens of the longest example"""
+    """Maximum length of an example, in tokens"""
     end: int
     """token id that ends a text"""
 
@@ -69,8 +69,8 @@ PLAIN_OBJECTIVES: dict[str, Callable[[int, int], Objective]] = {
 
 
 def make_objective(name: str, *, sequence_length: int, special: SpecialTokens) -> Objective:
-    """The objective of that name (config_data.py: `OBJECTIVES`). Raises ConfigError for an unknown name, sequences that
-    are too short, or a vocabulary without room for the special tokens."""
+    """Create the objective `name` (see `OBJECTIVES` in config/data.py). Raises ConfigError if the name is unknown, the
+    sequences are too short, or the vocabulary has no room for the special tokens."""
     if name not in OBJECTIVES:
         raise ConfigError(
             f"no objective {name!r}", why=f"there are {', '.join(OBJECTIVES)}", do="correct `objective`"
@@ -93,13 +93,13 @@ def make_objective(name: str, *, sequence_length: int, special: SpecialTokens) -
 
 
 def _task(text: Ids, prompt: int, end: int, length: int) -> tuple[Ids, int]:
-    """(prompt, answer and end of a task in at most `length` tokens, number of those that are the prompt)"""
+    """Return (prompt, answer and end token in at most `length` tokens, the length of the prompt)."""
     text, prompt, ends = truncate_task(text, prompt, length - 1)
     return _ended(text, end) if ends else text.astype(np.int32), prompt
 
 
 def _windows(text: Ids, end: int, length: int) -> list[Ids]:
-    """The text and its end in int32 pieces of `length`. A last piece of only the end token is left out."""
+    """Split the text and its end token into int32 windows. A last window with only the end token is dropped."""
     if not len(text):
         return []
     whole = _ended(text, end)

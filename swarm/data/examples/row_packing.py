@@ -1,7 +1,7 @@
-"""Rows of one length from examples of any length. Examples in one row do not see each other (batch.py: segments).
+"""Packs examples into rows of a fixed length. Examples in a row do not attend to each other (see batch.py).
 
-Several rows are open at a time, and an example goes into the one that it fills best. If none has room, the fullest row
-is closed: a causal example is cut to fill it; any other example stays whole, and the row is padded.
+This is best-fit packing with a bounded number of open rows. If no row has room, the fullest one is closed: a causal
+example is split to fill it, and for any other example the row is padded.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class _Open:
 
 
 class Packer:
-    """Packs examples into rows. The rows follow from the examples and their order."""
+    """Packs examples into rows, deterministically for a given order of examples."""
 
     def __init__(self, sequence_length: int, pad: int, *, open_rows: int = OPEN_ROWS) -> None:
         """`pad`: the token id that fills the rest of a row, such as end-of-text."""
@@ -45,7 +45,7 @@ class Packer:
         """tokens of padding in all rows so far"""
 
     def add(self, example: TrainingExample) -> list[PackedRow]:
-        """The rows that are complete now, often none. Raises ValueError for an example that is longer than a row."""
+        """Add an example and return the rows that it completes. Raises ValueError if it is longer than a row."""
         size = len(example.tokens)
         if not 0 < size <= self._length:
             raise ValueError(f"an example of {size} tokens in rows of {self._length}")
@@ -65,7 +65,7 @@ class Packer:
         return done + self._append(best, example)
 
     def flush(self) -> list[PackedRow]:
-        """The open rows, padded."""
+        """Pad and return the open rows."""
         return [self._close(row) for row in list(self._open)]
 
     def _append(self, row: _Open, example: TrainingExample) -> list[PackedRow]:
@@ -85,7 +85,7 @@ class Packer:
 
 
 def to_segments(example: TrainingExample) -> list[Segment]:
-    """The segments of an example: one, or with `answers` one for each, with what is given before it."""
+    """Return the segments of an example: a single one, or one per answer together with its preceding prompt."""
     size = len(example.tokens)
     if not example.answers:
         return [(example.prefix, size)]

@@ -1,7 +1,7 @@
-"""The rows that a chunk of shared text gives in one pass.
+"""Builds the rows of one chunk of shared text for one epoch.
 
-They follow from the run, the pass and the chunk, so all peers make the same rows and can divide them among each other.
-Each pass shuffles and packs the samples anew.
+The rows depend only on the run, the epoch and the chunk, so all peers build the same ones and can divide them. Each
+epoch shuffles and packs the samples anew.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class ChunkRows:
         return pack_rows(self._examples.make(groups, rng), length=self._length, pad=self._pad)
 
     def _windows(self, samples: list[Sample], rng: np.random.RandomState) -> list[PackedRow]:
-        """The documents end to end, as a ring that is cut from a random place on. So no token is left out."""
+        """Concatenate the documents into a ring and cut it from a random offset, so that no token is dropped."""
         parts = ((samples[index].text, True) for index in rng.permutation(len(samples)))
         tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer))).astype(np.int32)
         shape = -(-len(tokens) // self._length), self._length

@@ -1,7 +1,7 @@
-"""The token stream of a run with `data`: all documents end to end, cut into windows, in a random order for each peer.
+"""The token stream of a run with `data`: concatenated documents, cut into windows that each peer shuffles.
 
-The order of the windows follows from (seed, reader, pass) alone. So a peer that restarts continues exactly where it
-was, and peers read the same text in unrelated orders without coordination.
+The order depends only on (seed, reader, epoch). A peer that restarts therefore resumes exactly, and peers read the same
+text in independent orders without coordination.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ def join_tokens(blocks: Iterable[np.ndarray[Any, Any]]) -> torch.Tensor:
 def tokenise_parts(
     parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase
 ) -> Iterator[np.ndarray[Any, Any]]:
-    """The token ids of documents end to end, the end-of-text token after each, in blocks of uint16 or int32.
+    """Yield the token ids of the documents, each followed by the end-of-text token, in blocks of uint16 or int32.
 
-    `parts`: (text, whether a document begins with it)"""
+    Each of `parts` is (text, whether it starts a document)."""
     dtype = np.uint16 if token_dtype(tokenizer) == torch.uint16 else np.int32
     end, start = np.array([tokenizer.eos_token_id], dtype=dtype), np.array(start_ids(tokenizer), dtype=dtype)
     num_documents = 0
@@ -77,16 +77,11 @@ def _batches(parts: Iterable[tuple[str, bool]]) -> Iterator[list[tuple[str, bool
 
 
 class ConcatenatedStream:
-    """Endless batches of training sequences. A pass has each window once; the next pass has other windows and another
-    order.
+    """An endless stream of batches. Each epoch visits every window once, with new windows in a new order.
 
-    The windows of a pass are `sequence_length` long, consecutive, and do not overlap. The first begins at a random
-    offset, so that a token is at another position of its window in each pass. Less than one sequence is left out at
-    either end.
-
-    `reader`: the peer's name, from which its order follows.
-    Raises ConfigError if the text is shorter than one sequence.
-    """
+    Windows are consecutive, do not overlap, and have `sequence_length` tokens. The first starts at a random offset, so
+    a token's position in its window changes between epochs. Less than one sequence is dropped at either end. `reader`
+    is the peer's name, which seeds the order. Raises ConfigError if the text is shorter than one sequence."""
 
     may_wait = False
 
@@ -97,7 +92,7 @@ class ConcatenatedStream:
         self._start_pass(0)
 
     def next_batch(self, num_sequences: int) -> Batch:
-        """The next windows, each one causal segment, from the next pass after the end of this one."""
+        """Return the next windows, each one causal segment. A batch may span two epochs."""
         starts: list[int] = []
         while len(starts) < num_sequences:
             if self._position == len(self._order):
@@ -112,7 +107,7 @@ class ConcatenatedStream:
         return {"pass": self._pass, "position": self._position}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Continue where `state()` was taken. Raises StateError, and changes nothing, if it does not fit this text."""
+        """Resume from `state()`. Raises StateError, and changes nothing, if the state belongs to other data."""
         number, position = state.get("pass"), state.get("position")
         if type(number) is not int or type(position) is not int or number < 0 or position < 0:
             raise StateError(

@@ -1,4 +1,4 @@
-"""Long text that is copied to a file, to be read in random order. Meanwhile its beginning is read."""
+"""Copies a long text to a file for random access. Until that is done, training reads the beginning of the text."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class OpeningReader:
         self._reader: ShuffledReader | None = None
 
     def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
-        """Raises what has ended the copying."""
+        """Raises the error that stopped the copy."""
         if cursor.shard and self._whole.done():
             return [], ChunkCursor()
         if cursor.shard:

@@ -1,7 +1,7 @@
-"""The held-out text of each source, which no peer trains on: rows to measure a loss with, and questions to ask.
+"""The validation data of each source: rows for measuring the loss, and questions for measuring accuracy.
 
-It is the same on every machine: which samples are held out follows from their names (held_out_split.py), and their
-order and wording from the run's seed.
+It is the same on every machine. Sample names decide what is held out (held_out_split.py), and the run's seed decides
+the order and the prompt templates.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from swarm.data.text.special_tokens import SpecialTokens
 
 MAX_ROWS_PER_SOURCE = 64
 STREAMED_SHARDS, STREAMED_SAMPLES = 8, 2_500
-"""of a streamed source: number of shards, and of samples at the beginning of each, in which held-out ones are sought"""
+"""For a streamed source: how many shards, and how many leading samples of each, are searched for held-out samples"""
 
 
 @dataclass(frozen=True)
 class HeldOutQuestion:
-    """One held-out example of a task, as the model is asked."""
+    """One held-out example of a task, rendered as a prompt."""
 
     name: str
     prompt: str
@@ -104,7 +104,7 @@ def held_out_questions(
 def held_out_chats(
     run: RunConfig, *, most: int = 200, files: LocalFiles | None = None, cache: Path | None = None
 ) -> dict[str, list[dict[str, Any]]]:
-    """Source of chats -> the first `most` of its held-out ones, as in chat_rows.py. Errors are those above."""
+    """Map each chat source to its first `most` held-out chats (see chat_rows.py). Raises as `held_out_rows`."""
     sources = (
         SampleSource(name, source, files=files, cache=cache if source.hub is not None else None)
         for name, source in run.named_sources().items() if source.format in CHAT_FORMATS

@@ -1,15 +1,15 @@
-"""The text of a peer that trains on several sources: rows of each, by its share of the tokens.
+"""Mixes the rows of several sources according to their shares of the tokens.
 
 Each row holds text of one source. The next row comes from the source that is furthest behind its share, so the shares
 are always exact to a row or two. Padding does not count.
 
-The order of the rows follows from the run's seed, the peer's name, and the state: a position in each source and the
-tokens drawn from it. A checkpoint keeps only this state. Peers read in unrelated orders, so they need not agree on who
-reads what.
+The order of the rows is determined by the run's seed, the peer's name, and the state: each source's position and the
+tokens drawn from it. A checkpoint stores only this state. Peers read in independent orders, so they need not agree on
+who reads what.
 
-If a source stalls, training goes on with the others. When the source is back, it makes up for the missing tokens, while
-the others keep half of their share. Training waits only if all sources stall. Each phase (config_data.py) begins at its
-number of swarm tokens, with positions of its own.
+If a source stalls, training continues with the others. When it recovers, it makes up for the missing tokens, while the
+others keep half of their share. Training waits only if all sources stall. Each phase (config/data.py) starts at its
+number of swarm tokens and has its own positions.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from swarm.data.text.special_tokens import SpecialTokens
 from swarm.errors import ConfigError, StateError
 
 PREPARE = 0.9
-"""part of a phase after which the sources of the next one are opened"""
+"""Fraction of a phase after which the sources of the next phase are opened"""
 CATCH_UP_ROWS = 16
-"""a source that is more rows behind has been stalled: the others keep half of their share while it catches up"""
+"""A source that is further behind has stalled. The others keep half of their share while it catches up"""
 STALL_CHECK_S = 1.0
 
 
@@ -62,7 +62,7 @@ class ActivePhase:
     """sources whose stall has been reported"""
 
     def behind(self, name: str) -> float:
-        """Tokens that this source is short of its share."""
+        """Tokens by which this source is behind its share."""
         return self.shares[name] * sum(self.progress.tokens.values()) - self.progress.tokens[name]
 
     def choose(self, *, row_tokens: int) -> Prefetcher | None:
@@ -175,10 +175,10 @@ class Mixture:
             elif name not in phase.stalled and prefetcher.is_stalled():
                 phase.stalled.add(name)
                 why = reason(prefetcher.error) if prefetcher.error is not None else "it does not answer"
-                others = "training goes on with the others, and its share waits for it"
+                others = "training continues with the others, and its share is made up later"
                 all_stall = len(phase.stalled) == len(phase.prefetchers)
                 text = "training waits, since no other source has text" if all_stall else others
-                self._warn(f"the source {name!r} has stalled, {text}; it is tried again: {why}")
+                self._warn(f"the source {name!r} has stalled, {text}; retrying: {why}")
 
     def _activate(self, number: int) -> ActivePhase:
         phase = self._active.get(number)
@@ -199,7 +199,7 @@ class Mixture:
         return phase
 
     def _change_phases(self, number: int, tokens: int) -> None:
-        """Close phases that are over, and open the next one before it begins."""
+        """Close finished phases, and open the next one ahead of time."""
         for old in [other for other in self._active if other < number]:
             for prefetcher in self._active.pop(old).prefetchers.values():
                 prefetcher.stop()

@@ -1,8 +1,8 @@
-"""The text of a run with `data` for one peer. A long text is tokenised into a file, and training begins meanwhile.
+"""Lets training start while a long text is still being tokenised into a file, in a run with `data`.
 
-Until the file is complete, the peer trains on the beginning of the text, in passes of their own. Then all of the text
-follows in its order, or goes on where the peer was in it. So each batch follows from (seed, reader, position), and the
-clock decides only how long the opening lasts.
+Until the file is complete, the peer trains on the beginning of the text (the *opening*), in separate epochs. It then
+switches to the whole text, at the start or at its saved position. Each batch is therefore determined by (seed, reader,
+position); timing decides only how long the opening lasts.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from swarm.data.text.tokenizer import is_byte_tokenizer
 from swarm.errors import StateError
 
 OPENING_CHARS = 2**24
-"""a text that has fewer is tokenised before training begins, and is kept in memory"""
+"""A text with fewer tokens is tokenised before training starts, and is kept in memory"""
 REST_PATIENCE_S = 3.0
-"""for the rest of a longer text, before training begins on its opening"""
+"""How long to wait for the rest of a longer text before training starts on its opening"""
 _ENDING = ".tokens"
 
 
 class OpeningStream:
-    """Batches of the opening, until the whole text is there."""
+    """Yields batches of the opening until the whole text is tokenised."""
 
     may_wait = True  # to shuffle a long text takes seconds
 
@@ -47,10 +47,10 @@ class OpeningStream:
         self._opening, self._whole = opening, whole
         self._stream = opening
         self._position: dict[str, Any] = {"pass": 0, "position": 0}
-        """where the whole text goes on"""
+        """Position at which to resume in the whole text"""
 
     def next_batch(self, num_sequences: int) -> Batch:
-        """Raises the errors of the text that was read meanwhile."""
+        """Raises errors from the background reader."""
         if self._whole.cancelled():
             raise TextClosed
         if self._stream is self._opening and self._whole.done():
@@ -79,9 +79,9 @@ def open_data(
     run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, reader: str, is_resumed: bool, cache: Path,
     files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None,
 ) -> TextStream:
-    """The text of a run with `data`. `cache`: folder for downloads, and for the tokens of long texts.
+    """Open the text of a run with `data`. `cache` is the folder for downloads and token files. `is_resumed`: the peer
+    has a position in the whole text, and waits until it can resume there.
 
-    `is_resumed`: the peer has been in the whole text before, and waits until it can go on there.
     Raises ConfigError for text that cannot be read or is too short, and DiskFull."""
 
     def make_stream(tokens: TokenIds) -> ConcatenatedStream:
@@ -123,7 +123,7 @@ def _collect(
     blocks: Iterator[np.ndarray[Any, Any]], store: TextCache, opening: Future[torch.Tensor], whole: Future[Any], *,
     opening_tokens: int,
 ) -> TokenIds:
-    """All tokens: in memory if they are few, else in a file, of which `opening` gets the beginning."""
+    """Return all tokens: in memory if there are few, otherwise in a file. `opening` receives the first ones."""
     first: list[np.ndarray[Any, Any]] = []
     while sum(map(len, first)) < opening_tokens:
         block = next(blocks, None)
@@ -141,6 +141,6 @@ def _collect(
 
 
 def _identity(tokenizer: PreTrainedTokenizerBase) -> object:
-    """What its token ids follow from."""
+    """Everything that the token ids depend on."""
     core = getattr(tokenizer, "backend_tokenizer", None)
     return [core.to_str() if core is not None else tokenizer.get_vocab(), tokenizer.eos_token_id]

@@ -26,14 +26,14 @@ CHUNK_TIMEOUT_S = 20.0
 FIRST_CHUNK_TIMEOUT_S = 300.0
 """for the first chunk, for which the source is found, downloaded and opened"""
 EMPTY_PASSES = 2
-"""passes without a row after which a source counts as empty. One is not enough: it may be the rest of a pass that was
-begun late"""
+"""Epochs without a row after which a source counts as empty. One is not enough, since it may be the remainder of an
+epoch"""
 
 END_S = 5.0
-"""that the end of the program waits for the chunks that are being read"""
+"""How long the process waits at exit for chunks that are being read"""
 
 Pause = Callable[[threading.Event, float], object]
-"""waits for the event, at most for the given seconds"""
+"""Waits for the event, with a timeout in seconds"""
 
 
 class RowCursor(NamedTuple):
@@ -66,7 +66,7 @@ class Prefetcher:
         self.cursor = cursor
         """after the last row that was taken"""
         self.error: Exception | None = None
-        """what the last try to read the source raised; None if it succeeded"""
+        """The error of the last attempt to read the source; None if it succeeded"""
         self._source, self._clock, self._changed, self._pause = source, clock, changed, pause
         self._rows: list[PackedRow] = []
         self._after = cursor.chunk
@@ -83,7 +83,7 @@ class Prefetcher:
         self._thread.start()
 
     def stop(self) -> None:
-        """End the thread after the chunk that it is reading. One that hangs ends with the program."""
+        """Stop the thread after its current chunk. A thread that hangs ends with the process."""
         with self._changed:
             self._stop.set()
             self._changed.notify_all()
@@ -98,7 +98,7 @@ class Prefetcher:
         return self.cursor.rows_taken < len(self._rows) or self._ready is not None
 
     def is_stalled(self) -> bool:
-        """There is no row, and the source has failed or taken too long."""
+        """Whether no row is ready because the source has failed or timed out."""
         return not self.has_row() and (self.error is not None or self.patience_s() <= 0)
 
     def patience_s(self) -> float:
@@ -134,7 +134,7 @@ class Prefetcher:
                         f"the source {self.name!r} holds nothing to train on", why="there is no row in a whole pass",
                         do=f"check sources.{self.name}, or hold less of it out (held_out_percent)",
                     )
-            except Exception as error:  # no error of a library may end the source for good
+            except Exception as error:  # a library's error must not disable the source permanently
                 with self._changed:
                     self.error = error
                     self._changed.notify_all()

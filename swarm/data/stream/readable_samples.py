@@ -1,4 +1,4 @@
-"""Samples of a run's text as the model sees them, with what is learnt marked."""
+"""Formats samples as the model sees them, marking the parts that have a loss."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from swarm.data.base.batch import Batch, Segment
 from swarm.units import format_bytes, printable
 
 SAMPLE_LINES = 6
-"""of each part that is shown; what is between them is left out"""
+"""Lines shown of each part; the middle of a longer part is omitted"""
 MAX_FILES_LISTED = 200
 
 
@@ -50,8 +50,8 @@ def format_answers(prompt: str, answers: Iterable[tuple[str, str]], *, width: in
 
 
 def parts_of_first(segments: Sequence[Segment]) -> list[tuple[bool, int]]:
-    """(whether it is learnt, length in tokens) of each part of a row's first text. A segment with a negative prefix
-    goes on with the text before it."""
+    """Return (whether it has a loss, length in tokens) for each part of a row's first text. A segment with a negative
+    prefix continues the preceding text."""
     parts: list[tuple[bool, int]] = []
     for number, (prefix, length) in enumerate(segments):
         if number and prefix >= 0:

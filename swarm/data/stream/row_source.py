@@ -1,7 +1,7 @@
-"""Rows of one source under one objective: samples are worded, tokenised, made into training examples, and packed.
+"""Builds the rows of one source for one objective: it renders, tokenises and packs the samples.
 
-Each chunk of samples (sample_reader.py) is packed by itself, and its rows follow from its cursor alone. So a position
-in the data is a cursor and the number of rows taken of its chunk, and a checkpoint needs no half-packed rows.
+Each chunk of samples (sample_reader.py) is packed separately, and its rows depend only on its cursor. A position in the
+data is therefore a cursor and a row count, and a checkpoint needs no partly packed rows.
 """
 
 from __future__ import annotations
@@ -37,14 +37,13 @@ from swarm.data.text.tokenizer import is_byte_tokenizer
 from swarm.errors import ConfigError
 
 CHUNK_TOKENS = 2**18
-"""about the length of a chunk: less than a second's work, and enough text in random order that a batch has many
-documents"""
+"""Approximate chunk size: less than a second of work, and enough shuffled text for a batch to have many documents"""
 CHARS_IN_MEMORY = 2**25
-"""of a source of plain text that is not streamed; a longer one is copied to a file, and read from there"""
+"""Limit for a plain-text source that is not streamed. A longer one is copied to a file and read from there"""
 OPEN_TASKS, TASK_ROWS = 16, 512
-"""of a streamed set of tasks: files that are read at a time, and rows of each in one pass"""
+"""For streamed tasks: the number of files that are open at once, and the rows read from each per epoch"""
 CHARS_A_TOKEN = 3
-"""fewest characters per token of any tokenizer but our own "bytes" one"""
+"""Lower bound on the characters per token, for any tokenizer except "bytes"."""
 
 
 class SampleSource:
@@ -77,7 +76,7 @@ class SampleSource:
         any(next(shard.samples(), None) for shard in self.shards())
 
     def train(self) -> list[Sample] | SampleFile | TextCopy:
-        """What is trained on, of a source that is not streamed. Long text is in a file of the cache.
+        """The training samples of a source that is not streamed. Long text is kept in a cache file.
 
         Raises the errors of `shards`, and ConfigError if there is nothing to train on."""
         with self._lock:
@@ -92,7 +91,7 @@ class SampleSource:
             return self._train
 
     def held_out(self) -> Iterator[Sample]:
-        """What is held out of a source that is shared or not streamed. Raises the errors of `shards`."""
+        """The held-out samples of a source that is shared or not streamed. Raises the errors of `shards`."""
         if isinstance(self._files, SharedFiles) and self.is_shared:
             return self._files.held_out(self.name)
         return self._side(is_held_out=True)
@@ -141,8 +140,8 @@ class RowSource:
         special: SpecialTokens, *,
         key: str,
     ) -> None:
-        """`key`: the random order of the rows follows from it. Raises ConfigError for an objective that the run's
-        sequence length or vocabulary does not allow."""
+        """`key` seeds the order of the rows. Raises ConfigError if the run's sequence length or vocabulary does not
+        suit the objective."""
         length = run.train.sequence_length
         self.name = samples.name
         self._samples, self._key = samples, key

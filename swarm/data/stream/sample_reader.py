@@ -29,7 +29,7 @@ from swarm.data.sources.shards import FIRST_ROWS, Shard
 
 class ChunkCursor(NamedTuple):
     pass_number: int = 0
-    """how often the source has been read to its end"""
+    """Number of completed epochs"""
     shard: int = 0
     """streamed: the first of the open shards, in the order of the pass"""
     row: int = 0
@@ -55,13 +55,12 @@ class ReadSettings:
     open_shards: int = 4
     """streamed: number of shards that are read at a time, one row of each in turn"""
     window_rows: int = 2**62
-    """streamed: rows of a shard that one pass reads, if there are more shards than `open_shards`. The shards of a task
-    set are tasks: it is better to go on to other tasks, and to read other rows in the next pass, than to stay with a
-    few"""
+    """Streamed: rows read from a shard per epoch, if there are more shards than `open_shards`. Each shard of a task set
+    is one task, so visiting many tasks, with other rows in the next epoch, is better than exhausting a few"""
 
 
 class ShuffledTexts:
-    """What `group_samples` makes of plain text, which need not be read for it."""
+    """The groups that `group_samples` would make of plain text, computed without reading it."""
 
     def __init__(self, samples: SampleFile, rng: np.random.RandomState) -> None:
         self._samples, self._order = samples, shuffled_numbers(len(samples), rng)

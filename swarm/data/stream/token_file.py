@@ -1,4 +1,4 @@
-"""The token ids of a text end to end: in a tensor, or in a file where they are many."""
+"""The concatenated token ids of a text: in a tensor, or in a file if there are many."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from swarm.data.files.text_cache import CachedFile
 
 
 class TokenIds(Protocol):
-    """A tensor [tokens] of any integer type, or what can be read like one."""
+    """An integer tensor [tokens], or an object that can be indexed like one."""
 
     def __len__(self) -> int: ...
 
@@ -19,7 +19,7 @@ class TokenIds(Protocol):
 
 
 class TokenFile:
-    """Token ids in a file, of which only what is asked for is in memory."""
+    """Token ids in a file, read on demand."""
 
     def __init__(self, path: Path, dtype: torch.dtype) -> None:
         self._file, self._dtype = CachedFile(path), dtype

@@ -222,7 +222,7 @@ def test_what_stalls_is_held_back_reported_and_made_up(world):
     rows = draw(mixture, 25)
     assert rows[-40:] == [row for row in rows[-40:] if row[1] == 0], "not drawn while it is away"
     [warning] = one.warnings
-    assert "'b' has stalled" in warning and "no route (cable)" in warning and "goes on with the others" in warning
+    assert "'b' has stalled" in warning and "no route (cable)" in warning and "continues with the others" in warning
     assert shares(mixture)["b"] < 0.35
     one["b"].error = None
     one.retry.release()

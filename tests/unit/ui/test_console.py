@@ -152,13 +152,13 @@ def test_a_standstill_is_the_first_thing_in_the_panel_of_a_terminal(run, monkeyp
     events = [
         *(run.check(f"step {n}", table) for n in range(10)), run.ready(), stuck,
         *(run.committed(version=n) for n in range(20)), *(run.warning(f"{n} " + "word " * 90) for n in range(9)),
-        Activity("waiting", "for somebody with layers 3-4"),
+        Activity("waiting", "for a peer with layers 3-4"),
     ]
     screen = pyte.Screen(columns, lines)
     pyte.Stream(screen).feed(shown("live", *events, stream=Terminal()).replace("\n", "\r\n"))
     panel = [line.strip("\u2502 ") for line in screen.display if line.startswith("\u2502")]
     assert [line[:10] if line.startswith("warning") else line for line in panel] == [
-        "waiting for somebody with layers 3-4  13 % done", "warning: 8", "warning: 7", "warning: 6", "warning: 5",
+        "waiting for a peer with layers 3-4  13 % done", "warning: 8", "warning: 7", "warning: 6", "warning: 5",
         "loss 3.412  0 tok/s  peers 14  round 118", "tokens 1.3M  in rounds 1.2M  mine 300k", "up 1.2 MB  down 1.1 MB",
     ]
     assert "gradients" not in "".join(screen.display)

@@ -80,7 +80,7 @@ def test_on_a_full_disk_it_stops_with_one_warning(tmp_path, run, warnings):
         journal(run.progress())
     assert len(warnings) == 1
     assert "No space left on device" in warnings[0]
-    assert "training goes on" in warnings[0]
+    assert "training continues" in warnings[0]
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="this system has no /dev/full")
