@@ -1,8 +1,8 @@
-"""All fragments that one peer holds: ties the parts of averaging together.
+"""The entry point of averaging, for all fragments that one peer holds.
 
-There is one instance a peer, on the network's event loop, beside the training thread. The training loop knows nothing
-else of averaging: it calls `trained()` after each inner step, and reads `pending()` and `heads()`. A peer may hold all
-fragments of the run or some of them, and `add()` and `remove()` change which ones while it runs.
+Each peer has one instance, which runs on the network's event loop. It is all that the training loop sees of averaging:
+it calls `trained()` after each inner step, and reads `pending()` and `heads()`. A peer may hold all fragments of the
+run or some of them, and `add()` and `remove()` change which ones while it runs.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.network.wire.records import Head, Status
 
 TOKENS_REFRESH_S = 1.0
-"""how often to look how far the others are"""
+"""interval between two updates of the swarm's token count"""
 
 
 class Averager:
@@ -46,14 +46,14 @@ class Averager:
         self.context = context
         self.leaving = False
         self.is_serving = False
-        """a peer takes part in rounds once its own state is the swarm's"""
+        """True once this peer has the swarm's state and takes part in rounds"""
         self.rate_factor = 1.0
-        """on this peer's learning rate, while it recovers from a divergence"""
+        """factor on this peer's learning rate while it recovers from a divergence"""
         self.commit_applied = asyncio.Condition()
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
         self._trained_tokens = 0
-        """by all holders of this peer's fragments, in commits or not, as they said at `_looked_at`"""
+        """committed and pending tokens of all holders of this peer's fragments, as reported at `_looked_at`"""
         self._looked_at = float("-inf")
         self._tick_task: asyncio.Task[None] | None = None
         self.synchroniser = Synchroniser(
@@ -113,7 +113,8 @@ class Averager:
             self._keeping_spares = self.context.spawn(self._spare_keeper.look_forever())
 
     def set_valid_starts(self, trusted: Mapping[int, bool]) -> None:
-        """Say for each fragment whether this peer's start is the run's. Any other must be downloaded first."""
+        """Set for each fragment whether this peer's initial weights are the run's. If not, it must download them
+        first."""
         for index, ok in trusted.items():
             self._fragments[index].applier.start_is_valid = ok
 
@@ -126,12 +127,12 @@ class Averager:
     # -- what training sees -----------------------------------------------------------------------------------------
 
     def trained(self, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
-        """An inner step of all fragments is done. The training thread calls it; only `sync` runs give `gradients`."""
+        """Record an inner step of all fragments. Called on the training thread; only `sync` runs give `gradients`."""
         for fragment in self._ready():
             fragment.trained(tokens, gradients)
 
     def trained_fragment(self, index: int, tokens: int, gradients: Mapping[str, torch.Tensor] | None = None) -> None:
-        """An inner step of one fragment is done: the fragments of a stage take theirs at different times. A step that
+        """Record an inner step of one fragment, since the fragments of a stage step at different times. A step that
         comes after the fragment was removed does not count."""
         fragment = self._fragments.get(index)
         if fragment is not None and fragment.lifecycle.takes_part:
@@ -178,7 +179,8 @@ class Averager:
         return [fragment.index for fragment in self._ready() if fragment.applier.voters.abstains()]
 
     def swarm_tokens(self) -> int:
-        """Tokens in committed rounds, of the fragment that has fewest. Other holders say how many theirs have."""
+        """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this
+        peer lacks."""
         own = {state.fragment: state.tokens for state in self.states()}
         if self.standby.tokens:
             own = {index: max(tokens, self.standby.tokens) for index, tokens in own.items()}
@@ -189,8 +191,8 @@ class Averager:
         return self.standby.duty == "training"
 
     def estimated_tokens(self) -> int:
-        """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. What others say
-        of their drifts counts up to one round, so that no liar can move the schedule further."""
+        """Committed and not yet committed tokens of the whole swarm, for the learning-rate schedule. Pending tokens
+        that others report count up to one round, which limits how far a false report can move the schedule."""
         certain = self.swarm_tokens() + max(self.pending(), default=0)
         estimate = max(certain, min(self._trained_tokens, certain + self.context.run.averaging.tokens_per_round))
         if not self.context.run.averaging.adaptive:
@@ -223,7 +225,7 @@ class Averager:
         return self.changes().is_stopped or self.swarm_tokens() >= self.total_tokens()
 
     async def wait_until_committed(self, *, deadline_s: float) -> bool:
-        """Wait until everything that this peer trained is in commits. False: the deadline passed first."""
+        """Wait until everything that this peer trained is in commits. Returns False on timeout."""
         async def nothing_pending() -> None:
             async with self.commit_applied:
                 await self.commit_applied.wait_for(lambda: not any(self.pending()))
@@ -235,8 +237,8 @@ class Averager:
         return True
 
     async def announce(self) -> None:
-        """Tell the next openers at once that there is something to average. Peers do so in `sync` runs, and when they
-        leave."""
+        """Notify the next openers immediately that there is something to average. Peers do so in `sync` runs, and when
+        they leave."""
         openers = self._scheduler.first_openers() - {self.context.keypair.peer_id}
         await asyncio.gather(*(self.context.directory.exchange_status(peer_id) for peer_id in openers))
 
@@ -250,11 +252,11 @@ class Averager:
         self, index: int, layout: FragmentLayout, state: GlobalState, parameters: Mapping[str, torch.nn.Parameter], *,
         trusted: bool = False,
     ) -> bool:
-        """Hold one more fragment: download it first, then serve it and take part in its rounds. `parameters` are its
-        working weights, which are at `state` now. `trusted` says that `state` is the run's start or a version of the
-        swarm's, so it is enough where nobody has more.
+        """Add a fragment: download it first, then serve it and take part in its rounds. `parameters` are its working
+        weights, which are at `state` now. `trusted` means that `state` is the run's initial state or a committed
+        version, so it can be used if no peer has a newer one.
 
-        Returns whether it was downloaded. Raises StateError where nobody can give it; then it is not held.
+        Returns whether it was downloaded. Raises StateError if no peer can provide it; the fragment is then not added.
         """
         assert index not in self._fragments, f"fragment {index} is held already"
         fragment = self._fragments[index] = FragmentAverager(
@@ -273,8 +275,8 @@ class Averager:
         return downloaded
 
     async def remove(self, index: int, *, deadline_s: float) -> int:
-        """Let go of a fragment that has stopped training, once all that was learnt is in commits which another holder,
-        if there is one, has too. What is not in a commit after `deadline_s` is given up: returns those tokens."""
+        """Remove a fragment that has stopped training, once its drift is committed and another holder, if any, has that
+        commit. Returns the tokens that were still pending after `deadline_s`, which are discarded."""
         fragment = self._fragments[index]
         fragment.enter(Lifecycle.LEAVING)
         loop = asyncio.get_running_loop()
@@ -309,7 +311,8 @@ class Averager:
         return sorted((f for f in list(self._fragments.values()) if f.lifecycle.takes_part), key=lambda f: f.index)
 
     def _tell_all(self) -> None:
-        """Others must know at once what this peer holds, or they would not invite it, or wait for it in vain."""
+        """Send this peer's status now. Otherwise others would not invite it, or would wait for a fragment that it has
+        removed."""
         directory = self.context.directory
         for peer_id in directory.alive():
             self.context.spawn(directory.exchange_status(peer_id))

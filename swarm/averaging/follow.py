@@ -1,4 +1,4 @@
-"""How a peer follows another one that is ahead: by the commits since its own version, or by a download.
+"""Catches up with a peer that is ahead, by applying its commits or by downloading its state.
 
 A peer misses commits while it is cut off, suspended or slow. It notices it from the statuses of others, or when it
 invites a peer that answers that it is at another version.
@@ -20,10 +20,10 @@ from swarm.network.wire.records import Head
 FOLLOW_AFTER_S = 0.5
 """a commit usually arrives by itself within this time"""
 DISTRUST_S, MAX_DISTRUST_S = 5.0, 80.0
-"""how long a peer is not invited that claims another version and gives nothing that leads there; twice as long each
-time, or a round without several of them would never come about"""
+"""how long a peer is excluded from rounds if it claims another version and cannot provide it. The time doubles, so that
+several such peers are eventually excluded at once"""
 REFUSED_S = 4.0
-"""how long a head is not looked at again that has too few supporters; they may be about to move there"""
+"""delay before a head with too few supporters is considered again, since more peers may be moving to it"""
 STATE_ROUNDS = 16
 """results in 4 bits that have as many bytes as a state, with its weights and momentum in 32 bits"""
 
@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 @dataclass(frozen=True)
 class _Exclusion:
     digest: str
-    """of this peer's version when it could not follow the other one"""
+    """of this peer's state when it failed to follow the other peer"""
     times: int
-    """that this had happened before at that version"""
+    """earlier failures at that state"""
     until: float
 
 
@@ -45,7 +45,7 @@ class _Pursuit:
 
     following: set[bool] = field(default_factory=set)
     """another peer's head is being followed: at most that of one peer that this one knows (True), and of one stranger
-    (False). So a peer that never answers keeps nobody from following those who have trained"""
+    (False). So a stranger that never answers cannot block following a known contributor"""
     downloading: set[bool] = field(default_factory=set)
     """another history is being looked at, and downloaded where it is preferred; also one of each kind"""
     refused_until: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -61,7 +61,7 @@ class Follower:
         self._pursuits: WeakKeyDictionary[FragmentAverager, _Pursuit] = WeakKeyDictionary()
 
     def on_head(self, fragment: FragmentAverager, peer_id: str, head: Head) -> None:
-        """Another peer's status says that this is its head."""
+        """Handle the head in another peer's status."""
         if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, head):
             return
         following, is_known = self._pursuit(fragment).following, fragment.applier.knows(peer_id)
@@ -81,12 +81,12 @@ class Follower:
             self._exclude(fragment, peer_id)
 
     def is_busy(self, fragment: FragmentAverager) -> bool:
-        """Is this peer on its way to another peer's version?"""
+        """Whether this peer is catching up with another one."""
         pursuit = self._pursuit(fragment)
         return bool(pursuit.following or pursuit.downloading)
 
     def is_excluded(self, fragment: FragmentAverager, peer_id: str) -> bool:
-        """Has that peer claimed another version in the last seconds, and given nothing that leads there?"""
+        """Whether that peer recently claimed another version and could not provide it."""
         exclusion = self._pursuit(fragment).excluded.get(peer_id)
         return exclusion is not None and asyncio.get_running_loop().time() <= exclusion.until
 
@@ -98,8 +98,8 @@ class Follower:
         pursuit.excluded[peer_id] = _Exclusion(here, times, now + min(DISTRUST_S * 2**times, MAX_DISTRUST_S))
 
     def is_switching_history(self, fragment: FragmentAverager) -> bool:
-        """Is this peer moving to a history that outranks its own? Then it opens no rounds: they would only prolong a
-        history that is about to end."""
+        """Whether this peer is moving to a history that outranks its own. It then opens no rounds, since they would
+        extend a history that it is about to leave."""
         return self._synchroniser.is_switching_history(fragment.index)
 
     def _pursuit(self, fragment: FragmentAverager) -> _Pursuit:
@@ -134,8 +134,8 @@ class Follower:
         pursuit.refused_until[peer_id, head.digest] = now + REFUSED_S
 
     async def _catch_up(self, fragment: FragmentAverager, peer_id: str) -> bool:
-        """Follow a peer by its commits. False: only a download helps. Peers keep many more commits than results: of a
-        large model they have room for those of a few rounds."""
+        """Follow a peer by its commits. Returns False if a download is needed. Peers keep many more commits than
+        results: for a large model, only the results of a few rounds."""
         clock, pursuit = asyncio.get_running_loop().time, self._pursuit(fragment)
         began = clock()
         try:
@@ -148,7 +148,7 @@ class Follower:
             raise
 
     async def _jump(self, fragment: FragmentAverager, peer_id: str) -> bool:
-        """Download a peer's version, where its history is preferred to this one."""
+        """Download a peer's state if its history is preferred to this one."""
         before, downloading = fragment.ledger.state, self._pursuit(fragment).downloading
         is_known = fragment.applier.knows(peer_id)
         if is_known not in downloading:

@@ -1,4 +1,4 @@
-"""What a peer keeps for each fragment that it holds: its life, its books, its rounds."""
+"""What a peer keeps for each fragment that it holds: lifecycle, ledger and rounds."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from swarm.averaging.sync.download import Donor
 
 
 class Lifecycle(enum.Enum):
-    """The life of a fragment at one peer, from its download to its removal."""
+    """The stages of a fragment at one peer, from its download to its removal."""
 
     JOINING = "joining"
     """its state is being downloaded: nothing of it is served or averaged yet"""
     READY = "ready"
     """it is trained, served and averaged"""
     LEAVING = "leaving"
-    """as READY, but the peer is about to let go of it: what was learnt goes into a round soon"""
+    """as READY, but the peer is about to remove it, so its drift goes into a round soon"""
     GONE = "gone"
     """this peer has removed it, or could not download it"""
 
     @property
     def takes_part(self) -> bool:
-        """Is the fragment served and averaged?"""
+        """Whether the fragment is served and averaged."""
         return self in (Lifecycle.READY, Lifecycle.LEAVING)
 
 
@@ -44,19 +44,19 @@ TRANSITIONS = {
     Lifecycle.LEAVING: {Lifecycle.GONE},
     Lifecycle.GONE: set[Lifecycle](),
 }
-"""what may follow each state of a fragment's life"""
+"""the stages that may follow each stage"""
 
 
 class FragmentAverager:
-    """The books and rounds of one fragment at one peer. It begins its life as JOINING."""
+    """The ledger and rounds of one fragment at one peer. Its first stage is JOINING."""
 
     def __init__(
         self, context: Context, index: int, layout: FragmentLayout, state: GlobalState,
         parameters: Mapping[str, torch.nn.Parameter], *, on_commit: Callable[[FragmentAverager, Commit], None],
         start_is_valid: bool = True,
     ) -> None:
-        """`parameters` are the working weights. `on_commit` hears of each commit that was applied. `start_is_valid`
-        says that `state` is the run's start or a version of the swarm's."""
+        """`parameters` are the working weights. `on_commit` is called with each applied commit. `start_is_valid` means
+        that `state` is the run's initial state or a committed version."""
         sync = context.run.averaging.mode == "sync"
         kind = GradientAccumulator if sync else Drift
         self.work = kind(layout, parameters, lambda: context.before_write(index))
@@ -81,7 +81,7 @@ class FragmentAverager:
         return self._lifecycle
 
     def enter(self, lifecycle: Lifecycle) -> None:
-        """Go on to the next state of its life. Raises RuntimeError where `TRANSITIONS` does not allow it."""
+        """Enter the next stage. Raises RuntimeError if `TRANSITIONS` does not allow it."""
         if lifecycle not in TRANSITIONS[self._lifecycle]:
             raise RuntimeError(f"fragment {self.index} cannot go from {self._lifecycle.value} to {lifecycle.value}")
         self._lifecycle = lifecycle

@@ -1,6 +1,6 @@
-"""What other peers may ask of this one: to take part in a round, and for its commits, results and states.
+"""Request handlers: invitations to rounds, and requests for commits, results and states.
 
-Every request is checked before anything is done (I4). A peer that asks too early is told so.
+Every request is validated first (I4). Requests that arrive while this peer is joining are refused.
 """
 
 from __future__ import annotations
@@ -27,23 +27,22 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Contact
 
 CATCH_UP_S = 5.0
-"""an invited peer that is behind has this long to catch up before the round goes on without it"""
+"""time for an invited peer to catch up before the round proceeds without it"""
 ARRIVES_S = 10.0
-"""another peer may wait this long for a result that is about to arrive here"""
+"""how long a request may wait for a result that is about to arrive here"""
 COMING_S = MIN_REPLY_S / 2
-"""a peer that needs longer than this to answer an opening says that it comes: its microbatches are long, or it is
-catching up"""
+"""a peer that needs longer to answer an opening, because of long microbatches or a catch-up, sends `coming` first"""
 
 ROUNDS_PER_S, MOST_ROUNDS_PER_S = 10.0, 200.0
-"""Rounds that one peer may open: of each fragment, and of all together, which is also the limit of a `sync` run. Twice
-as many as its scheduler and its processor manage"""
+"""Rate limits on one peer's openings: per fragment, and in total or in a `sync` run. They are twice what its scheduler
+and its CPU can reach"""
 PARTS_PER_ROUND, MOST_PARTS = 4, 512
-"""Messages of one peer in a round, one for each part: the usual number, and those of several rounds of large
+"""Messages of one peer in a round, one for each part: the usual number, and a burst for several rounds of large
 fragments"""
 CHUNKS = CallRate(2000.0, burst=2000)
 """500 MB/s, which is more than a link carries"""
 RESULTS = CallRate(1000.0, burst=1000)
-"""a peer that is behind fetches those of many small rounds at once"""
+"""a peer that is behind fetches the results of many small rounds at once"""
 
 
 class RequestHandlers:
@@ -51,8 +50,8 @@ class RequestHandlers:
         self, context: Context, fragments: Mapping[int, FragmentAverager], is_serving: Callable[[], bool],
         spares: Callable[[], SpareCopies | None],
     ) -> None:
-        """`fragments` are those held, by their index in the run; they may change. `is_serving` says whether this peer's
-        own state is the swarm's by now. `spares` are copies of other fragments; their states and commits are served as
+        """`fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this
+        peer has the swarm's state yet. `spares` are copies of other fragments; their states and commits are served as
         well."""
         self._context, self._fragments, self._is_serving, self._spares = context, fragments, is_serving, spares
         self._introducing: asyncio.Task[None] | None = None
@@ -102,7 +101,7 @@ class RequestHandlers:
         return fragment
 
     def _spares_for(self, header: dict[str, Any]) -> SpareCopies | None:
-        """The spare copies, where the request is for one of them. None: it is for a fragment that this peer holds."""
+        """The spare copies if the request is for one of them, or None if it is for a fragment that this peer holds."""
         index, spares = self._index(header), self._spares()
         fragment = self._fragments.get(index)
         held = fragment is not None and fragment.lifecycle.takes_part

@@ -14,11 +14,12 @@ from swarm.averaging.commits.messages import Commit
 
 MAX_EXTRAPOLATION_S = 3.0
 STALE_S = 2.5
-"""a status takes no longer than this to arrive"""
+"""the longest expected delay of a status"""
 FORGET_HOLDER_S = 600.0
 """a peer that has been silent for this long is forgotten"""
 MOST_LEFT = 4
-"""a peer is doubted that kept back more than this many times the tokens that it gave; see `HolderProgress`"""
+"""a peer's reports are doubted if it withheld more than this multiple of the tokens that it contributed; see
+`HolderProgress`"""
 MAX_UNUSED_ROUNDS = 16
 """an honest peer that is left out needs rounds: it discards its drift after 8 of them"""
 
@@ -32,7 +33,7 @@ class _Entry:
     heard_at: float
     leaving: bool
     believed: float = math.inf
-    """this peer counts no more tokens of it than that"""
+    """upper limit on the pending tokens that are counted"""
     unused: int = 0
     """its contributions in a row of which reducers have used nothing"""
 
@@ -40,9 +41,10 @@ class _Entry:
 class HolderProgress:
     """Of one fragment. Times are seconds on the caller's clock.
 
-    A peer that claims a billion tokens must not cause one round after the other. Where it gave little of what it
-    claimed, and the rest would make a round due by itself (`tokens_per_round`), it counts with what it gave until the
-    next commit. If reducers use nothing of what it gives for `MAX_UNUSED_ROUNDS`, it counts with one token."""
+    A peer that claims a billion tokens must not cause one round after the other. If it contributed little of what it
+    claimed, and the rest alone would make a round due (`tokens_per_round`), only the amount that it contributed counts
+    until the next commit. If reducers use nothing of what it gives for `MAX_UNUSED_ROUNDS`, it counts with one
+    token."""
 
     def __init__(self, *, tokens_per_round: int) -> None:
         self._tokens_per_round = tokens_per_round
@@ -85,14 +87,14 @@ class HolderProgress:
         return {peer_id: min(_estimate(entry, now), entry.believed) for peer_id, entry in known.items()}
 
     def any_leaving(self, peers: Iterable[str]) -> bool:
-        """Does one of these peers leave, and still have something to contribute?"""
+        """Whether one of these peers is leaving and still has pending tokens."""
         return any(
             self._entries[peer_id].leaving and self._entries[peer_id].pending > 0
             for peer_id in peers if peer_id in self._entries
         )
 
     def forget(self, peer_id: str) -> None:
-        """That peer does not hold the fragment."""
+        """Remove a peer that does not hold the fragment."""
         self._entries.pop(peer_id, None)
 
 

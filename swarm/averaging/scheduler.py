@@ -1,8 +1,8 @@
-"""When this peer opens a round, and whom it invites: the live holders of a fragment take turns.
+"""Decides when this peer opens a round and which peers it invites. The live holders of a fragment take turns.
 
 A round of a fragment is due when its holders have trained enough tokens, or have waited long enough, or when one of
-them leaves. Statuses say who holds it, at which version and with how much drift. Only holders are invited. If the
-fragment has a roster, only its peers and some guests are, and a pause follows each commit.
+them leaves. Statuses report each holder's version and pending tokens. Only holders are invited. If the fragment has a
+roster, only its peers and some guests are, and a pause follows each commit.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from swarm.network.wire.records import Status
 TICK_S, DORMANT_TICK_S = 0.2, 1.0
 MIN_PATIENCE_S = 3.0
 OPENING_RETRY_S = 0.5
-"""between two openings that failed"""
+"""delay before a failed opening is retried"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -49,7 +49,7 @@ class _Schedule:
     retry_at: float = 0.0
     """when this peer may open the next round, after one that failed"""
     recent_round_s: deque[float] = field(default_factory=lambda: deque(maxlen=TIMED_ROUNDS))
-    """how long the newest rounds took that this peer opened"""
+    """durations of the last rounds that this peer opened"""
     is_opening: bool = False
 
     def usual_round_s(self, default: float) -> float:
@@ -83,13 +83,13 @@ class RoundScheduler:
             await asyncio.sleep(TICK_S / 20 if self._sync_mode else tick_s)
 
     def on_status(self, peer_id: str, status: Status) -> None:
-        """Another peer has told its status."""
+        """Handle a status from another peer."""
         if len(status.heads) == len(status.pending) == self._context.run.fragments:
             for fragment in list(self._fragments.values()):
                 self._heard(fragment, peer_id, status)
 
     def begin(self, fragment: FragmentAverager) -> None:
-        """From now on this peer takes part in the rounds of a fragment."""
+        """Start taking part in the rounds of a fragment."""
         fragment.applier.voters.is_newcomer = False
         self._schedule(fragment).last_commit_at = asyncio.get_running_loop().time()
         for peer_id, status in self._context.directory.alive().items():
@@ -103,7 +103,7 @@ class RoundScheduler:
         schedule.progress.on_commit(commit, fragment.ledger.state.digest, now=now)
 
     def is_in_round(self, fragment: FragmentAverager) -> bool:
-        """Is this peer opening a round of the fragment, or a member of one?"""
+        """Whether this peer is the opener or a member of a round of the fragment."""
         return self._schedule(fragment).is_opening or fragment.rounds.member.in_round()
 
     def trained_tokens(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> int:
@@ -125,8 +125,8 @@ class RoundScheduler:
     def holders(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> tuple[list[str], list[str]]:
         """Live peers that hold a fragment: (at this peer's version, at another one).
 
-        A peer that leaves counts while it has drift to give. To another peer that leaves it always counts: two that
-        stop training at the same moment have heard of no drift of each other, and each would make the next version
+        A leaving peer counts while it has pending tokens. If this peer is leaving too it always counts: two peers that
+        stop training at the same moment do not know of each other's drift, and each would commit the next version
         alone.
 
         Those at another version are invited as well. A peer that is behind catches up at that moment; where rounds are
@@ -147,7 +147,8 @@ class RoundScheduler:
         return level, others
 
     def _follows_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
-        """False: the fragment has no roster, or its whole committee is gone, and the survivors go on without (I5)."""
+        """False if the fragment has no roster, or if its whole committee is gone and the survivors continue without it
+        (I5)."""
         roster = fragment.ledger.state.course.roster
         committee = roster.committee if roster is not None else []
         return self._me in committee or bool(admission.awake(committee, statuses))
@@ -180,14 +181,15 @@ class RoundScheduler:
             self._follower.on_head(fragment, peer_id, head)
 
     def _leaders(self, holders: list[str], statuses: Mapping[str, Status]) -> list[str]:
-        """Those of this peer and the holders that may open rounds and own parts: all others can reach them."""
+        """The peers, including this one, that all others can reach and that may therefore open rounds and reduce
+        parts."""
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {peer_id: statuses[peer_id].reach for peer_id in holders}
         return policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
 
     def _turns(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
-        """The order in which these peers may open the next round. Those who have trained come before strangers, since a
-        crowd that opens none would have to be waited for."""
+        """The order in which these peers may open the next round. Known contributors come first, so that many idle
+        strangers cannot delay a round."""
         order = admission.opening_order(fragment.ledger.state, leaders)
         if fragment.ledger.state.course.roster is not None:
             return order
@@ -240,8 +242,8 @@ class RoundScheduler:
         return self._standby.duty == "training"
 
     def _is_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
-        """None: no round is due. Else the tokens that a round must have: one with fewer is given up, since a step of a
-        `sync` run has its whole batch."""
+        """Returns None if no round is due, and otherwise the minimum number of tokens for the round. A round with fewer
+        is aborted, since a step of a `sync` run needs its whole batch."""
         averaging, schedule = self._context.run.averaging, self._schedule(fragment)
         amendment = None if self._sync_mode else self._context.amendments.next_for(fragment.ledger.state)
         if fragment.ledger.state.course.is_rolled_back_by(amendment):
@@ -272,27 +274,26 @@ class RoundScheduler:
         return target if self._sync_mode and not self._all_are_whole() else 0
 
     def _is_ending(self, fragment: FragmentAverager) -> bool:
-        """Does this peer train the fragment no more?"""
+        """Whether this peer has stopped training the fragment."""
         return self._is_leaving() or fragment.lifecycle is Lifecycle.LEAVING
 
     def _waits_for_downloads(self, fragment: FragmentAverager, due_s: float) -> bool:
         """Some peers have no memory for older versions. While another peer downloads the newest version from one of
         them, it opens no round: the download would have to start again. `due_s` is how long the round has been due.
-        Holders with more memory open it in their turn; where there are none, it waits until the download is over or has
-        had its time. Meanwhile all tokens stay in the drift."""
+        Holders with more memory open it in their turn; where there are none, it waits until the download ends or times
+        out. Meanwhile all tokens stay in the drift."""
         limit_s = max(LEASE_S, STATE_ROUNDS * self._schedule(fragment).usual_round_s(0.0))
         return due_s < limit_s and not self._is_ending(fragment) and fragment.donor.has_unleased_download()
 
     def _all_are_whole(self) -> bool:
-        """Does every peer hold all fragments? Only then does a peer's first status after a `sync` step count all of its
-        tokens."""
+        """Whether every peer holds all fragments. Only then does a peer's first status after a `sync` step count all of
+        its tokens."""
         return len(self._fragments) == self._context.run.fragments and not any(
             None in status.heads for status in self._context.directory.alive().values()
         )
 
     def _select_members(self, fragment: FragmentAverager, holders: list[str]) -> list[str]:
-        """All holders where there is room. Otherwise those whose votes count, more that have contributed lately, and
-        some others."""
+        """All holders if the round has room. Otherwise the voters, further recent contributors, and some others."""
         version, most = fragment.ledger.state.version + 1, policy.MAX_MEMBERS - 1
         voters: list[str] = []
         if (roster := fragment.ledger.state.course.roster) is not None:
@@ -340,5 +341,5 @@ class RoundScheduler:
 
 
 def _fragment_speed(status: Status) -> float:
-    """Tokens a second of each fragment that a peer holds. Its status counts tokens that passed all fragments."""
+    """Tokens per second of each fragment that a peer holds. Its status counts tokens that passed all fragments."""
     return status.tokens_per_s * len(status.heads) / max(1, len(status.held()))

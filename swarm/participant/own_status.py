@@ -1,4 +1,4 @@
-"""What a peer says of itself to the others, and the state of its own life that this follows from."""
+"""The status that a peer sends to others, and the local state from which it is derived."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ MAX_OWN_MADDRS = 8
 
 
 class PeerPhase(Enum):
-    """Each phase is followed by the next one, and by no other."""
+    """A peer passes through the phases in this order."""
 
     ACTIVE = auto()
     """joins or takes part"""
     LEAVING = auto()
     """finishes the microbatches under way; other peers send it no new ones"""
     STOPPED = auto()
-    """training is over; what this peer has learnt goes into a last round"""
+    """training has ended; the remaining drift goes into a last round"""
 
 
 @dataclass

@@ -1,10 +1,10 @@
-"""One peer's life in a swarm.
+"""The lifecycle of one peer in a swarm.
 
     join    choose a run, enter the swarm, meet its peers, build this peer's part of the model, restore its state
     start   answer other peers, take part in rounds, and train, until told to finish or the run is complete
     leave   the last contribution goes into a round, others get what they lack, a checkpoint is written
 
-Whatever fails on the way raises a SwarmError; `close` ends everything from any state.
+Failures raise SwarmError. `close` releases everything from any state.
 """
 
 from __future__ import annotations
@@ -136,8 +136,8 @@ class Participant:
     # -- join -------------------------------------------------------------------------------------------------------
 
     def join(self, *, on_run: Callable[[Path], None] = lambda folder: None) -> None:
-        """From nothing to a peer that holds the swarm's state. `on_run` gets the run's folder as soon as the run is
-        known. Raises SwarmError; then call `close`."""
+        """Connect to the swarm and obtain its state. `on_run` gets the run's folder as soon as the run is known. Raises
+        SwarmError; then call `close`."""
         config, network = self.config, self.network
         began = time.monotonic()
         device, reason, config = choose_checked_device(config, self.home.path, self.bus.emit)
@@ -219,7 +219,7 @@ class Participant:
         self.start_training()
 
     def start_averaging(self) -> None:
-        """From now on this peer answers others and opens rounds; says how others can join."""
+        """Start answering other peers and opening rounds, and print the join line."""
         network = self.network
         if self._paused is not None:
             self._paused.mark_used()
@@ -302,7 +302,7 @@ class Participant:
         return self.averager is not None and self.averager.is_complete()
 
     def set_limits(self, config: PeerConfig) -> None:
-        """Keep to the upload and the threads of this config from now on."""
+        """Apply the upload and thread limits of this config."""
         async def set_threads() -> None:
             await self._boundary(lambda: torch.set_num_threads(config.threads or self._all_threads))
 
@@ -313,7 +313,7 @@ class Participant:
         self.config = dataclasses.replace(self.config, threads=config.threads, max_upload=config.max_upload)
 
     def facts(self) -> dict[str, Any]:
-        """What the owner's commands need to know beside the events. Any thread may call it."""
+        """Diagnostics for the user's commands that are not in any event. Any thread may call it."""
         skews_s = list(self.network.endpoint.skews_s.values())
         return {
             "reach": self.entry.connection.reachability.reach, "data": noted_folder(self.entry.folder),
@@ -333,7 +333,7 @@ class Participant:
         return self._contributors.look(self.averager, self.alive_statuses)
 
     def status(self) -> Status:
-        """What this peer tells the others."""
+        """The status that this peer sends to others."""
         return self._status.current(self.entry)
 
     async def _background(self) -> None:

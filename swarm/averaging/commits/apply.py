@@ -1,4 +1,4 @@
-"""From a commit to new weights: check it, gather the result bytes by their hash, take the outer step.
+"""Applies a commit: checks it, fetches the results by their hashes, and takes the outer step.
 
 A peer that is behind catches up in the same way: it asks another one for the commits since its own version. Where there
 are two commits of one version, it moves to the one that every peer prefers. All peers apply the same bytes in the same
@@ -64,12 +64,12 @@ class Applier:
         on_applied: Callable[[Commit], None] = lambda commit: None,
     ) -> None:
         """`gets_results_pushed(opening id)` says whether reducers push the results of that opening to this peer.
-        `on_applied` hears of each commit that was applied."""
+        `on_applied` is called with each applied commit."""
         self.fragment, self.layout, self.ledger = fragment, layout, ledger
         self.history = CommitHistory()
         self.history.saw(ledger.state.version, ledger.state.digest)
         self.start_is_valid = start_is_valid
-        """False: the start that this machine drew is not the run's, so it must be downloaded before anything else"""
+        """False if this machine's initial weights are not the run's, so that it must download the state first"""
         self.roster_before: Roster | None = None
         """under which the commit was made that was applied last"""
         self.max_claimed_tokens = max_claimed_tokens(context.run)
@@ -101,13 +101,13 @@ class Applier:
         return run
 
     def knows(self, peer_id: str) -> bool:
-        """Has that peer contributed to this one's state, as far as it remembers, or has this peer joined through it?"""
+        """Whether that peer is a known contributor to this peer's state, or one through which this peer joined."""
         named = any(entry.peer_id == peer_id for entry in self.ledger.state.contributor_history)
         named = named or peer_id in self.voters.newest_committee
         return named or self.history.has_contributor(peer_id) or peer_id in self._context.trusted
 
     def is_stranger(self, peer_id: str) -> bool:
-        """In a protected run: has that peer had no part in the training, as far as this one knows?"""
+        """Whether the run is protected and that peer is not known to have contributed."""
         return not self.voters.goes_by_tokens() and not self.knows(peer_id)
 
     def proven(self, peers: list[str]) -> list[str]:
@@ -118,7 +118,7 @@ class Applier:
         return standing.proven(self._context.run, self.ledger.state, peers)
 
     def may_lead(self, peer_id: str) -> bool:
-        """Whether that peer may open a round even if others who have trained could."""
+        """Whether that peer may open a round even if known contributors are available."""
         if (roster := self.ledger.state.course.roster) is not None:
             return peer_id in roster.committee
         return not self.is_stranger(peer_id) and (peer_id in self._context.trusted or bool(self.proven([peer_id])))
@@ -132,7 +132,7 @@ class Applier:
         return not self.voters.goes_by_tokens()
 
     def _supporters(self, commit: Commit) -> set[str]:
-        """Those who have signed, and this peer if it contributed through another one."""
+        """The signers, and this peer if it contributed through a subgroup."""
         share = commit.contributions.get(self._context.keypair.peer_id)
         is_mine = share is not None and share.opening in self.ledger.outstanding()
         return set(commit.signers) | ({self._context.keypair.peer_id} if is_mine else set())
@@ -324,8 +324,8 @@ class Applier:
         return new
 
     async def _change(self, change: Callable[[], None]) -> None:
-        """Change the books now, and the working weights at the next boundary. A peer with long microbatches that waited
-        for the boundary would miss the next rounds."""
+        """Update the ledger now, and the working weights at the next boundary. A peer with long microbatches that
+        waited for the boundary would miss the next rounds."""
         if self.ledger.moves_weights_at_once:
             await self._context.at_boundary(change)
             return
@@ -336,7 +336,7 @@ class Applier:
 
     async def catch_up(self, peer_id: str) -> bool:
         """Follow a peer's commits from the version before this peer's, whose newest commit the other may have replaced.
-        False: its newest commit did not become part of this peer's history, so only a download helps."""
+        Returns False if its newest commit did not become part of this peer's history, so that a download is needed."""
         is_there = False
         commits = await self.fetch_commits(peer_id, {"since": max(0, self.ledger.state.version - 1)})
         bases = [commit.opening.base for commit in commits[1:]]

@@ -56,7 +56,7 @@ class Context:
     nonce: Callable[[], str] = lambda: secrets.token_hex(8)
     """16 hex digits that make an opening unlike any other"""
     chance: random.Random = field(default_factory=random.SystemRandom)
-    """decides what this peer checks, so nobody else may foresee it"""
+    """decides what this peer checks, so it must be unpredictable"""
     results: ResultStore = field(init=False)
     amendments: KnownAmendments = field(init=False)
     colleagues: Colleagues = field(init=False, default_factory=Colleagues)
@@ -83,8 +83,8 @@ class Context:
         self._in_rounds = in_rounds
 
     def watch_writes(self, before_write: Callable[[int], None]) -> None:
-        """`before_write(fragment)` hears that the working weights of a fragment are about to change. The model's stage
-        is made after the averager; before it is there, nothing reads the weights that could have to know."""
+        """`before_write(fragment)` is called before the working weights of a fragment change. The model's stage is made
+        after the averager; before it is there, nothing reads the weights that could have to know."""
         self._before_write = before_write
 
     def before_write(self, fragment: int) -> None:
@@ -92,7 +92,7 @@ class Context:
         self._before_write(fragment)
 
     def has_room_for(self, fragment: int) -> bool:
-        """Is there memory for a round of this fragment, beside those that this peer is in?"""
+        """Whether there is memory for a round of this fragment in addition to those in progress."""
         return len(set(self._in_rounds()) - {fragment}) < self.retention.max_rounds
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:

@@ -46,7 +46,7 @@ class ResultStore:
         return key
 
     async def arrival(self, key: str, *, timeout_s: float) -> bool:
-        """Wait for a result that somebody is sending. False: it has not arrived in time."""
+        """Wait for a result that another peer is sending. Returns False on timeout."""
         if key in self._by_hash:
             return True
         arrived = asyncio.get_running_loop().create_future()
@@ -80,7 +80,7 @@ class Reconciliation:
     lost: tuple[str, ...] = ()
     """contributions in this peer's own history that are not in the new one"""
     common: int | None = None
-    """newest version that both histories share; None: nobody can tell"""
+    """newest version that both histories share; None if it is unknown"""
     commits: tuple[Commit, ...] = ()
     """commits of the new history, from the common version (or as far back as is known) up to its head"""
 
@@ -125,7 +125,7 @@ class CommitHistory:
         return self._commits.get(version)
 
     def has_contributor(self, peer_id: str) -> bool:
-        """Has that peer contributed to any commit that is kept?"""
+        """Whether that peer has contributed to any commit that is kept."""
         return any(peer_id in commit.contributions for commit in self._commits.values())
 
     def contributors_at(self, version: int) -> dict[str, int]:

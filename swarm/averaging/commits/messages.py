@@ -341,7 +341,7 @@ class Commit(Hashed):
 
 
 def canonical_bytes(message: Hashed) -> bytes:
-    """The one way to write a message, so that its hash is the same everywhere."""
+    """The canonical encoding of a message, so that all peers compute the same hash."""
     return json.dumps(message.document, sort_keys=True, separators=(",", ":")).encode()
 
 
@@ -358,7 +358,7 @@ def push_message(opening_id: str, part: int, tokens: int, peers: int, data_hash:
 def is_signed_push(
     opening_id: str, part: int, peer_id: str, *, tokens: int, peers: int, data_hash: str, signature: object
 ) -> bool:
-    """Has that member signed this contribution?"""
+    """Whether that member has signed this contribution."""
     if not isinstance(signature, str) or not re.fullmatch("[0-9a-f]{128}", signature):
         return False
     return verify(peer_id, push_message(opening_id, part, tokens, peers, data_hash), bytes.fromhex(signature))

@@ -1,18 +1,19 @@
-"""Who decides about a fragment's next version: the peers that have trained it lately.
+"""Voting on a fragment's next version by its recent contributors.
 
-A state names its recent contributors and their tokens (averaging/state/contributor_history.py). A commit moves this
-peer only if those who have signed it weigh more than those who are alive and have not. So one key alone changes
-nothing, and neither do many that have not trained. Who is gone has no say: the survivors go on, however few.
+A state names its recent contributors and their tokens (averaging/state/contributor_history.py). This peer applies a
+commit only if its signers outweigh the live contributors that have not signed. So one key alone changes nothing, and
+neither do many that have not trained. Absent peers have no vote, so any number of survivors can continue.
 
 This peer and others abstain for `ABSTAIN_S` after they were asleep, alone, or in another history. The swarm may have
-gone on meanwhile, and then they follow it. Without that, two laptops that wake up together would outvote the one that
+advanced meanwhile, and then they follow it. Without that, two laptops that wake up together would outvote the one that
 has trained all night.
 
 A state with a roster (averaging/state/roster.py) names its voters. A commit that most of them have signed is valid
-whoever is alive. One with fewer signatures is judged as above, and only by a peer that is linked to the committee.
+regardless of which peers are alive. One with fewer signatures is judged as above, and only by a peer that is linked to
+the committee.
 
-Two histories meet after a network was parted. If the fork is short, the side wins that more of those have signed who
-contributed just before it; only a draw is decided by tokens, and then by the lower digest. For longer forks see
+Two histories meet after a network partition. If the fork is short, the side with more signers among the last
+contributors before it wins; only a tie is decided by tokens, and then by the lower digest. For longer forks see
 long_forks.py.
 """
 

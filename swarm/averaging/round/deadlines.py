@@ -1,12 +1,12 @@
-"""How long an opener waits for the others.
+"""Timeouts of an opener.
 
 A fixed timeout would be a guess (hivemind issue 676), so deadlines follow from recent rounds (`policy.deadline_s`).
 
-A slow peer is not a dead one: a laptop whose AdamW takes ten seconds for a large fragment cannot answer an opening in
-two, and would be left out of every round among quick peers. But waiting longer for every silent peer would let the dead
-delay all others. So a peer that needs longer says that it comes (averaging/handlers.py). The opener waits for those
-peers alone, and longer each time that it was not long enough. A peer that says so again and again and never comes is
-not believed (I4).
+A slow peer must not be treated as dead: a laptop whose AdamW takes ten seconds for a large fragment cannot answer an
+opening in two, and would be left out of every round among quick peers. But waiting longer for every silent peer would
+let the dead delay all others. So a peer that needs longer sends `coming` (averaging/handlers.py). The opener extends
+the timeout for those peers only, and further each time that it was too short. It ignores `coming` from a peer that
+repeatedly fails to answer (I4).
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from collections import Counter, deque
 from swarm.averaging.state import policy
 
 MIN_REPLY_S = 2.0
-"""the opener waits at least this long for an answer, which comes as soon as the drift is copied. What a peer has learnt
+"""the opener waits at least this long for an answer, which comes as soon as the drift is copied. The drift of a peer
 that is left out goes into the next round"""
 OPENING_S = 2.0
-"""added for the way of the opening itself, until it is known how long answers take"""
+"""allowance for delivering the opening, until response times have been measured"""
 BELIEVED = 5
-"""times in a row that a peer may say that it comes, and not come"""
+"""consecutive times that a peer may send `coming` without answering"""
 LONGER, SHORTER = 2.0, 0.95
-"""factors of the deadline, after a peer that did not come and after a round in which all answered"""
+"""factors of the deadline, after such a missing answer and after a round in which all answered"""
 
 
 class RoundDeadlines:
@@ -49,7 +49,7 @@ class RoundDeadlines:
         return policy.deadline_s(list(self._answer_s), bytes_each=0, floor_s=MIN_REPLY_S)
 
     def longest_s(self, push_s: float) -> float:
-        """Seconds that a member may take that has said that it comes."""
+        """Timeout for a member that has sent `coming`."""
         return max(self.max_silence_s(push_s), push_s + OPENING_S)
 
     def believes(self, peer_id: str) -> bool:
@@ -63,11 +63,11 @@ class RoundDeadlines:
         self._times = max(1.0, SHORTER * self._times)
 
     def on_no_show(self, peer_id: str) -> None:
-        """That peer had said that it comes, was believed, and did not come in time."""
+        """Record that a peer sent `coming`, got more time, and still did not answer."""
         self._in_vain[peer_id] += 1
         # the others need not wait for a peer that never comes; one that is only slow will say again that it comes
         self._times = max(self._times, LONGER ** self._in_vain[peer_id]) if self.believes(peer_id) else 1.0
 
     def committed(self, seconds: float) -> None:
-        """A round of this opener took that many seconds."""
+        """Record the duration of a round."""
         self._round_s.append(seconds)

@@ -1,7 +1,7 @@
 """Asks the members of an opening to take part, and gathers their answers.
 
-It ends early where the round cannot succeed: a reducer of parts has failed, a member is at another version, or a
-better-ranked opener was first. deadlines.py says how long it waits for each member.
+It ends early if the round cannot succeed: a reducer has failed, a member is at another version, or a better-ranked
+opener was first. The timeouts are in deadlines.py.
 """
 
 from __future__ import annotations
@@ -56,15 +56,15 @@ class Invitations:
         self, context: Context, deadlines: RoundDeadlines, *, max_tokens: int,
         is_stranger: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
-        """`max_tokens` is the most that one contribution may claim. `is_stranger` says of whom nobody waits longer than
-        it takes to say that it comes."""
+        """`max_tokens` is the most that one contribution may claim. Peers for which `is_stranger` is true get only the
+        time to send `coming`."""
         self._context, self._deadlines, self._max_tokens = context, deadlines, max_tokens
         self._is_stranger = is_stranger
         self._coming: tuple[str, set[str]] = "", set()
-        """(id of the newest opening, members that have said that they come and need longer)"""
+        """(id of the newest opening, members that have sent `coming`)"""
 
     def on_coming(self, opening_id: object, peer_id: str) -> None:
-        """A member says that it takes part, and needs longer than most."""
+        """Handle `coming`: a member will take part, but needs more time."""
         if opening_id == self._coming[0]:
             self._coming[1].add(peer_id)
 
@@ -145,7 +145,7 @@ class Invitations:
             replies.failed.add(peer_id)
 
     def _is_signed(self, answer: dict[str, Any], opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
-        """Note a member's signature. False: the commit needs one, and there is none that is valid."""
+        """Record a member's signature. Returns False if the commit needs one and it is missing or invalid."""
         if not opening.rules.signs_work or opening.party_of:
             return True
         said, endorsed = answer.get("signature", ""), answer.get("endorsed", 0)
@@ -159,7 +159,7 @@ class Invitations:
         return False
 
     def _is_subgroup(self, said: Any, opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
-        """Note the subgroup that a member leads, if any. False: it cannot lead those peers."""
+        """Record the subgroup that a member leads, if any. Returns False if the subgroup is invalid."""
         if said is None:
             return True
         try:

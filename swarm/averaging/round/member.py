@@ -1,4 +1,4 @@
-"""A member of a round: contributes its drift part by part, and takes the results (the protocol: protocol.py).
+"""A member of a round contributes its drift part by part, and receives the results (see protocol.py).
 
 A peer is in one round of a fragment at a time. Of two openers every peer prefers the same, the better-ranked one, so
 that there is one whole round and not two halves.
@@ -41,7 +41,7 @@ from swarm.network.wire import records
 from swarm.network.wire.records import Status
 
 PUSH_RETRY_S = 0.5
-"""before a contribution is sent again after its link ended"""
+"""delay before a contribution is sent again after its link closed"""
 OVER = "that opening is over"
 KEPT_OVER, MAX_ID = 16, 64
 MAX_SHARE = 2.0
@@ -52,7 +52,7 @@ MAX_TAKEN = 256
 
 @dataclass
 class _Current:
-    """The round that this peer is in. Until it ends, only a better-ranked opener can have the peer."""
+    """The round that this peer is in. Until it ends, this peer leaves it only for a better-ranked opener."""
 
     opening: Opening
     began: float
@@ -61,7 +61,7 @@ class _Current:
     """those that this peer has led in this round, the newest last"""
     pushing: list[asyncio.Task[None]] = field(default_factory=list)
     is_overdue: bool = False
-    """its opener has had its time, and that was noted"""
+    """its opener has timed out, and that was recorded"""
 
     def ids(self) -> list[str]:
         return [self.opening.id, *(subgroup.id for subgroup in self.subgroups)]
@@ -90,7 +90,7 @@ class Member:
         """id of an opening of the next version that this peer has joined -> (that version, the peer's answer)"""
         self._patience = OpenerPatience()
         self._over: deque[tuple[str, str]] = deque(maxlen=KEPT_OVER)
-        """(id, opener) of openings that are over: the end of one may arrive before its beginning"""
+        """(id, opener) of aborted openings, since an abort may arrive before its invitation"""
 
     def refuse_reason(self, opening: Opening) -> str | None:
         """Why this peer cannot take part, or None where it can. Raises BadMessage for an invalid amendment."""
@@ -148,7 +148,7 @@ class Member:
         return None
 
     def _has_known_leaders(self, statuses: Mapping[str, Status]) -> bool:
-        """Can anybody open rounds who is no stranger?"""
+        """Whether a known contributor is available to open rounds."""
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {
             p: status.reach for p, status in statuses.items()
@@ -158,8 +158,8 @@ class Member:
         return any(self._applier.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
 
     def _patience_s(self, opening: Opening) -> float:
-        """How long an opener has this peer, however often it begins again. It counts what this peer would give others
-        for their contributions, if that is less than what the opener says."""
+        """How long this peer stays in one opener's rounds of a version, including retries. It uses this peer's own
+        timeout for contributions if that is shorter than the opener's."""
         return 2 * min(opening.push_s, self._usual_push_s()) + 4.0
 
     def _knows_a_crowd(self) -> bool:
@@ -167,7 +167,7 @@ class Member:
         return sum(status.head(self._fragment) is not None for status in others) >= policy.MAX_MEMBERS
 
     def in_round(self) -> bool:
-        """Is this peer in a round whose opener is alive?"""
+        """Whether this peer is in a round whose opener is alive."""
         if self._current is None:
             return False
         now = asyncio.get_running_loop().time()
@@ -187,14 +187,14 @@ class Member:
         return asyncio.get_running_loop().time() - self._current.began
 
     def gets_results_pushed(self, opening_id: str) -> bool:
-        """Do the reducers of that opening push their results to this peer, and does it take them?"""
+        """Whether this peer expects the reducers of that opening to push their results to it."""
         return self.reducer.opening(opening_id) is not None
 
     def _is_current(self, opening_id: str) -> bool:
         return self._current is not None and opening_id in self._current.ids()
 
     def abort(self, opening_id: object, *, by: str) -> None:
-        """The opener gave up: nothing was committed, everything is still in the drift."""
+        """Handle an abort by the opener. Nothing was committed, so the drift is unchanged."""
         if isinstance(opening_id, str) and len(opening_id) <= MAX_ID:
             self._over.append((opening_id, by))
         if self._current is not None and self._current.opening.id == opening_id and self._current.opening.opener == by:
@@ -202,7 +202,7 @@ class Member:
 
     def _give_up_current(self) -> None:
         """Leave the current round, which has failed. A commit may be on its way all the same, so what was sent is kept.
-        All else is dropped: where openings fail again and again, it would fill the memory."""
+        Everything else is dropped, or repeated failures would fill the memory."""
         if self._current is not None:
             opening_ids = self._current.ids()
             self._leave_current()
@@ -228,8 +228,8 @@ class Member:
         """Contribute to an opening. Returns the number of tokens as soon as the drift is copied; its bytes follow.
 
         A peer contributes once, however often it is asked: a second contribution would differ from the one that the
-        reducers have, and the commit would take more off the drift than is in it. Raises PeerRefused where the opening
-        is over."""
+        reducers have, and the commit would take more off the drift than is in it. Raises PeerRefused if the opening was
+        aborted."""
         if opening.id not in self._joined:
             if (opening.id, opening.opener) in self._over:
                 raise PeerRefused(OVER)
@@ -246,8 +246,7 @@ class Member:
         return await asyncio.shield(self._joined[opening.id][1])
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
-        """Contribute what this peer has learnt or, where a round has no room for all holders, its subgroup's
-        average."""
+        """Contribute this peer's drift or, if a round has no room for all holders, its subgroup's average."""
         opening = current.opening
         await self.reducer.expect(opening)
         average = None
@@ -277,8 +276,8 @@ class Member:
         return {"tokens": await asyncio.shield(contributing)}
 
     async def _contribute_to(self, opening: Opening, current: _Current) -> int:
-        """Send what this peer has learnt to the reducers; returns its tokens. `opening` is that of the current round or
-        of a subgroup in it."""
+        """Send this peer's drift to the reducers and return its tokens. `opening` is that of the current round or of a
+        subgroup in it."""
         ledger = self._applier.ledger
         if ledger.state.course.is_rolled_back_by(opening.amendment):
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
@@ -323,8 +322,8 @@ class Member:
                 self._push_all(current, opening, contribution.tokens, done)
 
     def _copy_drift(self, opening: Opening, current: _Current) -> OfferedContribution:
-        """Copy what was learnt from the books. Raises PeerRefused where the opening has ended, or where this peer
-        has gone to another version: its error feedback does not belong to this round."""
+        """Copy the drift from the ledger. Raises PeerRefused if the opening has ended, or if this peer has moved to
+        another version, whose error feedback does not belong to this round."""
         ledger = self._applier.ledger
 
         def check() -> None:
@@ -334,7 +333,7 @@ class Member:
         return ledger.contribute(opening.id, opening.version, max_tokens=self._applier.max_claimed_tokens, check=check)
 
     def _encode(self, opening: Opening, wave: list[int], offered: torch.Tensor) -> dict[int, bytes]:
-        """Encode these parts of `offered`, fp32 [numel], and leave there what quantising has lost."""
+        """Encode these parts of `offered`, fp32 [numel], and replace them by their quantisation error."""
         encoded = {}
         for index in wave:
             part = opening.parts[index]

@@ -1,7 +1,7 @@
 """The opener of a round invites the others, waits for the reducers' results and signs the commit (see protocol.py).
 
-It alone decides who is in a round, by who answers: a contribution that not every reducer has is left out, and a reducer
-that is gone gets no part in the next attempt. Only the commit changes the books of any peer.
+It decides which peers are in a round by their answers: a contribution that not every reducer has is left out, and a
+reducer that is gone gets no part in the next attempt. Only the commit changes a peer's ledger.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ class Opener:
     async def open(
         self, members: list[str], reducers: list[str], *, at_least: int = 0, crowded: bool = False
     ) -> Commit | None:
-        """Open the round to the next version with these other members. Returns the commit; None: the round failed, and
-        the drift of every peer is as it was. With fewer tokens than `at_least` it is given up. `crowded` says that
-        there are more holders than these."""
+        """Open the round to the next version with these other members. Returns the commit, or None if the round failed,
+        in which case every drift is unchanged. A round with fewer tokens than `at_least` is aborted. `crowded` means
+        that there are more holders than these."""
         self._at_least, self._crowded = at_least, crowded
         self.at_other_version = []
         for _ in range(OPENING_ATTEMPTS):
@@ -92,7 +92,7 @@ class Opener:
         return None
 
     def give_way(self, opening_id: str) -> None:
-        """That opening counts now: give up any other one of this peer's."""
+        """Abort this peer's own opening unless it is the given one."""
         if self._attempting is not None and self._attempting[0] != opening_id:
             self._attempting[1].cancel()
 
@@ -119,7 +119,7 @@ class Opener:
         )
 
     async def _attempt(self, opening: Opening) -> tuple[Commit | None, set[str]]:
-        """(commit, peers that failed). No commit and nobody failed: another opener was first, or there is nothing to
+        """Returns (commit, peers that failed). If both are empty, another opener was first or there is nothing to
         average."""
         clock = asyncio.get_running_loop().time
         began = clock()

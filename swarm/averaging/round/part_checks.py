@@ -1,7 +1,7 @@
-"""Some results of a round are made again by another member, so that no reducer can invent one unnoticed.
+"""Members recompute some results of a round, so that a reducer cannot forge one unnoticed.
 
-Right after a commit each member decides by chance whether it checks a part of it, so nobody can know beforehand what
-will be looked at. It fetches what the result was made from (worksheet.py), averages again, and compares. Arithmetic
+Right after a commit each member decides by chance whether it checks a part of it, so reducers cannot predict which
+results are checked. It fetches what the result was made from (worksheet.py), averages again, and compares. Arithmetic
 differs between processors: in 10 of 12 measured cases the bytes were the same, and in the others at most 8 of 2 million
 values differed.
 
@@ -38,7 +38,7 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire import records
 
 CHECKED = 0.03
-"""the part of all results that is made again, by one member or another"""
+"""the share of all results that some member recomputes"""
 CHECKED_BY_RESERVE = 0.1
 """the same for the reserve of a roster, which has the time for it"""
 TOLERANCE, CHANCE_VALUES = 0.05, 3
@@ -47,10 +47,10 @@ one bit, a value that is rounded the other way changes its sign"""
 KEPT_TOLERANCE = 2
 """percentage points by which the kept share of a contribution may differ between processors"""
 MOST_MOVED = 0.3
-"""A reducer that has seen fewer rounds believes other numbers of tokens. At most this part of all weight may lie with
-others than the checking peer would give it to"""
+"""A reducer that has seen fewer rounds believes other numbers of tokens. Its weights may differ from the checking
+peer's by at most this share of the total"""
 ANSWER_S, SLOWEST_BYTES_PER_S = 15.0, 16e3
-"""a reducer has this long to answer, and the time that the bytes take at this rate"""
+"""timeout of a request to a reducer: this time plus the transfer time at this rate"""
 
 log = logging.getLogger(__name__)
 
@@ -95,7 +95,7 @@ class PartChecker:
             self._checking = self._context.spawn(self._check(commit, part, seen))
 
     def _choose(self, opening: Opening) -> int | None:
-        """The part to make again, of a suspect if there is one; None: this peer checks nothing of this round."""
+        """The part to recompute, preferably a suspect's, or None if this peer checks nothing in this round."""
         if self._me not in opening.members:
             return None
         usual, reputation = CHECKED / max(1, len(opening.members) - 1), self._context.reputation
@@ -124,8 +124,8 @@ class PartChecker:
                 reputation.evaded(reducer, "results of rounds")
 
     async def _is_made_again(self, commit: Commit, index: int, before: _Before) -> bool:
-        """True: the result came out the same. False: this peer cannot tell. Raises WrongWork where it comes out
-        differently, and NetworkError where the reducer does not show all of its work."""
+        """Returns True if the recomputed result matches, and False if it cannot be checked. Raises WrongWork if it
+        differs, and NetworkError if the reducer does not provide all inputs."""
         opening, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
         data = self._context.results.get(result.hash)
         work = await self._fetch(commit, index) if data is not None else None
@@ -236,7 +236,7 @@ class _Work:
 
 
 def _moved_weight(believed: Mapping[str, int], expected: Mapping[str, int]) -> float:
-    """The part of the whole weight that lies with other contributors than expected."""
+    """The share of the total weight that went to other contributors than expected."""
     shares, usual = policy.contribution_shares(believed), policy.contribution_shares(expected)
     return math.fsum(abs(share - usual[peer_id]) for peer_id, share in shares.items()) / 2
 

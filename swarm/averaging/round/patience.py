@@ -1,13 +1,13 @@
-"""How long openers may keep a peer in their rounds: who opened many and ended none could stop all others.
+"""Limits how long an opener can keep a peer in its rounds, since rounds that never end would block all others.
 
-An opener has a limited time for each version, however often it begins again. Then its openings are refused for a while,
-and longer each time, until a commit of its is applied.
+An opener has a time budget for each version, including retries. After that its openings are refused, with exponential
+backoff, until one of its commits is applied.
 """
 
 from __future__ import annotations
 
 PAUSE_S, MAX_PAUSE_S = 30.0, 1800.0
-"""how long openings of a peer are refused that has had its time; twice as long each time"""
+"""backoff for an opener that has used up its budget; it doubles each time"""
 
 
 class OpenerPatience:
@@ -17,15 +17,15 @@ class OpenerPatience:
         self._spent: dict[str, tuple[int, float]] = {}
         """opener -> (version, seconds that this peer has been in its openings of that version)"""
         self._pauses: dict[str, tuple[int, float]] = {}
-        """opener -> (how often it has had its time in vain, until when it is refused)"""
+        """opener -> (number of timeouts, end of the backoff)"""
 
     def left(self, opener: str, *, version: int, after_s: float) -> None:
-        """This peer has left an opening in which it was so long."""
+        """Add `after_s` to the time spent in this opener's rounds."""
         earlier, spent_s = self._spent.get(opener, (0, 0.0))
         self._spent[opener] = version, after_s + (spent_s if earlier == version else 0.0)
 
     def pause(self, opener: str, now: float) -> None:
-        """The opener has had its time, and nothing has come of it."""
+        """Start the backoff for an opener that has timed out."""
         times, until = self._pauses.get(opener, (0, 0.0))
         if now >= until:
             self._pauses = {p: pause for p, pause in self._pauses.items() if now - pause[1] < MAX_PAUSE_S}

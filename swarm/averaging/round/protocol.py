@@ -8,11 +8,11 @@
          <------------------------------------------------------ result bytes and their signed hash, to all members
     commit (signed) -------->  apply the outer step to the result bytes, which are here by now
 
-Where nobody fails, a round takes four trips over the network. Where a member stays silent or has died, the opener asks
-the reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its
-parts of it: so it is in exactly one round, or still in its peer's drift (I2). If a reducer fails, the opener tries
-again without it; if the opener fails, the next in rank opens. Every wait has a deadline that follows from recent rounds
-(I3). Training goes on all the while.
+Without failures, a round takes four trips over the network. If a member stays silent or has died, the opener asks the
+reducers for a result of the others alone (`reduce`). A contribution is in a commit only if every reducer has its parts
+of it: so it is in exactly one round, or still in its peer's drift (I2). If a reducer fails, the opener tries again
+without it; if the opener fails, the next in rank opens. Every wait has a deadline that follows from recent rounds (I3).
+Training continues meanwhile.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MEASURED_ROUNDS = 5
 
 
 class FragmentRounds:
-    """The rounds of one fragment at one peer: it is a member of all, opens some, and owns parts in most."""
+    """The rounds of one fragment at one peer: it is a member of all, opens some, and reduces parts in most."""
 
     def __init__(self, context: Context, applier: Applier) -> None:
         self.member = Member(
@@ -57,7 +57,7 @@ class FragmentRounds:
         self.opener.result_collector.on_result(opening, part, contributors, result)
 
     def on_coming(self, opening_id: object, peer_id: str) -> None:
-        """A member of an opening of this peer's says that it takes part, and needs longer than most."""
+        """Handle `coming`: a member of this peer's opening will take part, but needs more time."""
         for invitations in (self.opener.invitations, self.member.subgroup_leader.invitations):
             invitations.on_coming(opening_id, peer_id)
 

@@ -1,10 +1,10 @@
 """The reducer of a part gathers the contributions to it, averages them, quantises once, and sends the result to all.
 
-It does so as soon as all members of an opening have sent their values of a part, or have said that they have none. So
-the result is there before the commit that names it, which saves two trips over the network, and contributions to the
-next part arrive meanwhile. Where a member stays silent, the opener asks for a result without it (`reduce`).
-averaging/reduce/trust.py says how far each contributor is believed. The results of a subgroup go to its leader alone
-(subgroup.py). worksheet.py keeps what a result was made from, for those who check it.
+It does so as soon as all members of an opening have sent their values of a part, or have reported that they have none.
+So the result is there before the commit that names it, which saves two trips over the network, and contributions to the
+next part arrive meanwhile. If a member stays silent, the opener asks for a result without it (`reduce`).
+averaging/reduce/trust.py weights the contributors. The results of a subgroup go to its leader alone (subgroup.py).
+worksheet.py keeps what a result was made from, for those who check it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire import records
 
 OPENING_KNOWN_S = 10.0
-"""a contribution waits this long for its opening: the reducer of the part may have to catch up first"""
+"""how long a contribution waits for its opening, since the reducer may have to catch up first"""
 KEPT_OPENINGS = 8
 IN_OTHER_ROUND = "busy with another round"
 
@@ -66,7 +66,7 @@ class Received:
     peers: int = 1
     """number of peers that these values are the mean of: in a crowded round there may be several"""
     signed: SignedContribution | None = None
-    """as it came; None in format 1"""
+    """as received; None in format 1"""
 
 
 @dataclass(frozen=True)
@@ -81,7 +81,7 @@ class _Reduced:
 
 @dataclass
 class _Gathered:
-    """What one member has of one opening: the contributions to the parts that it owns, if it owns any."""
+    """What one member has of one opening: the contributions to the parts that it reduces, if any."""
 
     opening: Opening
     received: dict[int, dict[int, Received]] = field(default_factory=dict)
@@ -92,15 +92,15 @@ class _Gathered:
 
 
 class PartReducer:
-    """Of one fragment at one peer, for all parts that it owns in any opening."""
+    """Of one fragment at one peer, for all parts that it reduces in any opening."""
 
     def __init__(
         self, context: Context, applier: Applier, *, is_current: Callable[[str], bool],
         on_result: Callable[[Opening, int, ContributorTokens, PartResult], None],
         send: Callable[[str, str, dict[str, Any], bytes, float], Awaitable[None]],
     ) -> None:
-        """`is_current(opening id)` says whether this peer takes part in that opening. `on_result` hears of results made
-        here. `send(peer_id, method, header, body, deadline_s)` tells another peer."""
+        """`is_current(opening id)` says whether this peer takes part in that opening. `on_result` is called with each
+        result made here. `send(peer_id, method, header, body, deadline_s)` sends a one-way message."""
         self._context, self._applier, self._layout = context, applier, applier.layout
         self._is_current, self._on_result, self._send = is_current, on_result, send
         self._gathered: dict[str, _Gathered] = {}
@@ -135,8 +135,8 @@ class PartReducer:
     # -- contributions ----------------------------------------------------------------------------------------------
 
     async def receive_contribution(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
-        """Take a member's contribution to a part of this peer's. Raises NetworkError where it is invalid; the sender is
-        not told, but the opener sees that it is missing."""
+        """Accept a member's contribution to a part that this peer reduces. Raises NetworkError if it is invalid; the
+        sender gets no answer, but the opener sees that it is missing."""
         opening_id, tokens, peers = header.get("id"), header.get("tokens"), header.get("peers", 1)
         if not isinstance(
             opening_id, str
@@ -260,7 +260,7 @@ class PartReducer:
         return result
 
     def _feedback_for(self, opening: Opening, part: Part) -> Feedback | None:
-        """What quantising has lost of the last result of this part, where it goes into the next one."""
+        """The quantisation error of this part's last result, if it may be added to the next one."""
         feedback, history = self._feedback.get((part.start, part.end)), self._applier.history
         if feedback is None or opening.party_of:
             return None
@@ -272,7 +272,8 @@ class PartReducer:
         self, opening: Opening, index: int, heard: Mapping[str, Received], believed: Mapping[str, int],
         before: Feedback | None, left: QuantisedVector | None,
     ) -> Worksheet | None:
-        """Keep for others what a result was made from, and list it. `heard`, `believed`: by contributor."""
+        """Archive the inputs of a result for checks by other peers, and return their worksheet. `heard`, `believed`: by
+        contributor."""
         contributions = [received.signed for received in heard.values() if received.signed is not None]
         if not opening.rules.signs_work or opening.party_of or len(contributions) < len(heard):
             return None
@@ -314,7 +315,7 @@ class PartReducer:
                 self.archive.drop(key)
 
     async def _comes_to(self, condition: Callable[[], bool], limit_s: float) -> bool:
-        """Wait until `condition` holds after something has arrived. False: it did not in time."""
+        """Wait until `condition` holds after something has arrived. Returns False on timeout."""
         async def waiting() -> None:  # a task of its own always gives the lock back, also when it is cancelled twice
             async with self._changed:
                 await self._changed.wait_for(condition)

@@ -20,13 +20,13 @@ from swarm.network.wire.keys import verify
 REDUCTIONS = 3
 """times that the reducers are asked for a result without the members that are missing"""
 REDUCER_CHECK_S = 0.25
-"""while waiting for results: whether their reducers are still there"""
+"""interval between liveness checks of the reducers while waiting for results"""
 
 log = logging.getLogger(__name__)
 
 
 class ResultCollector:
-    """Of one fragment at one peer, for one opening at a time. `reducer` reduces the parts that this peer owns."""
+    """Of one fragment at one peer, for one opening at a time. `reducer` reduces the parts assigned to this peer."""
 
     def __init__(self, context: Context, reducer: PartReducer) -> None:
         self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id
@@ -36,12 +36,12 @@ class ResultCollector:
         self._result_came = asyncio.Event()
 
     def begin(self, opening: Opening) -> None:
-        """From now on results of this opening count, and no others."""
+        """Accept only results of this opening from now on."""
         self._opening_id = opening.id
         self._results.clear()
 
     def on_result(self, opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> None:
-        """A reducer has made a result. It is ignored without the reducer's signature, which the commit needs."""
+        """Record a reducer's result. It is ignored without the reducer's signature, which the commit needs."""
         if opening.id == self._opening_id and is_signed(opening, part, contributors, result):
             self._results.setdefault(part, {})[contributors] = result
             self._result_came.set()
@@ -49,16 +49,16 @@ class ResultCollector:
     async def collect(
         self, opening: Opening, contributors: ContributorTokens, *, all_spoke: bool
     ) -> tuple[list[PartResult] | None, ContributorTokens, set[str]]:
-        """(results, their contributors, reducers that failed). There are no results where a reducer failed, or where no
-        contributor is left. `all_spoke` says that every member has answered, so the reducers need not be asked."""
+        """(results, their contributors, reducers that failed). There are no results if a reducer failed or no
+        contributor is left. `all_spoke` means that every member has answered, so the reducers need not be asked."""
         made = await self._made(opening, contributors) if all_spoke else None
         if made is not None:
             return made, contributors, set()
         return await self._without_the_missing(opening, contributors)
 
     async def _made(self, opening: Opening, contributors: ContributorTokens) -> list[PartResult] | None:
-        """The results that the reducers send without being asked. None: a reducer or a contributor is gone, or takes
-        too long."""
+        """The results that the reducers send without being asked. Returns None if a reducer or a contributor is gone or
+        times out."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + opening.push_s
         reducers = {opening.reducer_of(part) for part in opening.parts}
@@ -131,7 +131,7 @@ class ResultCollector:
 def _missing_by_reducer(
     opening: Opening, answers: Sequence[PartResult | set[int] | BaseException]
 ) -> dict[str, set[str]]:
-    """Of those that have answered, by peer ids. `answers`: for each part."""
+    """For each reducer that answered, the members whose contributions it lacks. `answers` has one item per part."""
     missing: dict[str, set[str]] = {}
     for part, answer in zip(opening.parts, answers, strict=True):
         if not isinstance(answer, BaseException):
@@ -142,7 +142,7 @@ def _missing_by_reducer(
 
 
 def is_signed(opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> bool:
-    """Has the reducer of this part signed this result of these contributors?"""
+    """Whether the reducer of this part has signed this result for these contributors."""
     named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
     reducer, message = opening.reducer_of(opening.parts[part]), result.message(opening.id, part, named)
     return result.fits(opening, len(named)) and verify(reducer, message, bytes.fromhex(result.signature))

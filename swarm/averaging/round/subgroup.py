@@ -13,7 +13,7 @@ tokens of all.
 So a peer sends no more in a round of 448 than in one of 64: its contribution and a share of the results. A leader sends
 up to twice as much, and peers take turns at it. The commit names every peer that is in it, so each knows whether its
 contribution was absorbed (I2). A subgroup may fail, because a peer dies or is in the round of a better-ranked opener.
-Then the leader contributes alone, and what the others have learnt waits in their drift.
+Then the leader contributes alone, and the others keep their drift for a later round.
 
 Moshpit (https://arxiv.org/abs/2103.03239) averages on a grid instead. There peers end with different averages as soon
 as one is missing, and would have to agree on one of them later (I1).
@@ -80,8 +80,8 @@ class SubgroupLeader:
     async def average_subgroup(
         self, opening: Opening, join: Callable[[Opening], Awaitable[dict[str, Any]]]
     ) -> SubgroupContribution | None:
-        """Average with holders that are not members of `opening`. None: there are none, or it failed. `join` takes this
-        peer's own part in the subgroup."""
+        """Average with holders that are not members of `opening`. Returns None if there are none or if it fails. `join`
+        takes this peer's own part in the subgroup."""
         loop = asyncio.get_running_loop()
         deadline, others = loop.time() + opening.push_s, self._others(opening)
         for _ in range(SUBGROUP_ATTEMPTS):
@@ -99,7 +99,7 @@ class SubgroupLeader:
         return None
 
     def _others(self, opening: Opening) -> list[str]:
-        """The holders that are not members and fall to this one."""
+        """The holders without a place in the round that are assigned to this member."""
         if self._context.retention.max_rounds < 2:
             return []  # a subgroup takes the memory of a second round
         waiting = []
@@ -149,13 +149,13 @@ class SubgroupLeader:
         return SubgroupContribution(Subgroup(opening=opening.id, tokens=tokens), encoded) if encoded else None
 
     def give_up(self) -> None:
-        """End the subgroup without a result. The others are free, and keep what they have learnt in their drift."""
+        """End the subgroup without a result. Its members are released and keep their drift."""
         if self._subgroup is not None:
             self._tell_subgroup("abort", {"fragment": self._fragment, "id": self._subgroup.id})
             self._subgroup = None
 
     def on_commit(self, commit: Commit) -> None:
-        """The round has ended: tell the subgroup of its commit."""
+        """Forward the round's commit to the subgroup."""
         if self._subgroup is not None:
             self._tell_subgroup("commit", {"commit": commit.document})
             self._subgroup = None

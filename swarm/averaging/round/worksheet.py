@@ -1,4 +1,4 @@
-"""What the result of a part was made from, so that others can make it again (part_checks.py).
+"""The inputs of a part's result, so that other members can recompute it (part_checks.py).
 
 Members sign what they send to a reducer. The reducer lists the hashes of it, and of its own feedback, in a worksheet,
 whose hash it signs together with the result. So it can neither change the list afterwards nor invent contributions, and
@@ -25,9 +25,9 @@ from swarm.network.transport.incoming_requests import Answer
 from swarm.network.wire.records import Digest, Hashed
 
 KEPT_S = 30.0
-"""how long a reducer can show its work after a commit, or after somebody has last looked at it"""
+"""how long a reducer can show its work after a commit, or after the last request for it"""
 LONGEST_KEPT_S = 600.0
-"""after a commit, however often somebody looks"""
+"""upper limit after a commit, regardless of requests"""
 MAX_FEEDBACK_VERSIONS = 16
 """older feedback is dropped, or others might not know the commit that it belongs to"""
 
@@ -54,7 +54,7 @@ class Worksheet(Hashed):
 
 @dataclass(frozen=True)
 class SignedContribution:
-    """One member's contribution to a part, as it came."""
+    """One member's contribution to a part, as received."""
 
     data: bytes
     hash: str
@@ -119,7 +119,7 @@ class ShownWork:
 
 
 class WorkArchive:
-    """What one reducer can show: results of openings that go on, and those of the last commits for a while."""
+    """What one reducer can show: results of openings in progress, and those of the last commits for a while."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -132,7 +132,7 @@ class WorkArchive:
         self._works[work.worksheet.hash] = work
 
     def drop(self, opening_id: str) -> None:
-        """That opening has failed, or nobody looks at its work any more."""
+        """Drop the work of an opening that has failed or expired."""
         self._works = {key: work for key, work in self._works.items() if work.worksheet.opening != opening_id}
 
     def on_commit(self, opening_id: str) -> None:

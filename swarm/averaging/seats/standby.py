@@ -42,7 +42,7 @@ class Standby:
         self, context: Context, watches: Callable[[], list[RosterWatch]], *, total_tokens: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
-        """`watches`: of the fragments held, in their order. `on_change` hears of each new `duty`."""
+        """`watches`: of the fragments held, in their order. `on_change` is called when `duty` changes."""
         self._context, self._watches, self._me = context, watches, context.keypair.peer_id
         self._total_tokens, self._on_change = total_tokens, on_change
         self.duty: Duty = "training"
@@ -117,7 +117,7 @@ class Standby:
         return "following" if follows else "applying"
 
     def _wins(self, view: RosterView, now: float) -> bool:
-        """Twice as many tickets win after each silence, until some peers go on with the run (I5)."""
+        """Twice as many tickets win after each silence, until some peers continue the run (I5)."""
         run = self._context.run
         limit = winning_ticket(run, view.roster, estimated_holders(self._context)) * 2**view.silences(now)
         return is_owner(run, self._me) or bool(view.roster.ticket(self._me) < limit)

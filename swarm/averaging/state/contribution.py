@@ -1,6 +1,6 @@
 """What a peer contributes to one opening. It is sent to the reducers of the parts, and a commit may absorb it.
 
-    OfferedContribution     it is being encoded and sent: nobody can commit it yet
+    OfferedContribution     it is being encoded and sent, and cannot be committed yet
     SentContribution        all of it was sent: a commit may absorb it at any moment
     SetAsideContribution    only what was sent can be decoded again, and the bytes are an eighth of the values
 """
@@ -42,7 +42,7 @@ class Contribution:
 
     opening_id: str
     version: int
-    """that its round makes"""
+    """the version that its round makes"""
     tokens: int
     kept: KeptShares = field(default=(), kw_only=True)
     """known once it is in a commit; blocks that are not listed count in full"""
@@ -61,7 +61,7 @@ class Contribution:
         raise NotImplementedError
 
     def set_aside(self) -> SetAsideContribution | None:
-        """What is left of it when its values are let go. None: it was not sent in full, so nobody can commit it."""
+        """The contribution without its values, or None if it was not sent in full and so cannot be committed."""
         raise NotImplementedError
 
 
@@ -105,7 +105,7 @@ class SentContribution(Contribution):
     decode_sent: Callable[[], torch.Tensor] = field(repr=False)
     """decodes again what was sent, fp32 [numel]"""
     quantisation_error: QuantisedVector | None = field(repr=False)
-    """what was offered minus what the encoded bytes say: the next feedback, once this is in a commit"""
+    """the offered values minus the decoded ones: the next feedback, once this is in a commit"""
     feedback: QuantisedVector | None = field(default=None, repr=False)
     """the feedback that was added to the values before they were encoded"""
 

@@ -1,12 +1,12 @@
-"""Who has trained how many tokens of a fragment: each peer's contributions to all commits that led to a state.
+"""Credit: the tokens that each peer has contributed to all commits that led to a fragment's state.
 
-Every peer derives this table from the same signed commits, so it is the same everywhere. It stands beside the state and
-is not part of its digest. The contributor history, which is, forgets a peer soon after it has left; the table does not.
-Each version has a table of its own, so that a commit that is undone takes its credit along.
+Every peer derives this table from the same signed commits, so it is the same everywhere. It is stored with the state
+but is not part of its digest. The contributor history, which is, forgets a peer soon after it has left; the table does
+not. Each version has a table of its own, so that a commit that is undone takes its credit along.
 
     {"12D3KooW...": 1200000, "12D3KooX...": 340000, "others": 5000}        adds up to the tokens of the state
 
-`OTHERS` are peers that have trained too little to be listed, or so long ago that nobody knows of it.
+`OTHERS` are peers that have trained too little to be listed, or whose work predates all known tables.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The books of one fragment at one peer: what it has learnt, what it has offered, what commits have absorbed (I2).
+"""The ledger of one fragment at one peer: its drift, its contributions, and what commits have absorbed (I2).
 
 With G the global weights, w the working weights, s the working weights when the peer contributed and d = G - s:
 
@@ -9,7 +9,7 @@ So what a commit did not absorb stays in w - G, the drift, and nothing has to be
 better one of the same version: then it is undone first, by the same lines read backwards. `sync` runs offer the mean
 gradient since the last commit instead, and their working weights are the global ones.
 
-The books of a `local` run change as soon as a commit can be applied. Its working weights change when the training
+The ledger of a `local` run changes as soon as a commit can be applied. Its working weights change when the training
 thread pauses for `write_pending_updates` (drift.py). Any thread may call any method.
 """
 
@@ -58,7 +58,7 @@ class _Applied:
 
 
 def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[Ledger, P], T]:
-    """Hold the lock of the books while `method` runs."""
+    """Hold the ledger's lock while `method` runs."""
     @functools.wraps(method)
     def locked(ledger: Ledger, /, *args: P.args, **options: P.kwargs) -> T:
         with ledger._lock:
@@ -77,7 +77,8 @@ class Ledger:
         self.num_discards = 0
         """times that the drift was discarded; the inner optimizer starts again after each"""
         self.moves_weights_at_once = isinstance(work, GradientAccumulator)
-        """working weights change with the books: the next step of a `sync` run begins with its newest version"""
+        """working weights change together with the ledger: the next step of a `sync` run begins with its newest
+        version"""
         self.contributes_at_boundary = self.moves_weights_at_once or (
             isinstance(work, Drift) and work.needs_training_thread
         )
@@ -86,7 +87,7 @@ class Ledger:
         fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
         self._lock = threading.RLock()
         self._tokens_lock = threading.Lock()
-        """apart from that of the books, so that an inner step does not wait for their arithmetic"""
+        """separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
         self._work = work
         self._retention = keep
         self._feedback: QuantisedVector | None = None
@@ -133,7 +134,8 @@ class Ledger:
         self, opening_id: str, version: int, *, max_tokens: int = 2**40, check: Callable[[], None] = lambda: None
     ) -> OfferedContribution:
         """Copy what is pending. It stays pending until a commit absorbs it. One contribution claims at most
-        `max_tokens`; the next one claims the rest. `check` is called once weights and books stand still, and may raise.
+        `max_tokens`; the next one claims the rest. `check` is called while weights and ledger are locked, and may
+        raise.
         """
         snapshot = torch.zeros_like(self.state.weights)
         with ExitStack() as books:
@@ -267,8 +269,8 @@ class Ledger:
     ) -> None:
         """Move to a downloaded state, and keep the drift. `absorbed` and `lost` name openings to which this peer has
         contributed: `absorbed` are in the history of that state and not in this one; `lost` are in this one and not in
-        that one, since the swarm was parted and the other side has trained more. What is lost goes back into the drift,
-        and so into the next round. `kept`: as in `apply`, by opening."""
+        that one, since the swarm was partitioned and the other side has trained more. What is lost goes back into the
+        drift, and so into the next round. `kept`: as in `apply`, by opening."""
         kept = kept or {}
         if self._applied is not None and self._applied.opening_id in lost:
             self.undo_commit()  # the newest commit can be undone exactly, with its feedback

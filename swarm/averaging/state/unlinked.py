@@ -1,7 +1,7 @@
 """Reducers that cannot reach each other, though both reach the opener.
 
-Each would wait in vain for the other's contribution, in every round. Without parts of their own they need no link, and
-both contribute. They get parts again after a while, which is twice as long each time.
+Each would time out on the other's contribution in every round. Without parts of their own they need no link, and both
+contribute. They get parts again after a while, which is twice as long each time.
 """
 
 from __future__ import annotations

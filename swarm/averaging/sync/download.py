@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 
 class Donor:
-    """Serves a fragment's newest states, and older ones that somebody is in the middle of downloading."""
+    """Serves a fragment's newest states, and older ones that a peer is still downloading."""
 
     def __init__(
         self, states: Callable[[], Iterable[GlobalState]], clock: Callable[[], float], *, max_leases: int = MAX_LEASES

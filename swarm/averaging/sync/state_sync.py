@@ -59,7 +59,7 @@ class Synchroniser:
         """a state was taken that only one peer attests, because there was no other to ask"""
         self._rebuild: Callable[[Applier], Awaitable[bool]] = _never_lost
         self._doubted_at: dict[int, float] = {}
-        """fragment -> when a comparison with a contributor's history last failed because somebody did not answer"""
+        """fragment -> when a comparison with a contributor's history last failed because a peer did not answer"""
         self._moving: set[int] = set()
         """fragments whose preferred history is being downloaded"""
         self.rebuilt: list[int] = []
@@ -139,8 +139,8 @@ class Synchroniser:
                 ))
 
     async def _reconcile(self, applier: Applier, head: Head, donors: list[str]) -> Reconciliation:
-        """Raises StateError while somebody does not answer, but not forever: silence must not keep a peer in a history
-        that the swarm has given up."""
+        """Raises StateError while a peer does not answer, but only for a limited time, so that silence cannot keep this
+        peer in a history that the swarm has abandoned."""
         now = asyncio.get_running_loop().time()
         here = applier.ledger.state.digest
         base, first, last = self._unanswered.get(applier.fragment, (here, now, now))
@@ -229,7 +229,7 @@ class Synchroniser:
         return bool(heads) and not (has_history or began_run or self._known_heads(heads))
 
     async def _listen(self, index: int) -> None:
-        """Before this peer depends on strangers, it gives all others time to speak: the first one may be a liar."""
+        """Before this peer depends on strangers, it waits for more statuses, since the first one may be false."""
         clock = asyncio.get_running_loop().time
         if self._listens_until is None:
             self._listens_until = clock() + ATTEST_S
