@@ -23,7 +23,7 @@ from typing import Any
 import psutil
 
 from benches import table as tables
-from swarm.config.run import MAX_SEATS
+from swarm.config.averaging import MAX_SEATS
 from swarm.errors import ConfigError, SwarmError
 from swarm.testing.forked import LOADED
 

@@ -22,7 +22,7 @@ from unittest import mock
 import torch
 
 from benches import table as tables
-from swarm.config.run import MAX_SEATS
+from swarm.config.averaging import MAX_SEATS
 from swarm.errors import ConfigError
 from swarm.testing.faults.books import BROKEN
 from swarm.testing.faults.loop import StepLoop, play, running

@@ -4,17 +4,15 @@ Only the standard library and PyYAML are imported, so that `--help` does not wai
 """
 
 from swarm.config.access import AccessConfig
+from swarm.config.averaging import CHOSEN_IF_ADAPTIVE, LATER_AVERAGING, AveragingConfig
 from swarm.config.data import DataConfig, PhaseConfig, SourceConfig
 from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS, PeerConfig
 from swarm.config.run import (
-    CHOSEN_IF_ADAPTIVE,
-    LATER_AVERAGING,
     LATER_TRAIN,
     MAX_RUN_CONFIG_BYTES,
     OMITTED_IF_EMPTY,
     SPOKEN_FORMATS,
-    AveragingConfig,
     ModelConfig,
     PipelineConfig,
     RunConfig,

@@ -13,12 +13,12 @@ import functools
 import hashlib
 import json
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
+from swarm.config.averaging import LATER_AVERAGING, AveragingConfig, check_averaging
 from swarm.config.data import (
     DataConfig,
     PhaseConfig,
@@ -42,9 +42,6 @@ SPOKEN_FORMATS = (1, 3)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 format 3 only in runs that require it"""
-
-MAX_SEATS = 48
-"""with their reserve and some guests, they fill the 64 places of a round"""
 
 
 @dataclass(frozen=True)
@@ -104,77 +101,8 @@ class TrainConfig:
         return (self.embedding_epsilon, self.embedding_rate) != (0, 1)
 
 
-@dataclass(frozen=True)
-class AveragingConfig:
-    """How the peers' work becomes one model: in rounds, one fragment at a time.
-
-    Defaults of the outer step are chosen in averaging/state/outer_step.py; averaging/reduce/robust.py says how
-    contributions are compared."""
-
-    mode: str = "local"
-    """`local`: each peer makes many inner steps between two rounds. `sync`: gradients are averaged at every step in
-    fp32, exactly as in one process; for small local networks"""
-    tokens_per_round: int = 80_000
-    """Tokens that the swarm trains between two rounds of a fragment; with `mode: sync`, in one step. The default suits
-    long runs: 20 inner steps of 1,024 tokens at each of four peers. Short runs from random weights learn more with
-    shorter rounds (at 1 million tokens, 48,000 ended 2.2 % above 12,000), so the demo has 32,000"""
-    max_round_s: float = 60.0
-    """Seconds after which a round opens even with fewer tokens"""
-    bits: int = 4
-    """Bits per value that rounds send: 1, 2, 3, 4, 8 or 32. Norms, biases and embeddings have more"""
-    outer_learning_rate: float | None = None
-    """Learning rate of the outer step, which applies a round's average. Default: 1, or less if the momentum is over
-    0.86. If it is too high, the loss behaves as with too much `outer_momentum`"""
-    outer_momentum: float | None = None
-    """Nesterov momentum of the outer step. Default: by the number of rounds in the run: none below 8, 0.8 for 35, 0.9
-    from 70 on, and at most 0.7 with `muon`; a run from random weights begins with less. If it is too high, the loss
-    swings with the rounds or lags from the start. If it is too low, the loss lags more the longer the rounds are"""
-    first_round_tokens: int = 0
-    """Tokens of the first round of a run from random weights; later rounds grow to `tokens_per_round`. Use it if the
-    loss lags from the start: an untrained model moves too far between two averages. 0: all rounds have the same length,
-    which suits trained weights"""
-    ramp_tokens: int = 0
-    """Swarm tokens over which rounds grow. Set it together with `first_round_tokens`"""
-    warm_steps: int = 40
-    """Inner steps after which a new peer's contributions have their full weight, since its optimizer starts without
-    moments. Use more if the loss jumps when somebody joins. 0: at once"""
-    momentum_restart: float = 0.5
-    """The outer momentum starts again when more than this share of the swarm, by weight, joins or leaves at once. Use
-    less if the loss jumps then. 1: never"""
-    robust: bool = True
-    """Compare contributions with each other, so that a few bad ones cannot spoil the average. `false`: a plain mean,
-    for people who trust each other's computers"""
-    error_feedback: float = 1.0
-    """Share of a contribution's quantisation error that is added to the next one. With 1 bit from random weights, 0.5
-    learns more, since the error is soon out of date"""
-    whiten: bool = False
-    """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
-    `outer_learning_rate`, long rounds then learn more"""
-    last_bits: int = 4
-    """The last round has at least so many bits, since no later one corrects its error. In a run of few rounds,
-    1 saves bytes that are better spent on more rounds"""
-    fine_embeddings: bool = True
-    """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
-    traffic, and `false` saves it for more rounds"""
-    adaptive: bool = False
-    """[Follow the peers that contribute](#adaptive-runs): `train` and `tokens_per_round` describe a run of one peer,
-    and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
-    seats: int = 48
-    """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
-    turns. For `local` runs of format 3"""
-    min_round_s: float = 10.0
-    """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
-    so slow lines make them rarer"""
-
-
 LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
-LATER_AVERAGING = (
-    "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
-    "last_bits", "fine_embeddings", "adaptive", "seats", "min_round_s",
-)
-"""settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
-CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
 OMITTED_IF_EMPTY = (
     "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
     "extras_digest", "extras_bytes",
@@ -449,7 +377,7 @@ def _check_run(run: RunConfig) -> None:
     rate, momentum = averaging.outer_learning_rate, averaging.outer_momentum
     need(rate is None or 0 < rate <= 10, "averaging.outer_learning_rate must be over 0 and at most 10")
     need(momentum is None or 0 <= momentum < 1, "averaging.outer_momentum must be 0 to below 1")
-    _check_policy(averaging, need)
+    check_averaging(averaging, need)
     need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest a fragment")
     need(all(re.fullmatch(r"[0-9a-f]{64}", d) for d in run.initial_digests), "initial_digests must be SHA-256 in hex")
     need(not run.base_digests or model.lora is not None, "base_digests are of runs with model.lora only")
@@ -470,23 +398,3 @@ def _check_run(run: RunConfig) -> None:
     room = MAX_RUN_CONFIG_BYTES - (0 if run.access is None else MAX_TICKET_BYTES)
     why = f"{size} > {room} bytes"
     need(size <= room, "the run config is too long for a DHT record", why)
-
-
-def _check_policy(averaging: AveragingConfig, need: Callable[..., None]) -> None:
-    first, full = averaging.first_round_tokens, averaging.tokens_per_round
-    need(first >= 0 and averaging.ramp_tokens >= 0, "averaging.first_round_tokens or ramp_tokens is negative")
-    why = f"got {first} and {averaging.ramp_tokens}"
-    need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)
-    need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
-    need(not first or averaging.mode == "local", "averaging.first_round_tokens is for runs with mode local")
-    need(not averaging.whiten or averaging.mode == "local", "averaging.whiten is for runs with mode local")
-    need(not averaging.adaptive or averaging.mode == "local", "averaging.adaptive is for runs with mode local")
-    fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
-    why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
-    need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
-    need(2 <= averaging.seats <= MAX_SEATS, f"averaging.seats must be 2 to {MAX_SEATS}", f"got {averaging.seats}")
-    need(0 <= averaging.min_round_s <= 86_400, "averaging.min_round_s must be 0 to 86400")
-    need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
-    need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
-    need(1 <= averaging.last_bits <= 4, "averaging.last_bits must be 1, 2, 3 or 4", f"got {averaging.last_bits}")
-    need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback is a share, 0 to 1")

@@ -25,7 +25,7 @@ from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PE
 from swarm.averaging.state.roster import Roster, RoundOutcome, next_roster
 from swarm.averaging.state.rules import FormatRules, rules_of, rules_of_format
 from swarm.config import MAX_FRAGMENTS, RunConfig
-from swarm.config.run import MAX_SEATS
+from swarm.config.averaging import MAX_SEATS
 from swarm.errors import BadMessage
 from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import Contact, Digest, Hashed, PeerIdText, Strict, TokenCount

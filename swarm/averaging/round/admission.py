@@ -15,7 +15,8 @@ from swarm.averaging.commits.messages import Opening, Seating
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import Roster, guest_places, is_owner, lot, reserve_places
-from swarm.config.run import MAX_SEATS, RunConfig
+from swarm.config import RunConfig
+from swarm.config.averaging import MAX_SEATS
 from swarm.network.wire.records import Status
 
 WINNERS_PER_PLACE = 2
