@@ -89,7 +89,7 @@ def head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch
     def of_chunk(hidden: torch.Tensor, chunk_ids: torch.Tensor) -> torch.Tensor:
         return _log_probs(head(hidden), chunk_ids)
 
-    *chunks, last = zip(hidden.split(CHUNK_TARGETS), ids.split(CHUNK_TARGETS), strict=True)
+    *chunks, last = zip(torch.split(hidden, CHUNK_TARGETS), torch.split(ids, CHUNK_TARGETS), strict=True)
     return torch.cat([*(checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks), of_chunk(*last)])
 
 

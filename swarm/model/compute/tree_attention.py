@@ -79,8 +79,8 @@ def _attend_in_blocks(
         _keys_of(blocks, values), strict=True,
     )
     found = [
-        scaled_dot_product_attention(*block, attn_mask=mask, is_causal=mask is None, **options).transpose(1, 2)
-        for mask, *block in parts
+        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options)
+        .transpose(1, 2) for mask, query, key, value in parts
     ]
     return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)
 
