@@ -1,6 +1,6 @@
 """The values of an averaging round on the wire: quantised (codec/quantise.py), then compressed with zstandard.
 
-Most of the quantised integers are small. Level 1 of zstandard gives these short codes and does little else: 2 bits a
+Most of the quantised integers are small. Level 1 of zstandard gives these short codes and does little else: 2 bits per
 value become 1.7 and 4 become 3.5, at 7 GB of fp32 a second and core, while quantising runs at 1.4. Scales, fine blocks
 and coarse blocks are compressed as separate zstandard blocks, with the two bytes of the scales apart, so that each has
 codes that fit.

@@ -1,4 +1,4 @@
-"""Quantises values for the wire, in averaging and in the pipeline: 1 to 4 or 8 bits a value in blocks of 256 with an
+"""Quantises values for the wire, in averaging and in the pipeline: 1 to 4 or 8 bits per value in blocks of 256 with an
 fp16 scale each, or plain fp32.
 
     encoded part = unit (fp32) | scale of each block (fp16, times unit) | fine blocks, 8 bits | the rest (packing.py)
@@ -92,7 +92,7 @@ def quantise_values(values: torch.Tensor, num_fine: int, bits: int) -> bytes:
     """Encode fp32 `values` [num_blocks * 256] on their device. The first `num_fine` blocks keep 8 bits.
 
     Raises PeerRefused if a value is not finite or far too large: this peer has nothing to contribute then, and the
-    others go on without it.
+    others continue without it.
     """
     return _encode(values.contiguous(), num_fine, bits, None)
 
@@ -138,9 +138,9 @@ def dequantise_values(
 
 @dataclass(frozen=True)
 class QuantisedVector:
-    """A flat fp32 vector that is kept in memory in a byte a value: the quantisation error of one round, until the next
-    round adds it to what is sent (error feedback). All blocks are 8-bit; the error of a value is at most a 254th of the
-    largest value in its block."""
+    """A flat fp32 vector that is kept in memory in one byte per value: the quantisation error of one round, until the
+    next round adds it to what is sent (error feedback). All blocks are 8-bit; the error of a value is at most a 254th
+    of the largest value in its block."""
 
     numel: int
     """a multiple of 256"""

@@ -1,10 +1,10 @@
-"""Copies between main memory and a CUDA device while that device goes on computing.
+"""Copies between main memory and a CUDA device while the device keeps computing.
 
-A plain copy waits in the stream of the training kernels, and those behind it wait for the copy. These ones have a
+A plain copy waits in the stream of the training kernels, and later kernels wait for the copy. These copies have a
 stream for each direction, and go through pinned memory, which the device reads and writes by itself. torch keeps pinned
 buffers for reuse and never returns them to the system, so they are small.
 
-On any other device each function does the plain thing, on the calling thread.
+On any other device each function makes an ordinary copy on the calling thread.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
             copies.synchronize()  # so that two buffers are enough
             target.copy_(pinned, non_blocking=True)
     compute.wait_stream(copies)
-    moved.record_stream(compute)  # or its memory is used again as soon as Python lets go of it
+    moved.record_stream(compute)  # otherwise its memory is reused as soon as Python releases it
     return moved
 
 

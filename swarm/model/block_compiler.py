@@ -22,7 +22,7 @@ from swarm.model.recompute import plain_forward
 
 
 class BlockCompiler:
-    """A `BlockForward` that is compiled, or plain from the moment that compiling fails."""
+    """A `BlockForward` that is compiled, or uncompiled once compilation has failed."""
 
     def __init__(self, *, warn: Callable[[str], None], cache: Path | None = None) -> None:
         """`cache`: the folder for all code that this process compiles. Default: torch's own."""
@@ -44,7 +44,7 @@ class BlockCompiler:
         except (RuntimeError, OSError, ImportError) as error:
             if is_out_of_memory(error):
                 raise
-            found = plain_forward(block, *args, **kwargs)  # raises where the fault is not the compiler's
+            found = plain_forward(block, *args, **kwargs)  # raises if the error is not the compiler's
             self._has_failed = True
             why = one_line(getattr(error, "inner_exception", error))
             self._warn(f"the model cannot be compiled here, and is trained without that: {why}")

@@ -37,12 +37,12 @@ def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forwa
 
 
 def is_compiled(model: nn.Module) -> bool:
-    """Whether the blocks learn with another forward than their own, which is fast only for inputs of one shape."""
+    """Whether the blocks train with another forward than their own, which is fast only for inputs of one shape."""
     return bool(getattr(model, "_has_compiled_blocks", False))
 
 
 def train_blocks_with(model: PreTrainedModel, forward: BlockForward, *, recompute: bool = False) -> None:
-    """Compute the blocks with `forward` whenever they learn."""
+    """Compute the blocks with `forward` during training."""
     vars(model).setdefault("_has_compiled_blocks", forward is not plain_forward)
     if recompute:
         forward = functools.partial(_checkpointed, forward)

@@ -1,14 +1,14 @@
 """Decides which microbatches a peer refuses before anything is computed or stored for them.
 
 Microbatches that train change the weights of this peer and take its time. So only trainers of the run may send them,
-and only for fragments after one that they hold; anybody may ask for inference (a loss or logits). A peer that has just
-joined may not be known here yet. It is refused as a full peer refuses, and soon asks again. Nothing is trained for a
-peer whose work was found to be wrong (answer_checks.py).
+and only for fragments after one that they hold; any peer may request inference (a loss or logits). A peer that has just
+joined may not be known here yet. It gets the same refusal as from a full peer, and retries soon. Nothing is trained for
+a peer whose work was found to be wrong (answer_checks.py).
 
-The places of the two kinds are counted separately. So clients that ask a lot fill only the few places for inference,
+Slots for training and for inference are counted separately, so busy clients fill only the few inference slots,
 and training keeps all of its own. An inference microbatch takes little memory: it has no graph, no gradients, and
-nothing that waits for a verdict. No origin takes all places for training, and a free one goes to whichever waiting
-origin has the fewest here, so that one with many microbatches does not keep out the others.
+nothing that waits for a verdict. No origin takes all training slots, and a free one goes to the waiting origin that has
+the fewest, so that one with many microbatches cannot starve the others.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from swarm.pipeline.messages import Bits, MicrobatchRequest
 
 BUSY = "too many microbatches here"
 TRAINING_PER_INFERENCE = 4
-"""there is one place for inference for this many of training, and at least one"""
+"""training slots per inference slot; there is at least one inference slot"""
 PLACES_PER_SPARE = 8
-"""an origin leaves one place for training in this many to others"""
+"""an origin leaves one in this many training slots to others"""
 WAITING_S = 2.0
-"""An origin that was refused for want of room is expected back within this time: its microbatch must be sent again"""
+"""An origin that was refused because all slots were taken is expected to send its microbatch again within this time"""
 
 
 def check_size(request: MicrobatchRequest, shape: ModelShape) -> None:
-    """Raises BadMessage where a microbatch is not of the run's sizes, or larger than memory was planned for."""
+    """Raises BadMessage if a microbatch is not of the run's sizes, or larger than memory was planned for."""
     if request.tokens > shape.max_tokens:
         raise BadMessage(f"a microbatch of {request.tokens} tokens", why=f"the limit is {shape.max_tokens}")
     if request.train and request.length != shape.sequence_length:
@@ -47,7 +47,7 @@ def check_size(request: MicrobatchRequest, shape: ModelShape) -> None:
 
 
 class Admission:
-    """Lives on the network's event loop."""
+    """Runs on the network's event loop."""
 
     def __init__(
         self, *, bits: Bits, back_bits: Bits, first_held: Callable[[str], int | None], clock: Callable[[], float],
@@ -58,10 +58,10 @@ class Admission:
         self._bits, self._back_bits, self._first_held, self._clock = bits, back_bits, first_held, clock
         self._is_caught = is_caught
         self._refused_at: dict[str, float] = {}
-        """origin -> when there was no place for it"""
+        """origin -> time at which it found no free slot"""
 
     def check_sender(self, request: MicrobatchRequest, asker: str) -> None:
-        """Raises PeerRefused where `asker` may not send this microbatch now, BadMessage where nobody may."""
+        """Raises PeerRefused if `asker` may not send this microbatch now, and BadMessage if it is invalid."""
         if (request.bits, request.back_bits) != (self._bits, self._back_bits):
             raise BadMessage(f"values in {request.bits} and {request.back_bits} bits", why="the run has others")
         if not request.train:

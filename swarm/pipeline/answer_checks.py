@@ -1,14 +1,14 @@
-"""Checks a part of the answers to microbatches by asking other peers for the same.
+"""Spot-checks the answers to microbatches by sending the same request to other peers.
 
-A peer could claim to hold a stage and invent the gradients that it returns. So the peer that handed a microbatch on
-sends it, now and then, to a second holder as well. Both requests are ordinary ones: neither peer can know that it is
-being checked, and each chooses the peers after it as always. The gradients of the second request count nowhere.
+A peer could claim to hold a stage and invent the gradients that it returns. So the peer that forwards a microbatch
+occasionally sends it to a second holder as well. Both requests are ordinary ones: neither peer can know that it is
+being checked, and each chooses the peers after it as always. The gradients of the second request are discarded.
 
-Holders train by themselves between two rounds, so their gradients for one microbatch are alike and not equal. Where two
+Holders train independently between rounds, so their gradients for one microbatch are similar but not equal. If two
 differ, a third holder decides. The one that is outvoted may have been misled by a peer after it. So it is asked again,
-with another peer after it, before it is blamed. Where no two agree, nobody is blamed.
+with another peer after it, before it is blamed. If no two agree, no peer is blamed.
 
-A check waits for nobody and nothing waits for it. If a peer refuses or is gone, the check ends without a result.
+Checks run in the background and never block training. If a peer refuses or is gone, the check ends without a result.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from swarm.pipeline.origin import CROWDED, GIVE_UP_S
 from swarm.pipeline.routing import Router, StagePeer
 
 USUAL_RATE = 0.03
-"""the part of a peer's answers that is checked, once the router trusts it. Before, it is each answer"""
+"""the share of a peer's answers that is checked once the router trusts it; until then, all are checked"""
 MOST = 0.05
 """A peer has others compute at most this much for its checks, as a share of what it computes itself"""
 SAVINGS = 20.0
-"""so many requests that were not needed for checks are kept for later, when there are new peers or suspects"""
+"""the most unused check requests that are saved for new or suspected peers"""
 ALIKE, UNLIKE = 0.5, 0.25
 """Gradients with a cosine over the first agree, and with one below the second they do not. Those of holders that have
 trained apart for a round have 0.91, and at least 0.85; an invented one has 0"""
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 
 class AnswerChecks:
-    """Lives on the network's event loop."""
+    """Runs on the network's event loop."""
 
     def __init__(
         self, me: str, handler: MicrobatchHandler, transport: PeerTransport, router: Router, reputation: Reputation, *,
@@ -119,7 +119,7 @@ class AnswerChecks:
         shape = (request.sequences, request.length, self._handler.shape.hidden)
         try:
             one, other = (microbatch_codec.decode_values(gradient, shape, request.back_bits) for gradient in gradients)
-        except BadMessage:  # values that are no numbers agree with none
+        except BadMessage:  # values that are not finite agree with no others
             return 0.0
         return float(torch.cosine_similarity(one, other, dim=-1, eps=1e-30).median())
 
@@ -128,9 +128,9 @@ class AnswerChecks:
     async def _ask_another(
         self, request: MicrobatchRequest, body: bytes, opinions: Sequence[Opinion]
     ) -> Opinion | None:
-        """The answer of a holder that has none of these opinions. None: none is free, or it did not answer."""
+        """The answer of a holder that has not been asked yet; None if none is free or it does not answer."""
         free = self._free(request.start, {_peer_of(opinion) for opinion in opinions})
-        # not the quickest: a peer could make itself that one, and so decide about all others
+        # not the fastest: a peer could pose as that one and then judge all the others
         return await self._ask(self._rng.choice(free), request, body, known=[]) if free else None
 
     async def _ask_again(self, request: MicrobatchRequest, body: bytes, opinion: Opinion) -> Opinion | None:
@@ -170,7 +170,7 @@ class AnswerChecks:
             await self._give_up(number, path)
 
     async def _give_up(self, number: int, path: Sequence[Hop]) -> None:
-        """Tell all peers of the path that none of their gradients count."""
+        """Notify all peers on the path that their gradients do not count."""
         verdicts = [Verdict(number=number, start=hop.start, end=hop.end) for hop in path]
         await self._handler.apply_verdicts(self._me, verdicts, count=False)  # the path may have come back here
         message = Verdicts(verdicts=verdicts, count=False).model_dump()

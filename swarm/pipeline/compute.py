@@ -5,7 +5,7 @@ built on aliases of the working weights. Code that is about to change the weight
 gives them new memory where a graph still needs the old one. This costs a copy of a fragment for each of its steps with
 microbatches in flight, and nothing is recomputed.
 
-Where memory runs out, fewer sequences are computed at once from then on (oom_splitter.py). In this case only the inputs
+If memory runs out, fewer sequences are computed at once from then on (oom_splitter.py). In this case only the inputs
 are kept. Each part is computed forward once more in its backward, so that only one part's graph exists at a time. The
 gradients are the same, except that dropout draws new masks. Graphs of recomputed blocks (model/recompute.py) are small,
 so those of all parts are kept while they fit.
@@ -157,7 +157,7 @@ class StageCompute:
         return None if graph.begins else torch.cat(result.input_gradients)
 
     def forget(self, key: Hashable) -> None:
-        """Drop all of a microbatch that other peers have done, or whose origin is gone."""
+        """Discard the state of a microbatch that other peers have completed, or whose origin is gone."""
         self.gradients.forget(key)
         graph = self._graphs.pop(key, None)
         if graph is not None:
@@ -192,7 +192,7 @@ class StageCompute:
         self, start: int, end: int, inputs: torch.Tensor, targets: torch.Tensor | None,
         segments: Segments | None, *, tokens: int, trains: bool,
     ) -> MicrobatchGraph:
-        """Raises PeerRefused where the stage has changed since the microbatch arrived, and BadMessage for one that
+        """Raises PeerRefused if the stage has changed since the microbatch arrived, and BadMessage for one that
         does not suit the loss."""
         fragments = {index: self.fragments[index] for index in range(start, end) if index in self.fragments}
         blocks = [fragment.blocks for fragment in fragments.values()]
@@ -244,7 +244,7 @@ class StageCompute:
 
     @contextmanager
     def _giving_up_parts(self, graph: MicrobatchGraph, num_parts: int) -> Iterator[None]:
-        """Where memory runs out with the graphs of several parts, go on after the block, and keep no such graphs again.
+        """If the graphs of several parts exhaust memory, continue after the block and stop keeping such graphs.
         """
         try:
             yield
@@ -337,7 +337,7 @@ def _leaf(values: torch.Tensor, graph: MicrobatchGraph) -> torch.Tensor:
 
 @contextmanager
 def _dropout(stage: torch.nn.Module, wanted: bool) -> Iterator[None]:
-    """Switch dropout off where it is not `wanted`."""
+    """Disable dropout unless it is `wanted`."""
     switch_off = stage.training and not wanted
     if switch_off:
         stage.train(False)

@@ -1,9 +1,9 @@
-"""Asks the next peers to do the rest of a microbatch, and asks others where one of them fails.
+"""Sends a microbatch to the peers of the remaining stages, and replaces those that fail.
 
-The next peer is the router's choice, or the one that is already working on the microbatch, where the request names it.
+The next peer is the router's choice, or the one that is already working on the microbatch, if the request names it.
 A peer that refuses, dies, or is silent for `SILENT_S` is replaced: another one is asked, with the values that are still
 in memory here. The request names the peers that are working on the later fragments, so that nothing further down is
-computed twice. The replaced peer is told that its answer is no longer needed. Where no other peer can go on and this
+computed twice. The replaced peer is notified that its answer is not needed. If no other peer can continue and this
 peer holds the fragment as well, it continues itself: it had handed over early only to share the work.
 """
 
@@ -25,7 +25,7 @@ from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotic
 from swarm.pipeline.routing import Router, StagePeer
 
 WORKING_S = 0.5
-"""interval at which a peer tells those who wait for it that it is still working"""
+"""interval between the progress notices that a peer sends to those waiting for it"""
 SILENT_S = 2.5
 """After this long without such a notice another peer is asked. The death of a process is noticed at once, because its
 link closes; this limit is for machines that freeze"""
@@ -35,7 +35,7 @@ MICROBATCH_TIMEOUT_S = 600.0
 HOLDER_WAIT_S = 60.0
 """how long a training microbatch waits for a peer that holds the next fragment"""
 INFERENCE_HOLDER_WAIT_S = 5.0
-"""The same for inference, which occupies one of few places here meanwhile; the client asks again"""
+"""The same for inference, which occupies one of few slots meanwhile; the client retries"""
 DOWNSTREAM_RETRY_S = 0.2
 
 log = logging.getLogger(__name__)
@@ -93,9 +93,9 @@ class _PendingCall:
     """A request that is not answered yet."""
 
     heard_at: float
-    """when the peer last said that it is working"""
+    """time of the peer's last progress notice"""
     later_hops: list[Hop] = field(default_factory=list)
-    """the peers after it, as it says"""
+    """the peers after it, as it reports them"""
     has_answer_begun: bool = False
     """From then on no notices come, and the body may wait for seconds behind others"""
 
@@ -104,7 +104,7 @@ class _PendingCall:
 
 
 class DownstreamClient:
-    """Lives on the network's event loop."""
+    """Runs on the network's event loop."""
 
     def __init__(
         self, me: str, transport: PeerTransport, router: Router, *, shape: ModelShape,
@@ -126,7 +126,7 @@ class DownstreamClient:
         self._on_answer.append(on_answer)
 
     def on_working(self, sender: str, notice: MicrobatchNotice) -> None:
-        """A peer that was asked says that it is working on the microbatch."""
+        """Handle a progress notice from a peer that was sent the microbatch."""
         pending = self._pending.get((sender, (notice.origin, notice.number, notice.start)))
         if pending is not None:
             pending.heard_at = asyncio.get_running_loop().time()
@@ -135,10 +135,10 @@ class DownstreamClient:
     async def call_with_failover(
         self, request: MicrobatchRequest, body: bytes, *, start: int, path: list[Hop]
     ) -> tuple[MicrobatchAnswer, bytes]:
-        """Have the fragments from `start` on done by other peers. Returns the answer and its body.
+        """Let other peers compute the fragments from `start` on. Returns the answer and its body.
 
         `request`: as it came to this peer; `body`: token ids and activations, encoded. `path` is kept up to date
-        meanwhile: which peers do the rest, as far as that is known. Raises PeerRefused where no peer can go on for
+        meanwhile: which peers do the rest, as far as that is known. Raises PeerRefused if no peer can continue for
         `HOLDER_WAIT_S`."""
         clock = asyncio.get_running_loop().time
         known = path_from([hop for hop in request.known if hop.start >= start], start)
@@ -190,7 +190,7 @@ class DownstreamClient:
                 return answer, data
 
     def _withdraw(self, request: MicrobatchRequest, peer_ids: set[str]) -> None:
-        """Tell these peers that their answers are not needed."""
+        """Notify these peers that their answers are not needed."""
         notice = MicrobatchNotice(origin=request.origin, number=request.number, start=request.start).model_dump()
         for peer_id in peer_ids:
             self._background.spawn(self._transport.notify(peer_id, "withdrawn", notice, deadline_s=WORKING_S))
@@ -250,7 +250,7 @@ class DownstreamClient:
                 peer_id, fragments=answer.path[0].end - request.start, total_s=clock() - began,
                 inside_s=answer.inside_s, service_s=answer.service_s, queue=answer.queue,
             )
-        else:  # it may have stopped half way, which says nothing of its speed
+        else:  # it may have stopped halfway, so its time is not a measurement
             self._router.gave_up(peer_id)
         path[:] = answer.path
         return answer.model_copy(update={"crowded": max(answer.crowded, queue_length)}), data

@@ -11,7 +11,7 @@ MAX_ORIGINS = 256
 
 
 class FinishedMicrobatches:
-    """Each origin has room of its own, so that none can make this peer forget the microbatches of another. Where there
+    """Each origin has its own quota, so that none can evict the microbatches of another. If there
     are too many origins, the one that has been idle for longest is forgotten."""
 
     def __init__(self) -> None:

@@ -1,9 +1,9 @@
 """Counts the gradients of microbatches until an inner step takes them.
 
-The gradients of each microbatch wait separately until its origin has said which of the peers that worked on it count
-(microbatch_handler.py). Only then `accumulate` adds them up, so each microbatch enters each fragment exactly once. It
-is weighted by the targets that its mean loss is over, so that a step has the gradient of the mean over all its targets.
-Tokens are counted as well, because the swarm's progress is measured in them.
+The gradients of each microbatch wait separately until its origin has decided which of the peers that worked on it count
+(microbatch_handler.py). Only then does `accumulate` add them up, so each microbatch enters each fragment exactly once.
+It is weighted by the targets that its mean loss is over, so that a step has the gradient of the mean over all its
+targets. Tokens are counted as well, because the swarm's progress is measured in them.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class MicrobatchGraph:
 
     @property
     def begins(self) -> bool:
-        """Are the inputs token ids, which have no gradient?"""
+        """Whether the inputs are token ids, which have no gradient."""
         return 0 in self.fragments
 
     def count(self, span: slice = slice(None)) -> int:

@@ -24,11 +24,11 @@ from swarm.pipeline.routing import Router, StagePeer
 MISSING_HOLDER_S = 10.0
 """how long a fragment may be without a holder: peers come back, and statuses may be a moment old"""
 INFERENCE_TIMEOUT_S = 120.0
-"""how long a failed request is repeated, as where peers have too many of them"""
+"""how long a failed request is retried, for example while peers are overloaded"""
 
 
 class InferenceClient:
-    """Lives on the network's event loop."""
+    """Runs on the network's event loop."""
 
     def __init__(
         self, me: str, calls: PeerTransport, router: Router, *, shape: ModelShape,
@@ -44,15 +44,15 @@ class InferenceClient:
         self._numbers = itertools.count()
 
     async def loss(self, batch: Batch) -> float:
-        """Mean loss (nats a token) over the targets of a batch. Raises StateError where a fragment has no holder or the
-        answer is not finite, NetworkError where the holders do not answer, BadMessage where it is more text than a
+        """Mean loss (nats per token) over the targets of a batch. Raises StateError if a fragment has no holder or the
+        answer is not finite, NetworkError if the holders do not answer, and BadMessage if it has more text than a
         microbatch may have."""
         answer, _ = await self._ask(self._microbatch(batch, logits=0), batch)
         return answer.loss
 
     async def logits(self, batch: Batch, *, positions: int = 1) -> torch.Tensor:
         """fp32 [sequences, positions, vocabulary] of the last positions of each row. Raises as `loss` does, and
-        BadMessage where they are more than an answer may hold. The tokens in the prefix of a segment see each other, as
+        BadMessage if they exceed the size limit of an answer. The tokens in the prefix of a segment see each other, as
         they do in training."""
         microbatch = self._microbatch(batch, logits=positions)
         _, body = await self._ask(microbatch, batch)

@@ -23,7 +23,7 @@ MAX_LENGTH = 2**20
 MAX_POSITIONS = 1024
 """positions whose logits may be asked for at once; their bytes are limited as well (admission.py)"""
 MAX_LOSS = 1e6
-"""nats a token; a larger loss counts as not finite, which it is about to become"""
+"""nats per token; a larger loss counts as not finite, which it is about to become"""
 
 Number = Annotated[int, Field(ge=0, le=2**53)]
 FragmentIndex = Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
@@ -63,7 +63,7 @@ class MicrobatchRequest(Strict):
     """the lowest version that the fragments may have (`sync` runs, which have one version a step)"""
     again: bool = False
     """a peer that was asked before has died or fallen silent, so the microbatch has waited already and goes before the
-    others of its origin. Where this is false, no other origin waits longer for it (work_queue.py)"""
+    others of its origin. If that claim is false, no other origin waits longer for it (work_queue.py)"""
     known: Annotated[list[Hop], Field(max_length=MAX_HOPS)] = []
     """the peers that have done, or are doing, the later fragments: they answer without computing them again"""
 
@@ -87,16 +87,16 @@ class MicrobatchRequest(Strict):
 
 
 class MicrobatchAnswer(Strict):
-    """The answer to a request. Its body is the gradient of the values that were sent (none where only the loss was
+    """The answer to a request. Its body is the gradient of the values that were sent (none if only the loss was
     wanted, or at fragment 0), or the logits."""
 
     loss: Annotated[float, Field(ge=0, le=MAX_LOSS)]
-    """mean over the microbatch's targets, nats a token; 0 where logits were asked for"""
+    """mean over the microbatch's targets, nats per token; 0 if logits were requested"""
     path: Annotated[list[Hop], Field(min_length=1, max_length=MAX_HOPS)]
     """the peers from the one that answers to the one that computed the loss"""
     finite: bool = True
     """False: somewhere on the path the loss, hidden states or a gradient were not finite. Other peers would most likely
-    find the same, so the microbatch is given up. There is no body then, and the path may end where this was found"""
+    find the same, so the microbatch is dropped. There is no body then, and the path may end where this was found"""
     inside_s: Seconds = 0.0
     """from the arrival of the request until the answer was ready; the rest of the caller's wait is transfer"""
     service_s: Seconds = 0.0
@@ -106,7 +106,7 @@ class MicrobatchAnswer(Strict):
     queue: Annotated[int, Field(ge=0, le=10**6)] = 0
     """number of microbatches at this peer that wait for its processor"""
     crowded: Annotated[float, Field(ge=0, le=1e6)] = 0.0
-    """number of microbatches that wait for the busiest processor or line of the path; where it is high, the origin
+    """number of microbatches that wait for the busiest processor or line of the path; if it is high, the origin
     sends fewer at once"""
 
     def check(self, microbatch: MicrobatchRequest, peer_id: str, num_fragments: int) -> None:
@@ -142,10 +142,10 @@ class Verdict(Strict):
 class Verdicts(Strict):
     verdicts: Annotated[list[Verdict], Field(min_length=1, max_length=256)]
     count: bool = True
-    """False: the origin has given these microbatches up, and none of their gradients count"""
+    """False: the origin has abandoned these microbatches, and none of their gradients count"""
 
 
 def path_from(path: Sequence[Hop], fragment: int) -> list[Hop]:
-    """The hops of a path from this fragment on; none where no hop begins there."""
+    """The hops of a path from this fragment on; empty if no hop begins there."""
     starts = [hop.start for hop in path]
     return list(path[starts.index(fragment):]) if fragment in starts else []

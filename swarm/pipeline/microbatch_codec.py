@@ -1,7 +1,7 @@
 """Encodes microbatches: segments and token ids, then hidden states or their gradient, in 8 or 4 bits or as fp32.
 
     body = segments (prefix and length, 4 bytes each, signed; row after row, whose ends follow from the lengths)
-         | token ids (2 bytes each, 4 where the vocabulary is larger) | encoded values (none at fragment 0)
+         | token ids (2 bytes each, 4 if the vocabulary is larger) | encoded values (none at fragment 0)
     answer = encoded gradient, or logits as fp32
 
 Segments are sent because each stage makes its own attention mask, and token ids because the last stage needs the
@@ -88,17 +88,17 @@ def tokens_bytes(shape: tuple[int, int], *, vocabulary: int) -> int:
 
 
 def encode_values(values: torch.Tensor, bits: int) -> bytes:
-    """`values`: fp32 of any shape, on any device. Raises NotFinite where one is not."""
+    """`values`: fp32 of any shape, on any device. Raises NotFinite if one is not finite."""
     flat = values.detach().reshape(-1)
     rest = -len(flat) % BLOCK_VALUES
     try:
         return quantise.quantise_values(torch.cat([flat, flat.new_zeros(rest)]) if rest else flat, 0, bits)
-    except PeerRefused:  # it has no other reason
+    except PeerRefused:  # the codec raises it for no other reason
         raise NotFinite("values that are not finite") from None
 
 
 def decode_values(data: bytes, shape: tuple[int, ...], bits: int, *, device: torch.device = CPU_DEVICE) -> torch.Tensor:
-    """fp32 of this shape, on `device`. Raises BadMessage for a wrong size, or values that are no numbers."""
+    """fp32 of this shape, on `device`. Raises BadMessage for a wrong size, or values that are not finite."""
     numel = torch.Size(shape).numel()
     return quantise.dequantise_values(data, -(-numel // BLOCK_VALUES), 0, bits, device=device)[:numel].view(shape)
 

@@ -5,7 +5,7 @@
             <---- working ----          <------ working -------
                                 backward <----- gradient ------
     backward <--- gradient ---
-    verdict: done ------------> count it    (each peer of the path is told)
+    verdict: done ------------> count it    (sent to each peer of the path)
 
 This file decides which microbatches are computed here, for whom, and what becomes of their gradients. gradients.py
 counts a gradient: `MicrobatchGradients.accumulate`, on the origin's verdict. stage_runner.py runs a microbatch through
@@ -13,18 +13,18 @@ this peer's stage, and downstream.py asks the next peer for the rest.
 
 The calls are nested: the answer to activations is their gradient. So values cross each link once in each direction and
 pass through no hub: 2(S-1) transfers for S stages, where the origin as hub takes 5(S-1) (SWARM, arXiv 2301.11913, and
-Petals, arXiv 2209.01188). Every `WORKING_S` a peer tells those who wait for it that it is still working, and which
-peers do the rest.
+Petals, arXiv 2209.01188). Every `WORKING_S` a peer notifies those waiting for it that it is still working, and names
+the peers that do the rest.
 
 Each gradient counts exactly once. A microbatch is named by its origin, a number, and the fragment at which a peer
 enters it. A second request for the same one joins the first: it waits for the work under way, or gets the finished
-answer. Where the next peer dies or falls silent, its neighbour asks another one, with the activations that it still
+answer. If the next peer dies or falls silent, its neighbour asks another one, with the activations that it still
 has, and names the peers that work on the later fragments. The new peer hands over to them, and they answer without
 computing anything twice. Gradients are accumulated only on the origin's verdict, which names one peer for each
-fragment. A slow peer that was replaced and finishes all the same is told that it is not needed, or is told nothing.
+fragment. A slow peer that was replaced and still finishes gets a withdrawal or no verdict at all.
 
 A microbatch whose loss, hidden states or gradient are not finite is answered with just that, all the way up. Its origin
-leaves it out, as a peer with the whole model leaves out such a step, and tells the path to forget it.
+leaves it out, as a peer with the whole model leaves out such a step, and notifies the path to discard it.
 
 The origin is the first peer of the path: its own microbatches enter here at fragment 0. If it dies, no verdict comes,
 and every peer forgets its microbatches after `FORGET_MICROBATCH_S`.
@@ -56,7 +56,7 @@ from swarm.pipeline.work_queue import VERDICT, TrainingThreadExecutor
 
 FORGET_MICROBATCH_S = 120.0
 ORPHAN_S = 10.0
-"""After this long without a sign of its origin a microbatch may be an orphan: peers that are alive say so more often,
+"""After this long without a sign of its origin a microbatch may be an orphan: live peers send heartbeats more often,
 and a verdict comes within seconds"""
 
 
@@ -82,7 +82,7 @@ class _Entry:
 
 
 class MicrobatchHandler:
-    """Lives on the network's event loop; `work` takes computation to the training thread."""
+    """Runs on the network's event loop; `work` takes computation to the training thread."""
 
     def __init__(
         self, me: str, transport: PeerTransport, work: TrainingThreadExecutor, compute: StageCompute, router: Router, *,
@@ -130,9 +130,9 @@ class MicrobatchHandler:
         return await self.run_or_join(request, body, asker=link.peer_id)
 
     async def run_or_join(self, request: MicrobatchRequest, body: bytes, *, asker: str) -> Answer:
-        """Do the rest of a microbatch, or wait for it where it is under way already. Raises NetworkError."""
+        """Do the rest of a microbatch, or wait for it if it is already in progress. Raises NetworkError."""
         self._admission.check_sender(request, asker)
-        # own microbatches come back to be continued, and have their place; others may falsely claim that one is ours
+        # own microbatches come back to be continued, and have their slot; others may falsely claim that one is ours
         is_own = request.origin == self._me and (self._me, request.number, 0) in self._entries
         entry = self._find_or_begin(request, body, is_own=is_own)
         entry.askers.add(asker)
@@ -144,8 +144,8 @@ class MicrobatchHandler:
 
     async def _continue_here(self, request: MicrobatchRequest, body: bytes) -> Answer:
         """Do the rest of a microbatch that this peer handed over early, to peers that are gone now: its other fragments
-        are computed as a microbatch of their own. Memory is planned for all of them, so this is never refused for want
-        of room."""
+        are computed as a microbatch of their own. Memory is planned for all of them, so this is never refused for lack
+        of a slot."""
         entry = self._find_or_begin(request, body, is_own=True)
         try:
             return await self._wait_for(entry)
@@ -179,8 +179,8 @@ class MicrobatchHandler:
 
     async def apply_verdicts(self, origin: str, verdicts: Sequence[Verdict], *, count: bool = True) -> list[int]:
         """Accumulate the gradients of finished microbatches, and forget what else was computed of them here. Returns
-        the numbers of those that are not here. `count` False: the origin gave them up; all of it is forgotten, and none
-        is reported as missing."""
+        the numbers of those that are not here. `count` False: the origin has abandoned them; all their state is
+        discarded, and none is reported as missing."""
         done: list[tuple[str, int, int]] = []
         missing = []
         for verdict in verdicts:
@@ -206,7 +206,7 @@ class MicrobatchHandler:
     # -- this peer's own microbatches -------------------------------------------------------------------------------
 
     async def run_own(self, number: int, batch: Batch, *, version: int = 0) -> MicrobatchAnswer:
-        """The answer to a microbatch that this peer has drawn. Raises PeerRefused where no peer can go on with it; a
+        """The answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with it; a
         second call continues from there."""
         request = MicrobatchRequest(
             origin=self._me, number=number, start=0, sequences=len(batch), length=batch.tokens.shape[1],
@@ -217,8 +217,8 @@ class MicrobatchHandler:
         return records.parse(MicrobatchAnswer, header)
 
     async def abandon(self, numbers: Collection[int]) -> dict[str, list[Verdict]]:
-        """Forget own microbatches that will not be finished. Returns the peers that should be told so, as far as they
-        are known, and what to tell them."""
+        """Forget own microbatches that will not be finished. Returns the known peers to notify, and the verdicts for
+        them."""
         verdicts: dict[str, list[Verdict]] = {}
         for number in numbers:
             entry = self._entries.get((self._me, number, 0))
@@ -261,8 +261,8 @@ class MicrobatchHandler:
         return self.first <= fragment < self.end
 
     def _choose_end(self, request: MicrobatchRequest) -> int:
-        """The fragment at which this peer hands over: where another peer is working on the microbatch already, else
-        where it is expected to be finished soonest."""
+        """The fragment at which this peer hands over: where another peer is already working on the microbatch, or else
+        where it is expected to finish soonest."""
         known = [hop.start for hop in request.known if request.start < hop.start <= self.end]
         if known:
             return min(known)
@@ -274,7 +274,7 @@ class MicrobatchHandler:
         )
 
     async def _send_notices(self, asker: str, entry: _Entry) -> None:
-        """Tell a waiting peer now and then that the microbatch is being worked on, and by whom."""
+        """Periodically notify a waiting peer that the microbatch is in progress, and at which peers."""
         request = entry.request
         while True:
             path = [Hop(peer_id=self._me, start=request.start, end=entry.end), *entry.downstream_path]
@@ -336,7 +336,7 @@ class MicrobatchHandler:
     def _orphans(self) -> list[tuple[str, int, int]]:
         """Microbatches whose origin seems to be gone: those under way that no call has waited for in `ORPHAN_S` (a peer
         that needs one asks again within seconds), and those that wait for a verdict from a dead peer. In a small peer a
-        few of them would keep all others out, and they would go on asking other peers."""
+        few of them would keep all others out, and they would keep asking other peers."""
         now = asyncio.get_running_loop().time()
 
         def is_orphan(entry: _Entry) -> bool:

@@ -1,8 +1,8 @@
 """The origin of microbatches draws text, sends it through the pipeline, and decides which peers' gradients count.
 
 Several microbatches are under way at once, so that computing and transfers overlap. Their number grows while no peer of
-the path has microbatches waiting for its processor or its line, and shrinks where several wait. This keeps queues short
-everywhere, although no peer is told how fast the others are. It also limits the memory that all of them need, and how
+the path has microbatches waiting for its processor or its line, and shrinks when several wait. This keeps queues short
+everywhere, although no peer knows how fast the others are. It also limits the memory that all of them need, and how
 old weights get between forward and backward. Queues for lines must count as well as those for processors: otherwise, on
 slow lines, the number grows to its limit, and microbatches wait in queues for ten seconds.
 """
@@ -23,7 +23,7 @@ from swarm.pipeline.microbatch_handler import MicrobatchHandler
 VERDICT_S = 5.0
 VERDICT_TRIES = 6
 GIVE_UP_S = 2.0
-"""time to tell peers that a microbatch is given up; those that do not get the message forget it later"""
+"""timeout for notifying peers of an abandoned microbatch; those that miss the message discard it later"""
 CROWDED, IDLE = 6.0, 2.0
 """With more microbatches than the first waiting, fewer are sent at once; with fewer than the second, more. They arrive
 irregularly, so a processor that is never idle has some waiting. In a simulation of four stages whose transfers take as
@@ -50,7 +50,7 @@ class InFlightLimit:
         self.largest, self._is_doubling = largest, True
         self._seen: list[float] = []
         self._first_number = 0
-        """the first microbatch that began after the last change; earlier ones say nothing of its effect"""
+        """the first microbatch that began after the last change; earlier ones do not show its effect"""
 
     def adapt(self, crowded: float, *, number: int, following: int) -> None:
         """`crowded`: microbatches that waited for the busiest processor or line of this one's path; `following`: the
@@ -74,7 +74,7 @@ class InFlightLimit:
 
 
 class Origin:
-    """Lives on the network's event loop."""
+    """Runs on the network's event loop."""
 
     def __init__(
         self, me: str, handler: MicrobatchHandler, transport: PeerTransport, *,
@@ -84,8 +84,8 @@ class Origin:
     ) -> None:
         """`draw()` returns a microbatch, at once or when there is text. `numbers` for the microbatches rise, and
         this peer id has used none of them before. `max_in_flight`: the most microbatches that may be under way.
-        `on_done(loss, tokens)` is called for each microbatch that is done by all its peers. `warn` gets what a person
-        should know."""
+        `on_done(loss, tokens)` is called for each microbatch that is done by all its peers. `warn` receives messages
+        for the user."""
         self._me, self._handler, self._transport, self._draw, self._on_done = me, handler, transport, draw, on_done
         self.in_flight_limit = InFlightLimit(largest=max_in_flight)
         self._numbers, self._last_number = numbers, 0
@@ -107,7 +107,7 @@ class Origin:
                 break
             done, _ = await asyncio.wait(self._running, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                task.result()  # raises what is no NetworkError: a bug must not look like a slow peer
+                task.result()  # raises any other error than NetworkError: a bug must not look like a slow peer
         await self.finish()
 
     async def step(self, microbatches: list[Batch], *, version: int) -> tuple[float, int]:
@@ -191,8 +191,8 @@ class Origin:
         log.info("%s could not be told that a microbatch is done, and its gradients of it are lost", peer_id[-6:])
 
     async def stop(self) -> None:
-        """Give up what is not done, and tell its peers. In a peer with room for few microbatches, those that wait for a
-        verdict would otherwise keep all others out for two minutes."""
+        """Abandon unfinished microbatches and notify their peers. In a peer with room for few microbatches, those that
+        wait for a verdict would otherwise keep all others out for two minutes."""
         tasks = [*self._running, *self._telling]
         for task in tasks:
             task.cancel()

@@ -3,9 +3,9 @@
 The next peer is the one that is expected to finish first (join the shortest expected queue), so work is shared in
 proportion to speed without any measurement beforehand. Training ends at the same loss with random and with fixed paths
 (measured), so only speed counts. The estimates come from this peer's own requests: times are taken on its own clock,
-and what another peer says of its queue only adds to them.
+and the queue length that another peer reports only adds to them.
 
-A peer that computes nothing and makes its answers up is the quickest of all. So speed alone does not decide:
+A peer that computes nothing and fabricates its answers is the fastest of all. So speed alone does not decide:
 
 - A peer counts as at most `FASTEST` times as fast as is usual.
 - A new one gets few microbatches, and more with each answer.
@@ -29,17 +29,17 @@ second
 FIRST_SERVICE_S = 0.1
 """computing time of a fragment before anything was measured"""
 TRY_AGAIN_S = 5.0
-"""A peer that was not asked for this long is asked once, however slow it was. Otherwise nobody would notice that it has
-become faster"""
+"""A peer that was not asked for this long is asked once, however slow it was. Otherwise a peer that has become faster
+would go unnoticed"""
 TRY_ONE_IN = 10
 """at most one request in this many is such a trial"""
 FASTEST = 4.0
 """A peer counts as at most this many times as fast as is usual, and one that would take this many times longer than is
 usual is not waited for"""
 LARGEST_SHARE, RECENT_REQUESTS = 0.5, 32
-"""Of so many last requests no peer gets more than this share while another one can take them"""
+"""Number of recent requests, and the cap on one peer's share of them while another peer is available"""
 TRUSTED_ANSWERS, ANSWER_S = 16, 0.5
-"""A new peer's share grows until it has answered so many times. Answers within this time count as one"""
+"""A new peer's share grows until it has given this many answers. Answers within this time count as one"""
 TRUST_S = 600.0
 """such a peer is not new if it comes back within this time"""
 FIRST_BAN_S, LONGEST_BAN_S = 1.0, 60.0
@@ -55,7 +55,7 @@ class StagePeer:
     first: int
     end: int
     leaving: bool = False
-    """it is about to leave, and is asked only where no other peer holds the fragment"""
+    """it is about to leave, and is asked only if no other peer holds the fragment"""
 
 
 @dataclass
@@ -82,7 +82,7 @@ class Estimate:
 
 
 class Router:
-    """Lives on the network's event loop. `clock` in seconds."""
+    """Runs on the network's event loop. `clock` in seconds."""
 
     def __init__(self, *, clock: Callable[[], float], rng: random.Random) -> None:
         self._clock, self._rng = clock, rng
@@ -99,8 +99,8 @@ class Router:
         return self._estimates.setdefault(peer_id, Estimate())
 
     def choose(self, holders: Sequence[StagePeer], fragment: int, *, excluded: Sequence[str] = ()) -> StagePeer | None:
-        """The peer that is expected to take the least time for each fragment from `fragment` on; None where there is
-        none. A peer that has failed is avoided for a growing time, but used where there is no other."""
+        """The peer that is expected to take the least time for each fragment from `fragment` on; None if there is none.
+        A peer that has failed is avoided with a growing backoff, but used if there is no other."""
         able = [h for h in holders if h.first <= fragment < h.end and h.peer_id not in excluded]
         able = [h for h in able if not h.leaving] or able
         recent = Counter(peer_id for peer_id in self._recent if any(h.peer_id == peer_id for h in able))
@@ -122,8 +122,8 @@ class Router:
         return self._share_out(order, fragment, recent)
 
     def _share_out(self, holders: Sequence[StagePeer], fragment: int, recent: Counter[str]) -> StagePeer:
-        """The quickest of these peers that has not had its share of the `recent` requests, as far as there is one that
-        need not be waited for."""
+        """The fastest of these peers that is below its share of the `recent` requests, provided that one of those is
+        not too slow."""
         def cost_s(holder: StagePeer) -> float:
             return self.expected_s(holder, fragment) / (holder.end - fragment)
 
@@ -142,7 +142,7 @@ class Router:
         return min(quick or holders, key=lambda holder: (used(holder), cost_s(holder)))
 
     def _used_share(self, holder: StagePeer, recent: Counter[str]) -> float:
-        """From 1 on the peer has had its share of these requests."""
+        """The peer's use of its share of these requests; 1 or more means that the share is exhausted."""
         share = LARGEST_SHARE * min(1.0, (2 + self.estimate_of(holder.peer_id).answers) / TRUSTED_ANSWERS)
         return recent[holder.peer_id] / max(1, recent.total()) / share
 
@@ -156,7 +156,7 @@ class Router:
         self, holders: Sequence[StagePeer], *, start: int, end: int, queue: int, num_fragments: int,
         has_own_work: bool = False,
     ) -> int:
-        """The fragment in (start, end] at which this peer hands over: early where it is busier than the peers after it.
+        """The fragment in (start, end] at which this peer hands over: early if it is busier than the peers after it.
 
         `end`: the end of its own stage; `queue`: microbatches that wait here; `has_own_work`: it trains by itself, and
         that has to wait for what it does not hand over."""
@@ -186,11 +186,11 @@ class Router:
         return chosen
 
     def is_trusted(self, peer_id: str) -> bool:
-        """Has that peer answered so often that it is not new?"""
+        """Whether the peer has answered often enough not to count as new."""
         return self.estimate_of(peer_id).answers == TRUSTED_ANSWERS
 
     def is_banned(self, peer_id: str) -> bool:
-        """Has that peer failed recently, so that others are preferred?"""
+        """Whether the peer has failed recently, so that others are preferred."""
         return self.estimate_of(peer_id).banned_until > self._clock()
 
     def asked(self, peer_id: str) -> None:
@@ -233,14 +233,14 @@ class Router:
         self._end_unanswered(peer_id).queue += 1
 
     def answered_inference(self, peer_id: str) -> None:
-        """The peer has answered an inference request, whose duration says nothing of training."""
+        """The peer has answered an inference request, whose duration does not predict that of training."""
         known = self.estimate_of(peer_id)
         known.outstanding -= 1
         known.failures, known.banned_until = 0, float("-inf")
 
     def gave_up(self, peer_id: str) -> None:
-        """The peer has answered that a microbatch is not finite, and so it is left out. A peer that often says so gets
-        as few as a new one."""
+        """The peer has answered that a microbatch is not finite, and so it is left out. A peer that often reports this
+        gets as few microbatches as a new one."""
         self.answered_inference(peer_id)
         self.estimate_of(peer_id).answers = 0
 
@@ -249,7 +249,7 @@ class Router:
         self._end_unanswered(peer_id)
 
     def _end_unanswered(self, peer_id: str) -> Estimate:
-        """A request that the peer has not answered takes nothing of its share."""
+        """A request that the peer has not answered does not count toward its share."""
         if peer_id in self._recent:
             self._recent.remove(peer_id)
         known = self.estimate_of(peer_id)
@@ -267,12 +267,12 @@ class Router:
                 del self._estimates[peer_id]
 
     def _service_s(self, known: Estimate) -> float:
-        """What a peer takes for a fragment. It may say anything, so it counts as at most `FASTEST` times faster."""
+        """A peer's time per fragment. Its reports are untrusted, so it counts as at most `FASTEST` times faster."""
         usual_s = self._usual_s()
         return usual_s if known.service_s is None else max(known.service_s, usual_s / FASTEST)
 
     def _usual_s(self) -> float:
-        """The median of what was measured, of this peer too."""
+        """The median of all measurements, including this peer's own."""
         measured = [known.service_s for known in self._estimates.values() if known.service_s is not None]
         measured += [self.own_service_s] if self.own_service_s else []
         return statistics.median(measured) if measured else FIRST_SERVICE_S

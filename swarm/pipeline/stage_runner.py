@@ -24,13 +24,13 @@ from swarm.pipeline.microbatch_codec import NotFinite
 from swarm.pipeline.work_queue import BACKWARD, FORWARD, INFERENCE, OWN, REPAIR, TrainingThreadExecutor
 
 ReadMicrobatch = Callable[[], tuple[Batch, torch.Tensor | None]]
-"""Returns a microbatch and its hidden states (None at fragment 0). Raises BadMessage where another peer sent bytes that
-make none"""
+"""Returns a microbatch and its hidden states (None at fragment 0). Raises BadMessage if another peer sent invalid
+bytes"""
 
 
 @dataclass
 class _StageResult:
-    """What came of a microbatch at this peer and further down."""
+    """The outcome of a microbatch at this peer and the peers after it."""
 
     loss: float
     body: bytes
@@ -46,7 +46,7 @@ class _StageResult:
 
 
 class StageRunner:
-    """Lives on the network's event loop; `work` takes computation to the training thread."""
+    """Runs on the network's event loop; `work` takes computation to the training thread."""
 
     def __init__(
         self, me: str, work: TrainingThreadExecutor, compute: StageCompute, downstream_client: DownstreamClient, *,
@@ -59,14 +59,14 @@ class StageRunner:
         self.service_s = 0.0
         """running mean of the computing time of a fragment; 0: not known yet"""
         self.speed = 0.0
-        """fragments times tokens a second while it computes, from the same mean; 0: not known yet"""
+        """fragments times tokens per second while it computes, from the same mean; 0: not known yet"""
 
     async def run(
         self, request: MicrobatchRequest, read: ReadMicrobatch, *, end: int, path: list[Hop], askers: Collection[str]
     ) -> Answer:
         """Run fragments [request.start, end) here and have the others done by other peers; `path` is kept up to date
-        with who these are. `askers`: the peers that the answer will be sent to. Raises PeerRefused where no peer can go
-        on."""
+        with who these are. `askers`: the peers that the answer will be sent to. Raises PeerRefused if no peer can
+        continue."""
         clock = asyncio.get_running_loop().time
         began, queue = clock(), self._work.num_waiting
         while request.version and not self._is_ready(request.start, end, request.version):

@@ -19,7 +19,7 @@ from swarm.pipeline.routing import StagePeer
 
 MAX_BODY_BYTES = 2**28
 MICROBATCHES = CallRate(500.0, burst=500)
-"""A processor takes milliseconds for the smallest one. Those that are refused come again soon"""
+"""Even the smallest microbatch takes milliseconds to compute. Refused ones are retried soon"""
 NOTICES = CallRate(2 * MICROBATCHES.per_s, burst=2 * MICROBATCHES.burst)
 """one at the beginning of each microbatch, and others while it is computed"""
 

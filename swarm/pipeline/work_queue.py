@@ -6,7 +6,7 @@ origin with many cannot keep out the others. Of one origin, those whose previous
 another peer's queue they would delay their whole path a second time.
 
 Inference (a loss or logits, without training) comes last, but it is never starved. While there is other work, inference
-gets a tenth of the time that this takes. So nobody can stop training with requests, and a peer that is always busy
+gets a tenth of the time that this takes. So requests cannot halt training, and a peer that is always busy
 still answers them. In the same way a thread that also has work of its own gives at most half of its time to all others.
 """
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 VERDICT, BACKWARD, REPAIR, FORWARD, OWN, INFERENCE = range(6)
-"""The urgencies. This peer's own new microbatches come after those of others, because other peers wait for theirs"""
+"""The priorities. This peer's own new microbatches come after those of others, because other peers wait for theirs"""
 INFERENCE_SHARE = 0.1
 """time for inference, as a share of the time of other work"""
 OTHERS_SHARE = 1.0
@@ -83,12 +83,12 @@ class _Allowance:
 
 
 class _Turns:
-    """How much time each origin has had. One that comes back after a pause has no claim to what it did not use."""
+    """The time that each origin has used. One that returns after a pause gets no credit for unused time."""
 
     def __init__(self) -> None:
         self._taken_s: dict[str, float] = {}
         self._least_s = 0.0
-        """what the origin had taken whose turn it was last: no other one that waited had less"""
+        """the time used by the origin that was served last, which was the least among those waiting"""
 
     def taken_s(self, origin: str) -> float:
         return max(self._taken_s.get(origin, 0.0), self._least_s)
@@ -119,7 +119,7 @@ class WorkQueue:
         return len(self._waiting)
 
     def __call__(self, function: Callable[[], T], *, urgency: int, origin: str = "") -> Awaitable[TimedResult[T]]:
-        """Called on the event loop. Where the caller stops waiting, a function that has not begun is dropped."""
+        """Called on the event loop. If the caller stops waiting, a function that has not begun is dropped."""
         future: concurrent.futures.Future[TimedResult[T]] = concurrent.futures.Future()
         with self._changed:
             if self._closed:
@@ -145,8 +145,8 @@ class WorkQueue:
 
     def run_pending(self, between: Callable[[], None] = lambda: None, *, is_idle: bool = False) -> None:
         """For a thread that also has work of its own, between two steps of that: run the functions that wait now, as
-        far as they have time. `between` is called after each function. `is_idle`: the thread's own work cannot go on
-        now, so there is time for all of them."""
+        far as they have time. `between` is called after each function. `is_idle`: the thread's own work is blocked, so
+        there is time for all of them."""
         if self._away_since is not None:
             away_s = self._clock() - self._away_since
             self._for_inference.earn(away_s)

@@ -6,9 +6,9 @@ for the download, and then one peer at a time:
 
 - A move must be the best one in two decisions in a row. The figures are noisy, and needless moves cost downloads
   (Petals reloads the very same blocks, its issue 389).
-- Then the peer claims the move in its status. After `CLAIM_S`, when all others have read it, it looks again and goes
+- Then the peer claims the move in its status. After `CLAIM_S`, when all others have read it, it checks again and moves
   only if no other peer claims a larger gain. Otherwise all would move to the same gap (Petals waits for a random time).
-- Fragments that no peer holds come first: one decision is enough, there is no rest after the last move, and a claim
+- Fragments that no peer holds come first: one decision is enough, there is no cooldown after the last move, and a claim
   lasts `HEAL_S`.
 
 The gain of a move is compared with the speed of the peer that moves, not of the swarm. So the same share of a peer's
@@ -48,7 +48,7 @@ HEAL_S = 4.0
 PATIENCE_S = 60.0
 """how long a better claim is respected, so that a peer that claims and never moves does not stop the others"""
 REST_S = 300.0
-"""least time between two moves of a peer"""
+"""minimum time between two moves of a peer"""
 PEERS_PER_MOVER = 64
 """one peer in this many may move at the same time"""
 MIN_GAIN = 1.0
@@ -92,7 +92,7 @@ class Decision:
 def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
     """The stage for a newcomer: of those that fill its memory, the one that raises the swarm's value most. Of equal
     ones, the hash of its peer id chooses. `me`: its memory and speed; its present stage does not matter. Raises
-    ConfigError where no fragment fits."""
+    ConfigError if no fragment fits."""
     options = stages_that_fit(me.room_bytes, snapshot.fragments)
     return _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
 
@@ -129,7 +129,7 @@ def decide(
 def _pursue(
     snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, claim: Claim, *, now_s: float
 ) -> Decision:
-    """Claim the move, or go, or give way to a peer that claims more."""
+    """Claim the move, carry it out, or yield to a peer that claims a larger gain."""
     seen_s, mine = dict(memory.ahead), _rank(me.peer_id, claim)
     ahead = tuple(
         (peer_id, seen_s.get(peer_id, now_s)) for peer_id, other in snapshot.claims.items()

@@ -49,11 +49,12 @@ class FragmentCosts:
 
 @dataclass(frozen=True)
 class Claim:
-    """A peer says that it is about to move to a stage. The largest claim goes first."""
+    """A peer's announcement that it is about to move to a stage. The largest claim goes first."""
 
     stage: StageSpan
     gain: float
-    """what the swarm gains, in multiples of the peer's speed; where it heals: by what factor the swarm's value rises"""
+    """what the swarm gains, in multiples of the peer's speed; if it fills a gap, the factor by which the swarm's value
+    rises"""
     heals: bool = False
     """the move gives a holder to fragments that have none"""
 
@@ -69,7 +70,7 @@ class PlacedPeer:
     """the stage that it serves or is loading"""
     room_bytes: int
     speed: float
-    """measured, in work a second"""
+    """measured, in work per second"""
     claim: Claim | None = None
     first_allowed: int = 0
     """it never moves to fragments before this one"""
@@ -81,7 +82,7 @@ class PlacementSnapshot:
     def __init__(
         self, holders: Iterable[PlacedPeer], fragments: FragmentCosts, *, like: PlacementSnapshot | None = None
     ) -> None:
-        """`like`: an earlier snapshot, whose results are used again where only claims have changed."""
+        """`like`: an earlier snapshot, whose results are reused if only claims have changed."""
         self.fragments = fragments
         sound = [holder for holder in holders if _is_sound(holder, len(fragments))]
         self.peers = sorted(sound, key=lambda holder: holder.peer_id)
@@ -111,8 +112,8 @@ class PlacementSnapshot:
         return gaps
 
     def served_rates(self, me: PlacedPeer) -> Floats:
-        """(F,) microbatches a second that the other peers can do of each fragment now, if each divides its time equally
-        over its stage."""
+        """(F,) microbatches per second that the other peers can do of each fragment now, if each divides its time
+        equally over its stage."""
         places = self._places
         others = places.others(me)
         first, end = places.serving[others].T
@@ -172,7 +173,7 @@ class _Places:
 
 
 def stages_that_fit(room_bytes: int, fragments: FragmentCosts) -> Ints:
-    """(K, 2): the longest stages that fit into a peer's memory, none inside another. Raises ConfigError where not even
+    """(K, 2): the longest stages that fit into a peer's memory, none inside another. Raises ConfigError if not even
     one fragment fits."""
     sums = np.concatenate([[0], np.cumsum(fragments.sizes_bytes)])
     ends = np.searchsorted(sums, sums[:-1] + room_bytes, side="right") - 1

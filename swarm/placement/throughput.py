@@ -1,4 +1,4 @@
-"""How many microbatches a second a set of stages can do, and the single figure that placement maximises.
+"""How many microbatches per second a set of stages can do, and the single figure that placement maximises.
 
 A microbatch may enter and leave a stage at any fragment boundary, so a peer can divide its time over the fragments of
 its stage in any way. `flow` is the highest rate of the whole model under this condition: the linear program
@@ -17,7 +17,7 @@ of these rates, less a share of each fragment's largest holder, is the `placemen
 as equally divided over its stage, which underrates peers with large stages.
 
 Shapes: F fragments, S stages (each of one or more peers), K candidates (K stages that one more peer could take). Speeds
-are in work a second, and work is in any unit for each microbatch, so rates are in microbatches a second.
+are in work per second, and work is in any unit for each microbatch, so rates are in microbatches per second.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class Stages:
     mask: Floats
     """(S, F): 1 where the stage has the fragment"""
     speed: Floats
-    """(S,): speed of the stage's peers together, in work a second"""
+    """(S,): speed of the stage's peers together, in work per second"""
     largest: Floats
     """(S,): speed of its fastest peer"""
 
@@ -99,7 +99,8 @@ def fair_rates(
 
 
 def placement_value(rates: Floats, largest: Floats, work: Floats, *, scale: float) -> Floats:
-    """(K,): the soft minimum of the fragments' rates, in microbatches a second, less a share of their largest holders.
+    """(K,): the soft minimum of the fragments' rates, in microbatches per second, less a share of their largest
+    holders.
 
     `scale`: the rate if all speed were evenly spread; it determines how much a gap counts.
     """
@@ -110,7 +111,7 @@ def placement_value(rates: Floats, largest: Floats, work: Floats, *, scale: floa
 
 
 def flow(stages: Stages, work: Floats) -> float:
-    """The highest rate of the whole model in microbatches a second; 0 where a fragment has no holder.
+    """The highest rate of the whole model in microbatches per second; 0 where a fragment has no holder.
 
     Dinkelbach's method on the cut: a rate is too high as long as some set of fragments has less speed than it needs.
     """

@@ -21,7 +21,7 @@ def use_fast_gelu(model: nn.Module) -> None:
 
 
 class FastGelu(NewGELUActivation):
-    """A GELU that is faster while it learns. Otherwise it is that of transformers, so that a model answers as its
+    """A GELU that is faster in training. Otherwise it is that of transformers, so that a model answers as its
     export does, bit for bit."""
 
     def forward(self, values: torch.Tensor) -> torch.Tensor:

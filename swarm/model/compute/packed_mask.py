@@ -23,7 +23,7 @@ Attend = Callable[[Sequence[torch.Tensor], dict[str, Any]], torch.Tensor]
 
 
 def with_texts(mask: torch.Tensor, segments: Sequence[Sequence[tuple[int, int]]]) -> torch.Tensor:
-    """The mask of these segments (segment_attention.py) as a `PackedMask`, where that pays."""
+    """The mask of these segments (segment_attention.py) as a `PackedMask`, if that is faster."""
     texts: list[tuple[int, int]] = []
     for prefix, length in (segment for row in segments for segment in row):
         if prefix < 0:

@@ -3,8 +3,8 @@
 A segment is (prefix, length): its first `prefix` tokens see each other, as in prefix-LM, UL2R
 (https://arxiv.org/abs/2210.11399) and GPT-JT; the tokens after it are causal. No token sees another text, and
 positions count from 0 in each, so that each text is computed as it would be alone. A segment with a negative prefix
-goes on with the text of the one before it: all of it is causal, and its first -prefix tokens are not predicted. After a
-fork, (keep, 0), it goes on with only the first `keep` tokens of that text. If each row is one causal text, no mask is
+continues the text of the one before it: all of it is causal, and its first -prefix tokens are not predicted. After a
+fork, (keep, 0), it continues only the first `keep` tokens of that text. If each row is one causal text, no mask is
 made: models do that by themselves, and faster. families.json lists the models that obey the masks.
 """
 

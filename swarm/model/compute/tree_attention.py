@@ -1,7 +1,7 @@
 """Attention over token trees (token_tree.py): each node sees itself and its ancestors.
 
-Most of such a mask is empty. Where it pays, attention is computed in blocks of consecutive nodes, each against its own
-keys and those of its ancestors only.
+Most of such a mask is empty. If it is faster, attention is computed in blocks of consecutive nodes, each against its
+own keys and those of its ancestors only.
 """
 
 from __future__ import annotations
