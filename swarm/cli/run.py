@@ -2,7 +2,7 @@
 
     swarm run set --learning-rate 1e-4
     swarm run set --total-tokens 50M      also continues a run that has ended
-    swarm run add-text more.jsonl         adds to the shared text, and makes the run longer
+    swarm run add-text more.jsonl         adds to the shared text
     swarm run stop
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120
