@@ -64,14 +64,15 @@ def _final_state(log: Sequence[Entry]) -> Finding:
 
 
 def _memory(samples: Sequence[Entry]) -> Finding:
-    """Each process is compared with itself, because a restart would hide a leak."""
+    """Each process is compared with itself, because a restart would hide a leak. Its lowest values are compared, because
+    the allocator keeps about 20 MB for minutes after a validation."""
     lives: dict[tuple[int, float], list[tuple[float, int]]] = {}
     for sample in samples:
         for peer in sample["peers"]:
             if peer["is_training"] and sample["at_s"] >= max(WARM_UP_S, peer["ready_at_s"] + PROCESS_WARM_UP_S):
                 lives.setdefault((peer["number"], peer["ready_at_s"]), []).append((sample["at_s"], peer["memory"]))
     changes = [
-        (number, points[-1][0] - points[0][0], *_first_and_last([size for _, size in points]))
+        (number, points[-1][0] - points[0][0], *_floors([size for _, size in points]))
         for (number, _), points in sorted(lives.items()) if points[-1][0] - points[0][0] >= SHORTEST_WINDOW_S
     ]
     text = "; ".join(
@@ -108,6 +109,12 @@ def _disk(samples: Sequence[Entry]) -> Finding:
 def _processor(samples: Sequence[Entry]) -> Finding:
     cores = [sample["cores"] for sample in samples]
     return Finding("cores that all peers use", None, f"median {statistics.median(cores):.2f}" if cores else "")
+
+
+def _floors(values: Sequence[int]) -> tuple[float, float]:
+    """The lowest value of the first and of the last quarter."""
+    count = max(1, len(values) // 4)
+    return min(values[:count]), min(values[-count:])
 
 
 def _first_and_last(values: Sequence[int]) -> tuple[float, float]:
