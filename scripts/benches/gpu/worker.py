@@ -75,8 +75,8 @@ def measure_memory(case: Case, device: torch.device) -> Iterator[dict[str, Any]]
         gc.collect()
         Path("/proc/self/clear_refs").write_text("5")  # loading has a row of its own in the plan
         # the second step has the optimizer's moments beside its activations; a packed run also has plain rows
-        for rows in (batch, Batch(batch.tokens)):
-            inner.forward_backward(rows)
+        for one in (batch, Batch(batch.tokens)):
+            inner.forward_backward(one)
             inner.step(1e-4)
     yield {
         "device": device.type, "mode": plan.planner.memory_mode.description,
