@@ -205,6 +205,12 @@ def _check_targets(model: PreTrainedModel, lora: LoraConfig) -> None:
 def _add_token_rows(model: PreTrainedModel, tokens: list[int]) -> None:
     for layer in (model.get_input_embeddings(), model.get_output_embeddings()):  # type: ignore[no-untyped-call]
         if isinstance(layer, (nn.Embedding, nn.Linear)):  # a stage has placeholders for the ends that it does not hold
+            if any(True for _ in layer.children()) or not (isinstance(layer, nn.Embedding) or is_linear(layer)):
+                raise ConfigError(
+                    f"rows of tokens cannot be trained in this {model.config.model_type} model",
+                    why=f"its {type(layer).__name__} computes more than a lookup or a product",
+                    do="set model.lora.tokens to [] in the run config, or train all weights",
+                )
             if max(tokens) >= len(layer.weight):
                 raise ConfigError(
                     f"the model has no token {max(tokens)}", why=f"its vocabulary has {len(layer.weight)} rows",

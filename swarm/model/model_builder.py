@@ -78,6 +78,9 @@ def build_model(run: RunConfig, *, weights_from: str | None = None) -> PreTraine
         model = _initialise(config, run.seed)
     else:
         model = _load(source, config, revision=None if weights_from else run.model.revision)
+        if run.extras_digest:  # loading makes all parameters trainable, also those that the extras have as buffers
+            for name, like in skeleton_from_config(architecture(run)).model.named_parameters():
+                model.get_parameter(name).requires_grad_(like.requires_grad)
     untie(model)
     ready_to_train(model)
     if getattr(config, "is_decoder", None) is False:

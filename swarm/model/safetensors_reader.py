@@ -127,6 +127,8 @@ class _Part(NamedTuple):
     """The converter of transformers, or None if the tensor is stored as it is."""
     keys: list[tuple[str, str]]
     """Pairs of (stored name, the converter's pattern that it matches)."""
+    first_name: str
+    """The name in the model of the first tensor, from which the converter derives the others."""
 
 
 def read_tensors(
@@ -202,8 +204,8 @@ def _values(
             return {name: fetch(part.keys[0][0])}
         converter = copy.deepcopy(part.converter)
         for key, pattern in part.keys:
-            converter.add_tensor(name, key, pattern, fetch(key))
-        made = converter.convert(name, model=whole, config=whole.config)
+            converter.add_tensor(part.first_name, key, pattern, fetch(key))
+        made = converter.convert(part.first_name, model=whole, config=whole.config)
     except (OSError, SafetensorError) as error:
         raise _broken(checkpoint.source, error) from None
     except Exception as error:  # the library's conversions raise errors of any type
@@ -230,10 +232,10 @@ def _parts(keys: Iterable[str], whole: PreTrainedModel, stored: dict[str, torch.
         if name not in stored:
             continue
         if pattern is None:
-            parts.setdefault(name, _Part(None, [(key, key)]))
+            parts.setdefault(name, _Part(None, [(key, key)], name))
             continue
         converter = converter_of[pattern]
-        part = parts.setdefault(name, _Part(converter, []))
+        part = parts.setdefault(name, _Part(converter, [], name))
         part.keys.append((key, pattern))
         for target in converter.target_patterns[1:]:  # one stored tensor that becomes several
             parts.setdefault(name.replace(converter.target_patterns[0], target), part)

@@ -107,9 +107,9 @@ def set_tensors(model: nn.Module, values: Mapping[str, torch.Tensor]) -> None:
 
 
 def share_tensors(model: nn.Module, values: Mapping[str, torch.Tensor]) -> None:
-    """Use these parameters and buffers in the model in place of its tensors on the meta device. They are shared, not
+    """Use these parameters and buffers in the model in place of its own. They are shared, not
     copied, so training changes them in both models. Names that the model does not have are ignored."""
-    _replace(model, {old: values[name] for name, old in named_tensors(model) if old.is_meta and name in values})
+    _replace(model, {old: values[name] for name, old in named_tensors(model) if name in values})
 
 
 def allocate(model: nn.Module, names: Collection[str] | None = None) -> list[str]:

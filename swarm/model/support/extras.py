@@ -125,7 +125,7 @@ def pack_extras(run: RunConfig, folder: str) -> bytes:
     config = architecture(run)
     model = skeleton_from_config(architecture(run)).model
     tensors: dict[str, torch.Tensor] = {}
-    if buffers := persistent_buffers(model):
+    if buffers := _constants(model, run):
         found = read_tensors(SafetensorsCheckpoint(folder), model, buffers.keys())
         tensors |= {BUFFER + name: values.to(buffers[name].dtype, copy=True) for name, values in found.items()}
     if is_multimodal(config):
@@ -148,11 +148,17 @@ def persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     }
 
 
+def _constants(model: torch.nn.Module, run: RunConfig) -> dict[str, torch.Tensor]:
+    """The persistent buffers, and the parameters that a family uses as buffers. A frozen base includes the latter."""
+    frozen = {name: tensor for name, tensor in model.named_parameters() if not tensor.requires_grad}
+    return persistent_buffers(model) | (frozen if run.model.lora is None else {})
+
+
 def restore_buffers(model: torch.nn.Module, run: RunConfig, received: str | None) -> None:
     """Set the persistent buffers of a model or stage that was not read from the run's checkpoint. `received`: the
     folder with the extras file. Raises ConfigError if the run has one and it is not there, StateError if it is damaged.
     """
-    buffers = persistent_buffers(model) if run.extras_digest else {}
+    buffers = _constants(model, run) if run.extras_digest else {}
     if not buffers:
         return
     file = Path(received or "") / EXTRAS_FILE
