@@ -1,12 +1,15 @@
 #!/usr/bin/env python3
-"""Which model families can be cut into stages: tries every causal LM that transformers has, in a tiny config.
+"""What works with which model family: tries every causal LM that transformers has, in a tiny config.
 
-    scripts/families.py            writes swarm/model/families.json, and docs/model-families.md from it
-    scripts/families.py NAME ...   tries some, and says why one does not work
+    scripts/families.py                     writes swarm/model/families.json, and docs/model-families.md from it
+    scripts/families.py NAME ...            tries some, and says why something does not work
+    scripts/families.py --update NAME ...   also writes the results of these
 
-A family works if three chained stages give the logits and gradients of the whole model to the last bit, and so does one
-stage that is entered and left at the same blocks. With a prefix: also under a 4D mask that lets the first tokens see
-each other. Packed: with masks and positions of segments, each is computed as it would be alone.
+scripts/family_trials.py has the trials of full training, LoRA, chats, stages and export, and needs PEFT. The checks
+here find out what a family computes under a mask. It works if three chained stages give the logits and gradients of the
+whole model to the last bit, and so does one stage that is entered and left at the same blocks. With a prefix: also
+under a 4D mask that lets the first tokens see each other. Packed: with masks and positions of segments, each is
+computed as it would be alone.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import copy
 import itertools
 import json
 import sys
+import tempfile
 import warnings
 from pathlib import Path
 from typing import Any
@@ -32,6 +36,7 @@ SUPPORT = {
     "packed": "works", "prefix": "works, not packed", "causal": "works, not with a prefix", "none": "does not work",
 }
 """what a family supports, as in families.json -> what is printed; each includes those after it"""
+TRIALS, UNTRIED = ("full", "lora", "chats", "stages", "export"), "untried"
 MAX_PARAMETERS = 20_000_000
 SIZES: dict[str, Any] = {
     **dict.fromkeys(("num_hidden_layers", "n_layer", "n_layers", "num_layers"), BLOCKS),
@@ -55,8 +60,21 @@ LATENT = {
     "q_lora_rank": 16, "kv_lora_rank": 16, "n_group": 1, "topk_group": 1,
 }
 """multi-head latent attention"""
+MAMBA = {"mamba_n_heads": 8, "mamba_d_head": 8, "mamba_d_state": 16, "mamba_chunk_size": 4}
+PER_LAYER = {"vocab_size_per_layer_input": 264, "hidden_size_per_layer_input": 8, "num_kv_shared_layers": 0}
 MORE: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("deepseek_v2", "deepseek_v3", "youtu", "axk1", "glm4_moe_lite"), LATENT),
+    **{name: {"linear_num_key_heads": 2, "linear_num_value_heads": 2, "linear_key_head_dim": 8,
+              "linear_value_head_dim": 8}
+       for name in ("qwen3_5", "qwen3_5_text", "qwen3_5_moe", "qwen3_5_moe_text", "qwen3_next")},
+    **dict.fromkeys(("gemma3n", "gemma3n_text"), PER_LAYER),
+    **dict.fromkeys(("gemma4", "gemma4_text"), PER_LAYER | {"global_head_dim": 8}),
+    "bamba": {**MAMBA, "attn_layer_indices": [1, 3]},
+    "dots1": {"n_shared_experts": 1},
+    "granitemoehybrid": {**MAMBA, "layer_types": ["mamba", "attention"] * 2},
+    "lfm2_moe": {"layer_types": ["conv", "full_attention"] * 2, "num_dense_layers": 1},
+    "mamba2": {"num_heads": 8, "n_groups": 1, "state_size": 16, "chunk_size": 4},
+    "minicpm3": LATENT,
     "falcon": {"head_dim": ...},
     "falcon_h1": {"mamba_d_ssm": 64, "mamba_n_heads": 8, "mamba_d_state": 16, "mamba_chunk_size": 4},
     "gpt_neo": {"attention_types": [[["global", "local"], 2]]},
@@ -64,12 +82,25 @@ MORE: dict[str, dict[str, Any]] = {
     "nemotron_h": {"mamba_num_heads": 8, "mamba_head_dim": 8, "ssm_state_size": 16, "chunk_size": 4},
 }
 """where that is not enough, or is not small (some take 20 s as they come); `...`: not this one"""
+PUBLISHED = {"lfm2": {"layer_types": ["conv", "full_attention"] * 2}}
+"""for the trials: the layers of a family's published models, where its default config has only attention"""
+TOWER = {
+    **dict.fromkeys(("num_hidden_layers", "depth"), 1), **dict.fromkeys(("num_attention_heads", "num_heads"), 2),
+    **dict.fromkeys(("hidden_size", "intermediate_size", "image_size", "num_position_embeddings"), 16),
+    "patch_size": 4, "out_hidden_size": 32, "num_key_value_heads": 2,
+}
+"""the same for vision and audio towers"""
 
 
 def names() -> list[str]:
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
     return sorted({config.model_type for config in MODEL_FOR_CAUSAL_LM_MAPPING})
+
+
+def has_key(config: Any, key: str) -> bool:
+    """`hasattr` raises for a key whose value differs between layers."""
+    return key in vars(config) or hasattr(config, key)
 
 
 def make(name: str, *, device: str = "cpu", **changes: Any) -> Any:
@@ -79,7 +110,7 @@ def make(name: str, *, device: str = "cpu", **changes: Any) -> Any:
 
     defaults = AutoConfig.for_model(name)
     text = defaults.get_text_config()
-    sizes = {key: value for key, value in SIZES.items() if hasattr(text, key)}
+    sizes = {key: value for key, value in SIZES.items() if has_key(text, key)}
     sizes |= {**MORE.get(name, {}), **changes}
     config = type(text)(**{key: value for key, value in sizes.items() if value is not ...})
     config.is_decoder = True
@@ -90,6 +121,25 @@ def make(name: str, *, device: str = "cpu", **changes: Any) -> Any:
     with torch.device(device):
         model = AutoModelForCausalLM.from_config(config, attn_implementation="eager", dtype=torch.float32)
     return model.train(False)
+
+
+def make_checkpoint(name: str, **changes: Any) -> Any:
+    """The same as `make`, but with its towers if the family is multimodal."""
+    import torch
+    from transformers import AutoConfig, AutoModelForImageTextToText
+
+    defaults, model = AutoConfig.for_model(name), make(name, **changes)
+    if defaults.get_text_config() is defaults:
+        return model
+    towers = {
+        key: type(tower)(**{size: value for size, value in TOWER.items() if hasattr(tower, size)})
+        for key in defaults.sub_configs if key != "text_config" and (tower := getattr(defaults, key)) is not None
+    }
+    config = type(defaults)(text_config=model.config.to_dict(), **towers)
+    with torch.device("meta"):
+        size = sum(parameter.numel() for parameter in AutoModelForImageTextToText.from_config(config).parameters())
+    assert size < MAX_PARAMETERS, f"{size:,} parameters: its towers have sizes by names of their own"
+    return AutoModelForImageTextToText.from_config(config, dtype=torch.float32).train(False)
 
 
 def compare(name: str, edges: tuple[int, ...], *, prefix: int = 0) -> None:
@@ -197,51 +247,96 @@ def verdict(name: str) -> tuple[str, str]:
     return "packed", ""
 
 
+def failed_trials(name: str) -> dict[str, str]:
+    """Trial -> its error, of those in `TRIALS` that the family fails; only `UNTRIED` if it has no tiny checkpoint."""
+    import family_trials
+
+    failed = {}
+    with tempfile.TemporaryDirectory() as folder:
+        try:
+            model = make_checkpoint(name, vocab_size=family_trials.VOCABULARY, **PUBLISHED.get(name, {}))
+            trials = family_trials.Trials(model, Path(folder))
+        except Exception as error:
+            return {UNTRIED: f"{type(error).__name__}: {error}"}
+        for trial in TRIALS:
+            try:
+                getattr(trials, trial)()
+            except Exception as error:
+                failed[trial] = f"{type(error).__name__}: {getattr(error, 'summary', error)}"
+    return failed
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", metavar="NAME", help="as in config.json's model_type (all)")
-    wanted = parser.parse_args().names
+    parser.add_argument("--update", action="store_true", help="write the results of the named families")
+    options = parser.parse_args()
     warnings.simplefilter("ignore")
     import transformers
     from transformers.utils import logging
 
     logging.set_verbosity_error()
-    found = {}
-    for name in wanted or names():
-        found[name], why = verdict(name)
-        print(f"{name}: {SUPPORT[found[name]]}" + (f" ({' '.join(why.split())[:160]})" if why else ""), flush=True)
-    if not wanted:
-        results = {"transformers": transformers.__version__, "support": found}
-        RESULTS.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
-        PAGE.write_text(page(results), encoding="utf-8")
+    logging.disable_progress_bar()
+    results = {"failed": {}, **json.loads(RESULTS.read_text(encoding="utf-8"))}
+    results["transformers"], is_written = transformers.__version__, options.update or not options.names
+    for key in ("support", "failed"):
+        results[key] = {name: results[key][name] for name in names() if name in results[key]}
+    for name in options.names or names():
+        (support, why), failed = verdict(name), failed_trials(name)
+        results["support"][name], results["failed"][name] = support, " ".join(failed)
+        print(f"{name}: {SUPPORT[support]}" + (f" ({' '.join(why.split())[:160]})" if why else ""), flush=True)
+        for trial, error in failed.items():
+            print(f"  {trial}: {' '.join(error.split())[:200]}", flush=True)
+        if is_written:  # after each, so that --update can finish what was interrupted
+            RESULTS.write_text(json.dumps(results, indent=1, sort_keys=True) + "\n", encoding="utf-8")
+            PAGE.write_text(page(results), encoding="utf-8")
+    if is_written:
         print(f"written to {RESULTS.relative_to(ROOT)} and {PAGE.relative_to(ROOT)}")
     return 0
 
 
 def page(results: dict[str, Any]) -> str:
     """The page of the manual."""
-    support = results["support"]
-    works = {name: level for name, level in support.items() if level != "none"}
-    rows = "\n".join(
-        f"| `{name}` | {'yes' if level != 'causal' else 'no'} | {'yes' if level == 'packed' else 'no'} |"
-        for name, level in works.items()
-    )
-    tried = f"transformers {results['transformers']} in a tiny size: {len(works)} of {len(support)} work"
-    others = ", ".join(f"`{name}`" for name in support if name not in works)
+    failed = {name: trials.split() for name, trials in sorted(results["failed"].items())}
+    listed = [name for name, trials in failed.items() if not {UNTRIED, "full"} & set(trials)]
+
+    def row(name: str) -> str:
+        is_packed = results["support"][name] == "packed" and name not in PUBLISHED
+        cells = {trial: "no" if trial in failed[name] else "yes" for trial in TRIALS}
+        if cells["chats"] == "yes" and not is_packed:
+            cells["chats"] = "unpacked"
+        return f"| `{name}` | {' | '.join(cells.values())} | {'yes' if is_packed else 'no'} |"
+
+    def named(trial: str) -> str:
+        return ", ".join(f"`{name}`" for name, trials in failed.items() if trial in trials) or "none"
+
+    rows, complete = "\n".join(map(row, listed)), sum(not failed[name] for name in listed)
     return f"""# Model families
 
-A run can train any model whose `model_type` is in this table. The page is written by `scripts/families.py`, which tries
-every causal language model of {tried}. Cut into three stages, as peers hold
-them, they compute the logits and gradients of the whole model to the last bit.
+`scripts/families.py` writes this page. It tries the {len(failed)} causal language models of transformers \
+{results["transformers"]} in a tiny size:
+{len(listed)} can be trained, and {complete} pass all trials.
 
-**Prefixes**: the tokens of a prompt can see each other, which the objectives `prefix`, `ul2` and `ul2r` need.
-**Packed texts**: several texts can share a row without seeing each other, which `sources` and `phases` need.
+| column | trial, with a relative tolerance of 1e-4 in fp32 |
+|---|---|
+| full | The model has the logits of its checkpoint, and a step on all weights lowers the loss |
+| LoRA | Adapters and token rows learn. PEFT and the merged export give the logits of the trained model |
+| chats | Each chat of a row has the logits that it has alone. `unpacked`: the texts are computed separately |
+| stages | Two stages, each read by itself, give the logits and the loss of the whole model |
+| export | A peer without the model's folder exports the untrained run, with the logits and all values of its base |
+| prefixes | The tokens of a prompt can see each other, which the objectives `prefix`, `ul2` and `ul2r` need |
 
-| `model_type` | prefixes | packed texts |
-|---|---|---|
+A config can need more than its family's tiny one. With convolutional or linear-attention layers, or with a sliding
+window shorter than a row, texts are unpacked and prefixes are refused. So each new run begins with a
+[trial step](run-config.md#what-a-model-keeps) of its own architecture.
+
+| `model_type` | full | LoRA | chats | stages | export | prefixes |
+|---|---|---|---|---|---|---|
 {rows}
 
-These do not work, or not in a size as small as the test's: {others}.
+These fail the trial of full training: {named("full")}.
+
+Not tried, because the script has no tiny config that works for them: {named(UNTRIED)}.
 """
 
 
