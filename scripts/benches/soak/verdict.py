@@ -64,8 +64,8 @@ def _final_state(log: Sequence[Entry]) -> Finding:
 
 
 def _memory(samples: Sequence[Entry]) -> Finding:
-    """Each process is compared with itself, because a restart would hide a leak. Its lowest values are compared, because
-    the allocator keeps about 20 MB for minutes after a validation."""
+    """Each process is compared with itself, because a restart would hide a leak. Its lowest values are compared,
+    because the allocator keeps about 20 MB for minutes after a validation."""
     lives: dict[tuple[int, float], list[tuple[float, int]]] = {}
     for sample in samples:
         for peer in sample["peers"]:
