@@ -63,15 +63,17 @@ def counted_tokens(
 
     A contribution that was left out does not count. One that was used in part counts in full, since the rest follows in
     later rounds. If none was used, as when the learning rate has fallen to 0, the run must still reach its end:
-    then proven contributors count, and in the last round others too, for no more than the run lacks."""
+    then proven contributors count, and in the last round others too. There none counts for more than the run lacks."""
     if not rules_of(run).requires_standing:
         return dict(claimed)
     known = proven(run, state, list(claimed))
     counting = [peer_id for peer_id in claimed if peer_id in used]
-    counting = counting or [peer_id for peer_id in known if state.contributor_history or run.trusts(peer_id)]
-    if not counting and is_last_round(run, state.tokens):
-        each = max(1, math.ceil((run.train.total_tokens - state.tokens) / len(claimed)))
-        return {peer_id: min(tokens, each) for peer_id, tokens in claimed.items()}
+    if not counting:
+        counting = [peer_id for peer_id in known if state.contributor_history or run.trusts(peer_id)]
+        if is_last_round(run, state.tokens):
+            lacking = run.train.total_tokens - state.tokens
+            each = lacking if counting else math.ceil(lacking / len(claimed))
+            return {peer_id: min(claimed[peer_id], each) for peer_id in counting or claimed if lacking > 0}
 
     def believed(peer_id: str) -> int:
         others = [claimed[other] for other in known if other != peer_id]

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from swarm.averaging.round import reducer
-from swarm.averaging.state import result_size, standing
+from swarm.averaging.state import contributor_history, result_size, standing
 from swarm.events import Round
 from tests.unit.averaging.live_swarm import ROUND_TOKENS, applier_of, play_live, state_of, warnings_of
 
@@ -157,5 +157,8 @@ def test_zeros_neither_begin_a_run_nor_count_for_more_than_its_end_lacks():
         assert standing.counted_tokens(swarm.run, start, claimed, used=()) == {}
         late = dataclasses.replace(start, tokens=99_000)
         assert standing.counted_tokens(swarm.run, late, claimed, used=()) == {"a": 500, "b": 500}
+        history = contributor_history.updated_history((), 1, {"a": 500, "b": 500})
+        ended = dataclasses.replace(start, tokens=100_000, contributor_history=history)
+        assert standing.counted_tokens(swarm.run, ended, claimed, used=()) == {}, "although they are proven by now"
 
     play_live(story, total_tokens=100_000)
