@@ -31,11 +31,13 @@ class ValidationRecord:
     newest: Validation
     curve: tuple[Validation, ...] = ()
     """results from `first` to `newest`"""
+    misses_added_text: bool = False
+    """the owner has added text, of which none is held out. The best result may then be from before it was learnt"""
 
     @property
     def prefers_best(self) -> bool:
         """Whether there is a best checkpoint that is clearly better than the newest weights that were measured."""
-        return self.best.swarm_tokens > 0 and is_clearly_better(self.best, self.newest)
+        return not self.misses_added_text and self.best.swarm_tokens > 0 and is_clearly_better(self.best, self.newest)
 
 
 def is_better(earlier: Validation, later: Validation, *, margin: float = 0.0) -> bool:
@@ -88,9 +90,18 @@ def read_validations(folder: Path) -> ValidationRecord | None:
             for one in (found["first"], found["best"], found["newest"], *found.get("curve", ()))
         )
         known = {one.swarm_tokens: one for one in (first, best, newest)}  # files of older versions have no curve
-        return ValidationRecord(found["held_out"], first, best, newest, tuple(curve or known.values()))
+        points = tuple(curve or known.values())
+        return ValidationRecord(found["held_out"], first, best, newest, points, _has_added_text(folder))
     except (OSError, ValueError, KeyError, TypeError):
         return None
+
+
+def _has_added_text(folder: Path) -> bool:
+    """Reads the file of amendment_file.py directly, since that module imports torch."""
+    try:
+        return bool(json.loads((folder / "amendment.json").read_bytes())["changes"]["added_text"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
 
 
 def write_validations(folder: Path, record: ValidationRecord) -> None:

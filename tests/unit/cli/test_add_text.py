@@ -15,6 +15,7 @@ from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.stream.shared_stream import SharedStream
 from swarm.errors import BadMessage
+from swarm.events import Validation
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.wire.keys import Keypair
@@ -22,6 +23,7 @@ from swarm.participant.text.text_origin import TEXT_FOLDER, prepare_shared_text,
 from swarm.participant.text.text_watch import TextWatch
 from swarm.train.storage.amendment_file import load_amendment, next_amendment
 from swarm.train.storage.checkpoint import Checkpoint, write_checkpoint
+from swarm.train.storage.validation_record import ValidationRecord, read_validations, write_validations
 from tests.unit.data.shared.support import LENGTH, numbered, numbers_in, rows_of
 from tests.unit.data.task_sets import write_jsonl
 
@@ -107,6 +109,14 @@ def test_additions_add_up_outlast_other_changes_and_are_named_at_the_next_start(
     assert len(numbers_in(batch, "%")) == pytest.approx(2 * len(numbers_in(batch, "@")), abs=3) and numbers_in(batch)
     assert not owner.changes.is_stopped
     assert next(sharing_checks(owner.run, owner.folder)).text.endswith("rows.jsonl, more-64.jsonl, more-37.jsonl")
+
+
+def test_an_export_does_not_prefer_a_checkpoint_from_before_the_added_text(tmp_path):
+    owner = Owner(tmp_path)
+    write_validations(owner.folder, ValidationRecord("", Validation(0, 5.0), Validation(10, 1.0), Validation(20, 2.0)))
+    assert main(["stop", "--home", str(tmp_path / "home")]) == 0 and read_validations(owner.folder).prefers_best
+    owner.add_rows(3, "@")
+    assert not read_validations(owner.folder).prefers_best
 
 
 def test_training_does_not_wait_for_added_text_and_resumes_its_pass(tmp_path):
