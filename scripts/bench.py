@@ -46,40 +46,17 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from benches import (
-    churn,
-    codec,
-    count,
-    crowd,
-    finetune,
-    first_minutes,
-    first_tune,
-    join,
-    large,
-    liars,
-    loss,
-    many,
-    memory,
-    objectives,
-    overlap,
-    pipeline,
-    placement,
-    poison,
-    post_training,
-    recipe,
-    seats,
-    shared_text,
-    speed_up,
-    step,
-    text,
-    traffic,
-    wan,
-    yardstick,
-)
-from benches import round as rounds
+from benches import post_training
 from benches.gpu import compare as gpu
+from benches.links import churn, count, join, large, overlap, traffic, wan
+from benches.links import round as rounds
+from benches.parts import codec, objectives, shared_text, step, text
+from benches.quality import liars, loss, poison, yardstick
+from benches.scale import crowd, many, seats
 from benches.soak import bench as soak
+from benches.stages import memory, pipeline, placement
 from benches.throughput import compare as throughput
+from benches.tuning import finetune, first_minutes, first_tune, recipe, speed_up
 
 from swarm.host.program import guarded, start
 

@@ -6,7 +6,7 @@ import dataclasses
 from pathlib import Path
 
 import torch
-from benches import loss
+from benches.quality import loss
 
 from swarm.config import RunConfig, load_run
 from swarm.data.base.batch import Batch

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bench
 import pytest
-from benches import crowd
+from benches.scale import crowd
 
 from swarm.averaging.state import policy
 from swarm.errors import ConfigError

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from benches import large
-from benches import round as rounds
 from benches import table as tables
 from benches.labpeer import Peer
+from benches.links import large
+from benches.links import round as rounds
 from benches.systems import Setup
 from wanlab.topology import load
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 import torch
-from benches import pipeline_loss
-from benches.lockchain import FP32, LockChain, schedule_of
+from benches.stages import pipeline_loss
+from benches.stages.lockchain import FP32, LockChain, schedule_of
 
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run

@@ -3,7 +3,7 @@
 import argparse
 
 import pytest
-from benches import liars
+from benches.quality import liars
 from benches.soak.verdict import judge
 
 

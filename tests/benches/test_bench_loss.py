@@ -13,11 +13,11 @@ from typing import Any
 import bench
 import pytest
 import torch
-from benches import lockstep, loss, loss_rounds
 from benches import options as common
 from benches.kept import Kept
-from benches.loss_rounds import Row
-from benches.pipeline_loss import Text
+from benches.quality import lockstep, loss, loss_rounds
+from benches.quality.loss_rounds import Row
+from benches.stages.pipeline_loss import Text
 
 from swarm.averaging.state import policy
 from swarm.averaging.state.outer_step import outer_settings

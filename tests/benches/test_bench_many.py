@@ -7,7 +7,7 @@ from typing import Any
 
 import bench
 import pytest
-from benches import many
+from benches.scale import many
 
 
 def peer(number: int, **more: Any) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import torch
-from benches import memory
+from benches.stages import memory
 
 from swarm.averaging.state import outer_step
 from swarm.config import PeerConfig, run_from_dict

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 import numpy as np
-from benches import objectives
+from benches.parts import objectives
 
 
 def test_every_objective_is_measured_on_both_kinds_of_text() -> None:

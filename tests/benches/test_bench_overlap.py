@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from benches import overlap
+from benches.links import overlap
 from benches.systems import timed_peer
 from benches.systems.system import Setup
 from benches.systems.timed_peer import SLEEPS, Steps

@@ -8,8 +8,9 @@ from typing import Any
 
 import bench
 import pytest
-from benches import labpeer, pipeline, pipeline_bound, pipeline_churn, pipeline_speed
+from benches import labpeer
 from benches import table as tables
+from benches.stages import pipeline, pipeline_bound, pipeline_churn, pipeline_speed
 from benches.systems import Setup, stage_peer
 from benches.systems.stages import Stages, StageSpec
 from wanlab.topology import load

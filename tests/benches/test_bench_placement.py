@@ -10,9 +10,9 @@ from pathlib import Path
 import bench
 import numpy as np
 import pytest
-from benches import placement
-from benches.placement_rules import RULES, FixedStages, Ours, Petals
-from benches.placement_swarm import CLASSES, Swarm, Trace, figures
+from benches.stages import placement
+from benches.stages.placement_rules import RULES, FixedStages, Ours, Petals
+from benches.stages.placement_swarm import CLASSES, Swarm, Trace, figures
 
 from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from benches import poison
+from benches.quality import poison
 
 from swarm.config import RunConfig, load_run
 from tests.swarm.support import write_run

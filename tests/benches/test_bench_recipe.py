@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 from bench import BENCHES
-from benches import recipe
+from benches.tuning import recipe
 from make_small_data import FOLDER, write
 
 from swarm.config import run_from_dict

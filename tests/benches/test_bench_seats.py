@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import bench
 import pytest
-from benches import seats
+from benches.scale import seats
 
 from swarm.errors import ConfigError
 

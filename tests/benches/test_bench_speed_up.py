@@ -5,8 +5,8 @@ import json
 import bench
 import pytest
 import torch
-from benches import speed_up
 from benches.public_tasks import score_tokens
+from benches.tuning import speed_up
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from tests.unit.inference.support import GPTJ, adapted

@@ -5,10 +5,10 @@ import json
 import bench
 import pytest
 import torch
-from benches import loss_rounds, yardstick
 from benches.kept import Kept
-from benches.yardstick_text import TextAndTasks
-from benches.yardstick_trial import SIZES, Yardstick
+from benches.quality import loss_rounds, yardstick
+from benches.quality.yardstick_text import TextAndTasks
+from benches.quality.yardstick_trial import SIZES, Yardstick
 
 from swarm.model.skeleton import build_skeleton
 from tests.unit.inference.support import adapted

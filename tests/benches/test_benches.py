@@ -13,9 +13,10 @@ from typing import Any
 
 import bench
 import pytest
-from benches import churn, faults, join, labpeer, labrun, options, traffic, usage, wan
-from benches import round as rounds
+from benches import faults, labpeer, labrun, options, usage
 from benches import table as tables
+from benches.links import churn, join, traffic, wan
+from benches.links import round as rounds
 from wanlab.topology import load
 
 from swarm.config import load_run

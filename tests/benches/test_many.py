@@ -2,7 +2,7 @@
 
 import bench
 import pytest
-from benches import many
+from benches.scale import many
 
 
 def measure(options):

@@ -17,7 +17,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benches.gpu.cases import MEMORY_CASES, STEP_CASES, Case
-from benches.memory import peak_bytes
+from benches.stages.memory import peak_bytes
 from swarm.config import PeerConfig
 from swarm.data.base.batch import Batch
 from swarm.evaluation.device_benchmark import peer_step, plain_step

@@ -20,10 +20,10 @@ from transformers import AutoModelForCausalLM
 
 from benches import options as common
 from benches import table as tables
-from benches.clocked_swarm import ClockedSwarm, PeerPlan
 from benches.post_training.tasks import ArtistTask, SolutionTask
 from benches.post_training.trainers import SwarmTrainers, train_with_trl
-from benches.speed_up import LINE
+from benches.tuning.clocked_swarm import ClockedSwarm, PeerPlan
+from benches.tuning.speed_up import LINE
 from swarm.config import AccessConfig, RunConfig
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.sources.chunk_writer import write_shared_text

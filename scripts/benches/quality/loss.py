@@ -1,4 +1,4 @@
-"""What rounds cost: held-out loss in lock-step (benches/lockstep.py), same seeds, same tokens.
+"""What rounds cost: held-out loss in lock-step (benches/quality/lockstep.py), same seeds, same tokens.
 
     bits         is quantisation free? fewer bits on the wire against fp32, with the rounds of the run config
     checkpoint   from a trained model: 200 to 2000 times fewer bytes than data parallelism (loss_rounds.py)
@@ -15,10 +15,10 @@ from typing import Any
 
 import torch
 
-from benches import loss_rounds
 from benches import options as common
-from benches.lockstep import Simulation
-from benches.pipeline_loss import Text
+from benches.quality import loss_rounds
+from benches.quality.lockstep import Simulation
+from benches.stages.pipeline_loss import Text
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
 from swarm.model.loss import held_out_loss

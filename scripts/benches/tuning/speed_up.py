@@ -24,10 +24,10 @@ import torch
 
 from benches import options as common
 from benches import table as tables
-from benches.clocked_swarm import ClockedSwarm, Line, PeerPlan
 from benches.kept import Kept
-from benches.lockstep import inner_optimizer
 from benches.public_tasks import TASKS, Task, task_folder
+from benches.quality.lockstep import inner_optimizer
+from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan
 from swarm.averaging.state import outer_step
 from swarm.config import AccessConfig, RunConfig, canonical_json
 from swarm.data.shared.chunk_store import ChunkStore

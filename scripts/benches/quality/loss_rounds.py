@@ -1,5 +1,5 @@
 """How far can traffic go down? Peers that average seldom and roughly, against one synchronous process that sees the
-same batches (benches/lockstep.py); bytes are counted as a peer sends them, against data parallelism in bf16.
+same batches (benches/quality/lockstep.py); bytes are counted as a peer sends them, against data parallelism in bf16.
 
     checkpoint   the situation of GPT-JT: a model is trained plainly, then goes on in a swarm. Each process begins there
                  with weights alone, the synchronous one too
@@ -28,8 +28,8 @@ import torch
 from benches import options as common
 from benches import table as tables
 from benches.kept import Kept
-from benches.lockstep import Alone, Simulation, Weights
-from benches.pipeline_loss import Text
+from benches.quality.lockstep import Alone, Simulation, Weights
+from benches.stages.pipeline_loss import Text
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.outer_step import momentum_of
 from swarm.codec import compress

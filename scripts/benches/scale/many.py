@@ -115,7 +115,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             "--peers must be at least 2, --processes at least 1, --round-s 0 to 600, --places 2 to 64",
             do="change them",
         )
-    from benches.many_peers import Task, serve  # takes seconds, which the other benchmarks need not wait
+    from benches.scale.many_peers import Task, serve  # takes seconds, which the other benchmarks need not wait
 
     num_processes = min(options.processes, count)
     every_s = max(0.5, options.round_s / 10)

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from benches.placement_rules import Rule
+from benches.stages.placement_rules import Rule
 from swarm.placement.placement_snapshot import NO_STAGE, Claim, FragmentCosts, PlacedPeer, PlacementSnapshot, StageSpan
 from swarm.placement.stage_transition import next_fragment, stage_to_serve
 from swarm.placement.throughput import flow, stages_of

@@ -24,11 +24,11 @@ from wanlab.topology import load
 
 from benches import options as common
 from benches import table as tables
-from benches.churn import are_back, endure
 from benches.faults import Fault, Mischief
 from benches.labpeer import DidNotFinish, Peer
 from benches.labrun import LabSwarm
-from benches.pipeline_speed import more_hosts
+from benches.links.churn import are_back, endure
+from benches.stages.pipeline_speed import more_hosts
 from benches.systems import Setup, stage_peer
 from benches.systems.stages import Stages, StageSpec
 from benches.warm import LOADING_S, launcher

@@ -28,7 +28,7 @@ from swarm.errors import ConfigError
 NAME = "overlap"
 HELP = "inner steps with a round under way, against those without"
 
-PEER = Path(__file__).resolve().parent / "systems" / "timed_peer.py"
+PEER = Path(__file__).resolve().parents[1] / "systems" / "timed_peer.py"
 SETTLE_S, QUICK_S = 10.0, 20.0
 QUICK_ROUNDS = {"averaging": {"tokens_per_round": 8_192}}
 FIRST_COMMIT_S = 180.0

@@ -20,7 +20,7 @@ from benches import options as common
 from benches import table as tables
 from benches.labpeer import DidNotFinish, Peer
 from benches.labrun import LabSwarm
-from benches.pipeline_bound import best_in_flight, bound, rate_of
+from benches.stages.pipeline_bound import best_in_flight, bound, rate_of
 from benches.systems import Setup
 from benches.systems.stages import Stages, StageSpec
 from benches.usage import Snapshot, usage

@@ -17,7 +17,7 @@ from functools import partial
 
 import torch
 
-from benches.lockstep import Peer, RoundResult, average, inner_optimizer
+from benches.quality.lockstep import Peer, RoundResult, average, inner_optimizer
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.scheduler import TICK_S
 from swarm.averaging.state import outer_step, scaling

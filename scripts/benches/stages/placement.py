@@ -23,8 +23,8 @@ from typing import Any
 import numpy as np
 
 from benches import table as tables
-from benches.placement_rules import RULES
-from benches.placement_swarm import Swarm, Trace
+from benches.stages.placement_rules import RULES
+from benches.stages.placement_swarm import Swarm, Trace
 from swarm.placement.placement import choose_stage
 from swarm.placement.placement_snapshot import PlacementSnapshot
 

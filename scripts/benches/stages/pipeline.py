@@ -11,7 +11,7 @@ import argparse
 from typing import Any
 
 from benches import options as common
-from benches import pipeline_churn, pipeline_loss, pipeline_speed
+from benches.stages import pipeline_churn, pipeline_loss, pipeline_speed
 
 NAME = "pipeline"
 HELP = "a model in stages over WAN links: speed against a hub, churn, and loss"

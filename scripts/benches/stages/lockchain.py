@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 
 import torch
 
-from benches.lockstep import average
+from benches.quality.lockstep import average
 from swarm.averaging.state import outer_step, policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState

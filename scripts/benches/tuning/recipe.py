@@ -4,7 +4,7 @@ gpt-jt-small (peers/runs) from cold to its end, on data of scripts/make_small_da
 Then the same with causal phases only: same tokens, mixture, seeds and peers. Both, and the start, are asked examples of
 the tasks that no peer trained on, each in the manner that its last phase taught it. Losses under an objective say more
 of a model that learnt under it. Bytes are what the peers say they sent, all included; against them stands data
-parallelism in bf16, as in benches/traffic.py. All is done by the programs that people use, in a temporary folder.
+parallelism in bf16, as in benches/links/traffic.py. All is done by the programs that people use, in a temporary folder.
 
 With `--against alone` the second run is the same recipe in one process.
 """
@@ -26,7 +26,7 @@ import yaml
 from make_small_data import FOLDER, TEXT_BYTES, write
 
 from benches import table as tables
-from benches.traffic import ddp_bytes_per_token, parameters_of
+from benches.links.traffic import ddp_bytes_per_token, parameters_of
 from swarm.config import RunConfig, canonical_json, load_run
 from swarm.errors import SwarmError
 from swarm.host.presets import preset_path

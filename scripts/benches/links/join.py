@@ -24,7 +24,7 @@ from benches import options as common
 from benches import table as tables
 from benches.labpeer import DidNotFinish, Peer
 from benches.labrun import LabSwarm
-from benches.round import SIZES
+from benches.links.round import SIZES
 from benches.systems import SYSTEMS, Setup
 from swarm.config import RunConfig
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import torch
 
-from benches import loss_rounds
 from benches.kept import Kept
-from benches.lockstep import Alone, Simulation, started
 from benches.options import changed
-from benches.yardstick_text import TextAndTasks
+from benches.quality import loss_rounds
+from benches.quality.lockstep import Alone, Simulation, started
+from benches.quality.yardstick_text import TextAndTasks
 from swarm.averaging.state.layout import fragment_layout
 from swarm.averaging.state.outer_step import expected_rounds, momentum_of
 from swarm.config import DataConfig, LoraConfig, ModelConfig, RunConfig, TrainConfig

@@ -11,13 +11,12 @@ import time
 from pathlib import Path
 from typing import Any
 
+from benches.stages import memory
 from swarm.config import run_from_dict
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
 from swarm.participant.text.training_text import open_text
 from swarm.units import format_bytes
-
-from . import memory
 
 NAME = "text"
 HELP = "memory beside the libraries, and seconds to the first batch, of text files"

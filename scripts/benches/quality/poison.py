@@ -1,7 +1,7 @@
 """What do poisoners cost? Held-out loss where some peers contribute something else than what they have learnt, with and
 without the robust combination (swarm/averaging/reduce/robust.py), against the same peers without poisoners.
 
-Peers of one process in lock-step (benches/lockstep.py), same seeds, same tokens. A poisoner trains and follows the
+Peers of one process in lock-step (lockstep.py), same seeds, same tokens. A poisoner trains and follows the
 rounds as the others do, claims its tokens, and lies in what it contributes, every time. As a reducer it is honest.
 """
 
@@ -17,7 +17,7 @@ import torch
 
 from benches import options as common
 from benches import table as tables
-from benches.lockstep import Peer, Simulation, average
+from benches.quality.lockstep import Peer, Simulation, average
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.layout import FragmentLayout

@@ -1,5 +1,5 @@
 """Rounds of a model of 300 M parameters between two peers: seconds against what the lines allow and what the plan
-foretells (as benches/round.py, which has one small fragment), and the peers' peak of memory against their plan.
+foretells (as benches/links/round.py, which has one small fragment), and the peers' peak of memory against their plan.
 
 GPT-J's shape, random weights. Each peer has the whole model within `--max-memory`, and chooses itself how sparing it
 has to be. Fragments take turns; a round of the model is one of each. Inner steps are of a few tokens, and never rest.
@@ -15,8 +15,8 @@ from benches import options as common
 from benches import table as tables
 from benches.labpeer import Peer
 from benches.labrun import LabSwarm
-from benches.memory import peak_bytes, planned_bytes
-from benches.round import LATE_S, TINY, bound, encoded_bytes, foretold, whole_rounds
+from benches.links.round import LATE_S, TINY, bound, encoded_bytes, foretold, whole_rounds
+from benches.stages.memory import peak_bytes, planned_bytes
 from benches.systems import Setup
 from benches.systems.ours import Ours
 from swarm.config import RunConfig

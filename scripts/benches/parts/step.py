@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from benches import options as common
-from benches import step_worker
 from benches import table as tables
-from benches.step_worker import CASES, WAYS
+from benches.parts import step_worker
+from benches.parts.step_worker import CASES, WAYS
 from swarm.errors import ConfigError, SwarmError
 
 NAME = "step"
 HELP = "tokens a second and operations of an inner step, beside a plain loop or an older commit"
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -26,7 +26,7 @@ from wanlab.topology import load
 
 from benches import options as common
 from benches.labpeer import DidNotFinish, Peer
-from benches.memory import peak_bytes
+from benches.stages.memory import peak_bytes
 from benches.table import markdown
 from swarm.units import format_bytes, parse_bytes
 

@@ -1,4 +1,4 @@
-"""Do stages cost quality? Held-out loss, same seeds, same tokens, everything in one process (benches/lockchain.py).
+"""Do stages cost quality? Held-out loss, same seeds, same tokens, everything in one process (lockchain.py).
 
     links    one holder a stage: int8 between the stages, or int4 forward and int8 back, against fp32
     mixed    from a checkpoint: several holders a stage, a random one for each microbatch, local steps and a round of
@@ -18,8 +18,8 @@ import torch
 
 from benches import options as common
 from benches import table as tables
-from benches.lockchain import FP32, LockChain, Weights, schedule_of
-from benches.lockstep import CPU
+from benches.quality.lockstep import CPU
+from benches.stages.lockchain import FP32, LockChain, Weights, schedule_of
 from swarm.config import RunConfig
 from swarm.data.sources.held_out_split import load_documents
 from swarm.data.stream.concatenated_stream import held_out_windows, tokenise_documents

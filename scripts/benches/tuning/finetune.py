@@ -23,7 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benches import table as tables
 from benches.made_up_chats import Chat, make_chats
-from benches.recipe import outcome, output_of, say
+from benches.tuning.recipe import outcome, output_of, say
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
 from swarm.model.compute.segment_attention import IGNORED

@@ -23,7 +23,7 @@ import torch
 
 from benches import table as tables
 from benches.kept import Kept
-from benches.yardstick_trial import SIZES, Idea, Pretrained, Size, Yardstick, gap_percent
+from benches.quality.yardstick_trial import SIZES, Idea, Pretrained, Size, Yardstick, gap_percent
 from swarm.config.reader import dataclass_from_dict, load_yaml
 from swarm.errors import ConfigError
 from swarm.host.device import choose_device

@@ -1,0 +1,1 @@
+"""Real peers behind emulated home lines: speed, traffic, rounds, joining and churn."""

@@ -1,0 +1,1 @@
+"""Swarms of dozens to thousands of peers."""

@@ -1,0 +1,1 @@
+"""Models in pipeline stages: speed, loss, memory and placement."""
