@@ -14,7 +14,7 @@ from swarm.cli.commands import command_module
 from swarm.config import run_from_dict
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), ROOT / "scripts" / "wanlab" / "README.md"]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), *sorted(ROOT.glob("scripts/*/README.md"))]
 TEXTS = {path: path.read_text() for path in PAGES}
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`((?:python -m swarm\.\w+|swarm [a-z]+ -|scripts/)[^`]*)`")

@@ -111,7 +111,8 @@ class Dashboard:
     def metrics(self) -> str:
         """In the text format of Prometheus."""
         status = self._status
-        values = [("training", "1 while this peer trains", float(status.activity.state == "training"))]
+        is_training = status.activity.state == "training"
+        values: list[tuple[str, str, float | None]] = [("training", "1 while this peer trains", float(is_training))]
         if status.progress is not None:
             values += [(name, text, getattr(status.progress, key)) for key, (name, text) in METRICS.items()]
         values += [("held_out_loss", "Loss on held-out text", result.loss) for result in status.validations[-1:]]

@@ -167,7 +167,7 @@ def held_out_lines(status: UiState, wall_time: float | None = None) -> list[str]
 
 def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
     """The figures of a panel, as fields with two spaces between them. `wall_time`: as in `age_of`."""
-    now, lines = status.progress, []
+    now, lines = status.progress, list[str]()
     if now is not None:
         lines += filter(None, ["  ".join(reward_fields(now))])
         lines += [

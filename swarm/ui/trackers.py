@@ -122,15 +122,17 @@ class TrackerView:
 
 def metrics_of(event: Event) -> tuple[dict[str, float], int]:
     """The finite metrics in an event, named as in transformers' Trainer, and the swarm's tokens at that time."""
+    metrics: dict[str, float | None]
     if isinstance(event, Progress):
         tokens = max(event.trained_tokens, event.swarm_tokens)
         metrics = {
             "train/loss": event.loss, "train/tokens_per_second": event.tokens_per_s, "swarm/peers": event.peers,
             "swarm/bytes_sent": event.bytes_sent, "swarm/bytes_received": event.bytes_received,
+            "train/reward": event.reward,
         }
     elif isinstance(event, Validation):
-        tokens, accuracy = event.swarm_tokens, event.right / event.questions if event.questions else math.nan
-        metrics = {"eval/loss": event.loss, "eval/accuracy": accuracy}
+        tokens, accuracy = event.swarm_tokens, event.right / event.questions if event.questions else None
+        metrics = {"eval/loss": event.loss, "eval/accuracy": accuracy, "eval/reward": event.reward}
     else:
         return {}, 0
-    return {name: value for name, value in metrics.items() if math.isfinite(value)}, tokens
+    return {name: value for name, value in metrics.items() if value is not None and math.isfinite(value)}, tokens

@@ -2,7 +2,7 @@
 momentum of the gradients, and goes equally far in all of its directions, not mostly in the few large ones.
 
 Trained from random weights, a model needs half as many tokens as with AdamW, in one process as in a swarm
-(docs/benchmarks.md). MuLoCo (https://arxiv.org/abs/2505.23725) reports that with Muon peers lose less by
+(scripts/benches/README.md). MuLoCo (https://arxiv.org/abs/2505.23725) reports that with Muon peers lose less by
 averaging rarely; the small models of these benchmarks do not show it.
 
 Steps are as long as AdamW's (https://arxiv.org/abs/2502.16982, section 2.2), so that one learning rate suits all

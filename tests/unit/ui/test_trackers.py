@@ -64,3 +64,7 @@ def test_a_tracker_that_fails_gives_one_warning():
 
 def test_plain_text_has_no_accuracy():
     assert metrics_of(Validation(swarm_tokens=7, loss=1.0)) == ({"eval/loss": 1.0}, 7)
+
+
+def test_a_reward_of_zero_is_reported():
+    assert metrics_of(Validation(swarm_tokens=7, loss=1.0, reward=0.0))[0]["eval/reward"] == 0.0
