@@ -95,7 +95,7 @@ class ValidationSet:
             targets = targets_of(tokens, batch.segments)[0]
             places = (targets[1:] != IGNORED).nonzero()[:, 0] + 1
             chunks, misses = _logits_at(model, tokens, places - 1, model_inputs(model, batch.segments)), []
-            for chunk in places.split(CHUNK_TARGETS):
+            for chunk in torch.split(places, CHUNK_TARGETS):
                 logits = next(chunks).float()
                 nats += functional.cross_entropy(logits, targets[chunk], reduction="sum").item()
                 misses += chunk[logits.argmax(-1) != targets[chunk]].tolist()
@@ -140,7 +140,7 @@ def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: d
         hidden = model.base_model(input_ids=tokens, **inputs)[0][0, places]
         return map(model.get_output_embeddings(), hidden.split(CHUNK_TARGETS))
     logits = model(input_ids=tokens, **inputs).logits[0]
-    return (logits[chunk] for chunk in places.split(CHUNK_TARGETS))
+    return (logits[chunk] for chunk in torch.split(places, CHUNK_TARGETS))
 
 
 def without_padding(row: Batch) -> Batch:

@@ -63,7 +63,8 @@ def adapt_experts(module: Any, lora: LoraConfig) -> None:
         rank = (lora.expert_rank or 0) if not lora.targets or key in lora.targets else 0
         weight = module._parameters.pop(key)
         module.add_module(key, LoraStack(weight, lora, rank=rank, is_transposed=module.is_transposed))
-    module.__class__ = _adapted_class(type(module))
+    kind: type = type(module)
+    module.__class__ = _adapted_class(kind)
 
 
 def restore_experts(module: Any, key: str, weight: torch.Tensor) -> None:

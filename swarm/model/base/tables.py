@@ -37,7 +37,8 @@ def keep_large_tables_compact(model: Any) -> None:
         if isinstance(table, (nn.Embedding, nn.Linear)) and table.weight.numel() >= COMPACT_TABLE_VALUES:
             if isinstance(table, nn.Embedding):
                 vars(table)["first_block"] = model.get_submodule(find_blocks(model)[0])[0]  # not as a submodule
-            table.__class__ = _compact_class(type(table))
+            kind: type = type(table)
+            table.__class__ = _compact_class(kind)
 
 
 def compact_weights(model: Any) -> set[torch.Tensor]:

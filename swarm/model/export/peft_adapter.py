@@ -33,7 +33,7 @@ def adapter_files(parameters: Mapping[str, torch.Tensor], run: RunConfig) -> dic
     """Name -> content. `parameters`: all that the run trains, by their names in the model."""
     lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
     assert lora is not None
-    prefixes, tensors = composite_prefixes(architecture(run)), {}
+    prefixes, tensors = composite_prefixes(architecture(run)), dict[str, torch.Tensor]()
     trained = list(dict.fromkeys(name.rpartition(".")[0] for name in parameters))
     linears = [name for name in trained if isinstance(modules[name], LoraLinear)]
     stacks = [name for name in trained if isinstance(modules[name], LoraStack)]

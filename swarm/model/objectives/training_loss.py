@@ -103,7 +103,8 @@ class DpoLoss:
     def margins(self, predictions: Predictions, batch: LossBatch) -> torch.Tensor:
         """For each pair, the implicit reward of the chosen answer minus that of the rejected one."""
         reference = predictions.reference_log_probs()  # first, so that no graph is in memory during this pass
-        answers = (predictions.log_probs() - reference).split([size for row in batch.answer_lengths for size in row])
+        sizes = [size for row in batch.answer_lengths for size in row]
+        answers = torch.split(predictions.log_probs() - reference, sizes)
         log_ratios = torch.stack([answer.sum() for answer in answers])
         return self.beta * (log_ratios[0::2] - log_ratios[1::2])
 

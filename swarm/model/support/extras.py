@@ -63,7 +63,7 @@ class Extras:
         if self.composite is None:
             return values
         text = {key: value for key, value in values.items() if key not in ("architectures", "transformers_version")}
-        shared = {key: values[key] for key in ("dtype", "tie_word_embeddings") if key in values}
+        shared: dict[str, Any] = {key: values[key] for key in ("dtype", "tie_word_embeddings") if key in values}
         return {**self.composite.to_diff_dict(), **shared, "text_config": text}
 
     @functools.cached_property

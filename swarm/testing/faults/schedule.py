@@ -185,8 +185,8 @@ def _lasts_s(fault: Fault) -> float:
     return 0.0 if isinstance(fault, (Join, Infiltrate, Amend)) else fault.for_s or 0.0
 
 
-def _touches(fault: Crash | Freeze | Cut, peer: int) -> bool:
-    return isinstance(fault, Cut) or fault.peer == peer
+def _touches(fault: Fault, peer: int) -> bool:
+    return isinstance(fault, Cut) or (isinstance(fault, (Crash, Freeze)) and fault.peer == peer)
 
 
 def draw(seed: int, *, places: int = MAX_MEMBERS, protected: bool = False, liar: bool = False) -> Schedule:
@@ -215,7 +215,7 @@ def draw(seed: int, *, places: int = MAX_MEMBERS, protected: bool = False, liar:
         else:
             faults.append(Storm(at_s, dice.uniform(0.1, 0.5), dice.uniform(2.0, 8.0)))
     if liar and holds[0] == (0, 1):  # where the liar alone claims a fragment, a newcomer has to believe it
-        faults = [fault for fault in faults if isinstance(fault, (Join, Storm)) or not _touches(fault, 0)]
+        faults = [fault for fault in faults if not _touches(fault, 0)]
     # one peer must survive, so the last one does not crash permanently
     ends = [fault for fault in faults if isinstance(fault, Crash) and fault.back_s is None]
     if len({fault.peer for fault in ends}) >= count:
