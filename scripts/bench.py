@@ -14,6 +14,7 @@
     scripts/bench.py join       seconds until a newcomer's tokens count
     scripts/bench.py memory     a model that fits on no peer: each one's peak of memory against its plan
     scripts/bench.py gpu        on a stand-in GPU: plan against peak, and the work of a step beside PEFT (minutes)
+    scripts/bench.py large-base   an 8B model with LoRA in 8 GB of GPU and main memory; time of a resume (minutes)
     scripts/bench.py churn      speed and tokens that are kept while peers die, freeze and lose each other
     scripts/bench.py soak       digests, memory and disk of four real peers with faults and amendments (two hours)
     scripts/bench.py placement  efficiency of rules by which peers choose fragments (simulated)
@@ -48,6 +49,7 @@ from pathlib import Path
 
 from benches import post_training
 from benches.gpu import compare as gpu
+from benches.large_base import bench as large_base
 from benches.links import churn, count, join, large, overlap, traffic, wan
 from benches.links import round as rounds
 from benches.parts import codec, objectives, shared_text, step, text
@@ -69,7 +71,7 @@ BENCHES = {
         loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
         overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
         throughput,
-        gpu,
+        gpu, large_base,
         soak, liars,
     )
 }
