@@ -4,6 +4,7 @@ import gc
 import json
 import weakref
 
+import families
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -105,3 +106,15 @@ def test_a_run_without_adapters_is_no_peft_model(tmp_path):
     make_home(tmp_path / "home", make_weights(tmp_path / "run"))
     with pytest.raises(ConfigError, match="has no adapters"):
         load_current_model(tmp_path / "home", as_peft=True)
+
+
+@pytest.mark.slow
+def test_the_peft_model_of_a_multimodal_checkpoint_has_its_adapters(tmp_path):
+    families.make_checkpoint("qwen3_5", vocab_size=264, max_position_embeddings=512).save_pretrained(tmp_path / "base")
+    byte_tokenizer().save_pretrained(tmp_path / "base")
+    model = {"config": None, "source": str(tmp_path / "base"), "lora": {"rank": 2}}
+    found = make_weights(tmp_path / "run", model=model)
+    make_home(tmp_path / "home", found)
+    model, _ = load_current_model(tmp_path / "home", base=str(tmp_path / "base"), as_peft=True)
+    wanted = found.load().model.eval()(input_ids=IDS).logits
+    torch.testing.assert_close(model(input_ids=IDS).logits, wanted, rtol=1e-4, atol=1e-4)
