@@ -35,6 +35,8 @@ VALUES_AT_HEAD = 5
 """fp32 values for each token and hidden unit that the final norm and the loss keep"""
 ACTIVATION_MARGIN = 1.05
 """for what real kernels and allocators take beyond a measurement on the meta device"""
+HEAP_SHARE, HEAP_BYTES_KEPT = 0.45, 60_000_000
+"""freed memory that glibc keeps in a CPU peer (malloc.py): a share of the activations, and a fixed amount"""
 DECODING_BYTES = 50_000_000
 """temporary tensors while a frozen matrix is decoded, at most"""
 LOADER_BYTES = 100_000_000
@@ -147,6 +149,8 @@ class Workload:
     chunk_targets: int = 0
     """with `loss_tokens`: a larger number of such tokens, for the cross-entropy only"""
     uses_fp16: bool = False
+    keeps_heap: bool = False
+    """freed tensors are not returned to the system at once"""
     head_slice: int = 0
     """with `loss_tokens`: rows of a frozen head that have logits at the same time in training; 0: all"""
     block: BlockBytes | None = None
@@ -252,6 +256,7 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     if work.adapters and work.uses_bf16 and work.recompute:  # adapters cast themselves, without autocast's cache
         casts = 0
     program_bytes = PROGRAM_BYTES + (EIGHT_BIT_BYTES if eight else 0) + (CUDA_BYTES if gpu else 0)
+    heap = int(HEAP_SHARE * activations(size, work)) + HEAP_BYTES_KEPT
     base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0)
     kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
     return [
@@ -265,6 +270,7 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
         MemoryItem("temporary tensors", temporaries(size, work), gpu, shared=True),
+        MemoryItem("freed memory that is kept", heap if work.keeps_heap else 0, False, shared=True),
         MemoryItem("attention masks", _masks(work), gpu, shared=True),
         MemoryItem(f"gradients of {k} that wait for a verdict", k * n * value, gpu),
         MemoryItem("sums of gradients", sums, gpu),

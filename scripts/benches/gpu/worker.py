@@ -45,11 +45,12 @@ def skip_products() -> Any:
     def attention(query: torch.Tensor, *_: Any, **__: Any) -> tuple[torch.Tensor, torch.Tensor]:
         return torch.zeros_like(query), query.new_zeros(query.shape[:-1], dtype=torch.float32)
 
+    fills = itertools.cycle(0.001 * number for number in range(1, 24))  # equal tables would be stored once
     warnings.filterwarnings("ignore", "Warning only once")  # about replacing a kernel
     library = torch.library.Library("aten", "IMPL")
     for name, kernel in {
         "mm": product, "bmm": product, "addmm": lambda _, left, right, **__: product(left, right),
-        "addmm_": add_product, "normal_": lambda values, *_, **__: values.fill_(0.01),
+        "addmm_": add_product, "normal_": lambda values, *_, **__: values.fill_(next(fills)),
         "_scaled_dot_product_flash_attention_for_cpu": attention,
         "_scaled_dot_product_flash_attention_for_cpu_backward":
             lambda _, *inputs, **__: tuple(map(torch.zeros_like, inputs[:3])),

@@ -24,6 +24,7 @@ from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes
 from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory
+from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.compute.sliced_head import SLICE_ROWS
@@ -289,12 +290,14 @@ class MemoryPlanner:
     def memory_of(self, held: Collection[int], in_flight: int, *, spares: bool = False) -> MemoryPlan:
         sizes, mode = [self.sizes[index] for index in held], self.memory_mode
         is_whole = len(sizes) == len(self.sizes)
+        returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/first_part.py
         is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
         work = replace(
             self.work, microbatches_in_flight=in_flight, uses_bf16=mode.uses_bf16, retention=mode.retention,
             optimizer_bits=mode.optimizer_bits, recompute=mode.recompute, forward_sequences=mode.forward_sequences,
             batch_sequences=self.run.train.batch_sequences if is_whole else 0, autocast=mode.autocast,
             keeps_parts=mode.keeps_parts, block=self._block, validates=self.validates and is_whole,
+            keeps_heap=self.device_type == "cpu" and self._block is not None and not returns_memory,
             chunk_targets=mode.chunk_targets, uses_fp16=mode.uses_fp16, head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
         )
