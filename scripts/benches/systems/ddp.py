@@ -38,8 +38,9 @@ class Averaged:
 
     def __init__(self, ddp: Any) -> None:
         self._ddp = ddp
-        self.device = ddp.module.device
-        self.named_parameters = ddp.module.named_parameters
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._ddp.module, name)
 
     def __call__(self, **inputs: Any) -> Any:
         return self._ddp(**inputs)
