@@ -48,7 +48,7 @@ def voters(
 ) -> Voters:
     context: Any = SimpleNamespace(
         keypair=SimpleNamespace(peer_id=ME), directory=SimpleNamespace(alive=lambda: alive), trusted=trusted,
-        run=run_of(lowest_format),
+        run=run_of(lowest_format), colleagues=(),
     )
     made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False

@@ -84,7 +84,7 @@ def test_who_is_left_out_for_its_size_is_named_once() -> None:
         assert judged(owner, values)["12D3KooWamber"] == 0
     [warning] = heard
     assert isinstance(warning, Warning)
-    assert "Wamber" in warning.text and "fragment 2" in warning.text and "restart" in warning.text
+    assert "Wamber" in warning.text and "fragment 2" in warning.text and "its loss" in warning.text
     values["b"] *= 1e12
     judged(owner, values)
     assert len(heard) == 2, "another one is news"
