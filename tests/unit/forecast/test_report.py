@@ -24,6 +24,7 @@ RESULT: dict[str, Any] = {
     "run": "letters", "fragments": 4, "replicas": 4, "tokens": 5e7, "trained_parameters": 1.2e6, "adapters": False,
     "rounds": 1, "forward_bytes_per_token": 66.0, "back_bytes_per_token": 64.0, "round_bytes": 567_000, "lines": "",
     "prices": {"kwh": 0.3, "gpu_hour": 0.0},
+    "peers": {"useful": 48, "seats": 48, "limited_by": "seats", "speed_up": None, "least_round_s": None},
     "comparison": [
         {"what": "this run: rounds", "bytes": 1e9, "ddp_bytes": 2e11, "times_less": 200.0},
         {"what": "alone", "bytes": 0.0, "ddp_bytes": 0.0, "times_less": None},

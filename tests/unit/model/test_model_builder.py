@@ -166,7 +166,7 @@ def test_resolve_is_idempotent(tmp_path: Path) -> None:
 
 
 def test_resolve_refuses_what_json_cannot_say(tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text('{"model_type": "llama", "rope_theta": Infinity}')
+    (tmp_path / "config.json").write_text('{"model_type": "llama", "rope_theta": 1e999}')
     with pytest.raises(ConfigError, match="cannot be written as JSON"):
         embed_local_config(run_with(source=tmp_path))
 

@@ -192,6 +192,7 @@ def test_positions_are_left_out_where_a_model_takes_none() -> None:
         def base_model(self) -> torch.nn.Module:
             return self
 
+        def get_input_embeddings(self) -> None: ...
         def forward(self, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> None: ...
 
     assert not takes_positions(Deaf()) and model_inputs(Deaf(), PACKED).keys() == {"attention_mask"}
