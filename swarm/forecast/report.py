@@ -16,7 +16,7 @@ def format_plan(result: dict[str, Any], *, tables: bool = False) -> list[str]:
         f"fragments, {format_count(result['tokens'])} tokens, {result['rounds']} rounds of each fragment", "",
         "Enough to hold every fragment once:",
         *(line for machine in result["machines"] for line in _machine(machine, tables=tables)), "",
-        *_useful_peers(result), "",
+        *_useful_peers(result),
         *(_outlooks(result) if result["lines"] else []),
         *_traffic(result),
         *([] if result["lines"] else ["", "--line 20/100/30ms or --topology home-100 adds speed, days and money"]),
@@ -51,7 +51,8 @@ def _machine(machine: dict[str, Any], *, tables: bool) -> list[str]:
 def _useful_peers(result: dict[str, Any]) -> list[str]:
     peers = result["peers"]
     useful, seats = peers["useful"], peers["seats"]
-    why = "its seats" if peers["limited_by"] == "seats" else "with more, a round has no step for each"
+    is_seats = peers["limited_by"] == "seats"
+    why = "more stand by and take turns" if is_seats else "with more, a round has no step for each"
     found = [f"This run can use {_count(useful, 'peer')} for each fragment ({why}):"]
     found += [
         f"  {machine['machine']}: {_count(useful * len(machine['peers']), 'machine')}"
@@ -59,7 +60,7 @@ def _useful_peers(result: dict[str, Any]) -> list[str]:
     ]
     if peers["speed_up"]:
         found.append(f"  they are expected to be {peers['speed_up']:.1f} times as fast as one")
-    if seats:
+    if seats and not is_seats:
         found.append(f"  beyond {seats}, peers stand by and take turns")
     if peers["least_round_s"]:
         found.append(f"  rounds are then at least {_time(peers['least_round_s'])} apart on these lines")

@@ -48,8 +48,8 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
 
 
 @pytest.mark.parametrize(("changes", "useful", "words"), [
-    ({}, 48, "beyond 48, peers stand by"), ({"format": 2}, 200, "a round has no step for each"),
-    ({"averaging": {"tokens_per_round": 5 * 2048 * 16}}, 5, "rounds are then at least 10"),
+    ({}, 48, "more stand by and take turns"), ({"format": 2}, 200, "a round has no step for each"),
+    ({"averaging": {"tokens_per_round": 5 * 2048 * 16}}, 5, "stand by and take turns\n  rounds are then at least 10"),
     ({"averaging": {"adaptive": True, "seats": 9}}, 9, "5.0 times as fast as one"),
 ])
 def test_it_says_how_many_peers_a_run_can_use(

@@ -14,7 +14,7 @@ from typing import Any
 
 import psutil
 import torch
-from transformers import AutoModelForCausalLM
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from benches.gpu.cases import MEMORY_CASES, STEP_CASES, Case
 from benches.stages.memory import peak_bytes
@@ -30,7 +30,7 @@ SMALL_VALUES = 64
 """such products are computed, since the planner tries whether bfloat16 works"""
 
 
-def skip_products() -> Any:
+def skip_products(case: Case) -> Any:
     """Replaces the CPU's kernels for as long as the result lives. The stand-in calls them as well."""
     def product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
         if left.dim() == 2 and left.numel() <= SMALL_VALUES:
@@ -45,7 +45,9 @@ def skip_products() -> Any:
     def attention(query: torch.Tensor, *_: Any, **__: Any) -> tuple[torch.Tensor, torch.Tensor]:
         return torch.zeros_like(query), query.new_zeros(query.shape[:-1], dtype=torch.float32)
 
-    fills = itertools.cycle(0.001 * number for number in range(1, 24))  # equal tables would be stored once
+    # equal tables are stored once, so they must be equal exactly where a checkpoint would have tied them
+    is_tied = AutoConfig.for_model(**case.config).tie_word_embeddings
+    fills = itertools.cycle([0.001] if is_tied else [0.001 * number for number in range(1, 24)])
     warnings.filterwarnings("ignore", "Warning only once")  # about replacing a kernel
     library = torch.library.Library("aten", "IMPL")
     for name, kernel in {
@@ -128,13 +130,14 @@ def main() -> None:
     parser.add_argument("--compute", action="store_true")
     options = parser.parse_args()
     check_device(options.device)  # loads what the plan counts as the program
-    _kernels = None if options.compute else skip_products()
     cases, measure = (MEMORY_CASES, measure_memory) if options.kind == "memory" else (STEP_CASES, measure_step)
     for name in options.cases:
         gc.collect()
         meter.total_bytes, meter.fraction, meter.capability = cases[name].gpu_bytes, 1.0, cases[name].capability
+        kernels = None if options.compute else skip_products(cases[name])
         for result in measure(cases[name], options.device):
             print(json.dumps({"case": name, **result}), flush=True)
+        del kernels
 
 
 if __name__ == "__main__":

@@ -163,7 +163,7 @@ def test_a_story_in_which_nothing_can_happen_any_more_says_so() -> None:
     async def story(loop: StepLoop) -> None:
         await loop.create_future()
 
-    with pytest.raises(RuntimeError, match="nothing will ever come"):
+    with pytest.raises(RuntimeError, match="deadlock: all tasks are waiting"):
         tell(story)
 
 
