@@ -74,6 +74,8 @@ class SharedStream:
     """A TextStream. Only one thread may draw batches; the other methods are safe from any."""
 
     may_wait = True
+    _readers: dict[str, SplitReader]
+    _saved_read: Mapping[str, list[Slots]]
 
     def __init__(
         self, shared: TextRows, *, reader: str, others: Callable[[], Mapping[str, ReadingReports]] = dict,
@@ -167,9 +169,8 @@ class SharedStream:
             by_key = text.by_key if text is not None else {}
             return {key: self._open_reader(rows, read.get(key, ())) for key, rows in by_key.items()}
 
-        self._readers: dict[str, SplitReader] = readers(self._shared, shared)
-        self._own_readers, self._additions = readers(self._own, own), TextAdditions()
-        self._saved_read: Mapping[str, list[Slots]] = shared
+        self._readers, self._own_readers = readers(self._shared, shared), readers(self._own, own)
+        self._additions, self._saved_read = TextAdditions(), shared
         self._owed_rows: dict[str, float] = {}
         """by the key of a part: how far it is behind its share of the source"""
         self._tokens, self._own_rows = Counter(tokens), Counter(own_rows)
