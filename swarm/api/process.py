@@ -12,6 +12,7 @@ import dataclasses
 import json
 import math
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -86,7 +87,8 @@ class PeerProcess:
             return
         if (failed := self._failed) is not None:
             raise getattr(errors, failed.type, errors.SwarmError)(failed.what, why=failed.why, do=failed.do)
-        if not (self._is_asked_to_finish and self.ready is None):  # it had not yet set up its signal handlers
+        # the peer has no signal handlers while Python starts and exits, and nothing to lose then
+        if not (self._is_asked_to_finish and code == -signal.SIGTERM):
             raise errors.SwarmError(
                 f"the peer has ended ({describe_exit(code)})", why="".join(self._stderr).strip(),
                 do=f"its log is in {self.home}; the same call resumes the run",
