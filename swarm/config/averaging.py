@@ -56,7 +56,7 @@ class AveragingConfig:
     """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
     `outer_learning_rate`, long rounds then learn more"""
     last_bits: int = 4
-    """The last round has at least so many bits, since no later one corrects its error. In a run of few rounds,
+    """The last round has at least this many bits, since no later one corrects its error. In a run of few rounds,
     1 saves bytes that are better spent on more rounds"""
     fine_embeddings: bool = True
     """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's

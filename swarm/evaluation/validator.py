@@ -88,6 +88,10 @@ class Validator:
         self._is_overfitting = False
         self._held_out: HeldOutSet | None = None
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
+        self._has_ended = threading.Event()
+        """Used instead of `join`: if Ctrl+C interrupts that, Python before 3.13 takes the thread for ended, and the
+        process aborts when it exits while the thread is inside torch."""
+        self._has_ended.set()
         plan = participant.plan
         if participant.config.no_validation or plan is None or plan.fragment_span != (0, participant.run.fragments):
             return
@@ -102,21 +106,21 @@ class Validator:
         self._waiting: deque[_Snapshot | None] = deque([first], maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
         participant.bus.listen(self._on_event)
+        self._has_ended.clear()
         self._thread.start()
 
     def finish(self) -> None:
         """Measure the final weights after training, and wait for the result."""
         self._finished_at = time.monotonic()
         self._wake.set()
-        if self._thread.is_alive():
-            self._thread.join(LAST_VALIDATION_S)
+        self._has_ended.wait(LAST_VALIDATION_S)
 
     def close(self) -> None:
         self._is_closed = True
         self._wake.set()
         self._close_held_out()  # the thread may be waiting for a reward function
-        if self._thread.is_alive():
-            self._thread.join(ABANDON_S)
+        if self._has_ended.wait(ABANDON_S) and self._thread.is_alive():
+            self._thread.join(ABANDON_S)  # it still frees its tensors
 
     def _snapshots_that_fit(self, memory: MemoryPlan) -> int:
         """A state stays in memory until it is measured, while rounds make newer ones. The plan counts one."""
@@ -135,7 +139,7 @@ class Validator:
 
     def _on_event(self, event: Event) -> None:
         """Notes the weights at a milestone as soon as its round is applied. The last one is left to `finish`."""
-        if not isinstance(event, Round) or self._is_closed or not self._thread.is_alive():
+        if not isinstance(event, Round) or self._is_closed or self._has_ended.is_set():
             return
         snapshot = self._snapshot()
         before, self._milestone = self._milestone, self._milestone_of(snapshot)
@@ -161,6 +165,7 @@ class Validator:
         finally:
             self._waiting.clear()
             self._close_held_out()
+            self._has_ended.set()
 
     def _close_held_out(self) -> None:
         if self._held_out is not None:

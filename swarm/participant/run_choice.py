@@ -235,7 +235,7 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
 
 
 def what_friends_add(run: RunConfig) -> str:
-    """What whoever joins the run has to add to the join command, as a line for a person; empty if nothing."""
+    """A sentence that says what a friend must add to the join command; empty if nothing."""
     formats = set() if run.share_text else {source.format for source in file_sources(run).values()}
     kinds = sorted({_KINDS_OF_TEXT.get(name, "tasks") for name in formats})
     needed = [f"--data FOLDER ({' and '.join(kinds)} of their own; this run shares none)"] if kinds else []

@@ -168,7 +168,7 @@ class Synchroniser:
     ) -> tuple[GlobalState, list[str]] | None:
         """(state of the newest head, peers that know the head); None: it is no better than `better_than`, or `before`,
         which is called with the head and these peers before the download, has refused it. `source`: the peer whose head
-        is wanted, whoever gives it. Raises StateError, and whatever `before` raises.
+        is wanted, from any peer. Raises StateError, and whatever `before` raises.
         """
         problem: StateError | None = None
         failed: Counter[str] = Counter()

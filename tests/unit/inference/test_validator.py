@@ -5,6 +5,9 @@ import dataclasses
 import json
 import math
 import shlex
+import signal
+import threading
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -227,3 +230,28 @@ def test_the_best_checkpoint_survives_a_restart_and_a_change_of_the_text(tmp_pat
     (tmp_path / "text.txt").write_text("Another text altogether. " * 500)
     after = restart(40_000)
     assert after.held_out != before.held_out and [one.swarm_tokens for one in after.curve] == [10_000, 40_000]
+
+
+def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_path, monkeypatch):
+    """A process that exits while a thread is inside torch aborts."""
+    is_measuring, steps = threading.Event(), []
+
+    def measure(*_, between, **__):
+        is_measuring.set()
+        time.sleep(0.3)
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR2)
+        time.sleep(0.3)
+        steps.append("torch returns")
+        between()
+
+    monkeypatch.setattr(ValidationSet, "measure", measure)
+    before = signal.signal(signal.SIGUSR2, signal.default_int_handler)
+    running = Validator(Peer(tmp_path, make_weights(tmp_path)))
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            is_measuring.wait()
+            running.finish()
+    finally:
+        signal.signal(signal.SIGUSR2, before)
+        running.close()
+    assert steps == ["torch returns"]
