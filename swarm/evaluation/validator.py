@@ -75,6 +75,11 @@ class _Snapshot(NamedTuple):
     def tokens(self) -> int:
         return min((state.tokens for state in self.states), default=0)
 
+    @property
+    def is_in_first_rounds(self) -> bool:
+        """Only some fragments have had a round. A result would be taken for that of the untrained model."""
+        return not self.tokens and any(state.tokens for state in self.states)
+
 
 class Validator:
     """Runs from the start of a peer's training until `close`. Does nothing if the peer cannot measure the model."""
@@ -181,7 +186,7 @@ class Validator:
         while not is_last:
             snapshot, is_extra, is_last = self._next(pause_s)
             began, digests = time.monotonic(), [state.digest for state in snapshot.states]
-            if digests != measured:
+            if digests != measured and not snapshot.is_in_first_rounds:
                 with_samples = is_last or self._may_spend(self._sampling_s - SAMPLES_S, SAMPLE_TIME_SHARE)
                 result = self._measure(held_out, snapshot, with_samples=with_samples)
                 allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)

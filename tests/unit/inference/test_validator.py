@@ -255,3 +255,9 @@ def test_after_ctrl_c_in_the_last_measurement_close_waits_for_its_thread(tmp_pat
         signal.signal(signal.SIGUSR2, before)
         running.close()
     assert steps == ["torch returns"]
+
+
+def test_a_model_of_which_one_fragment_is_trained_is_not_reported_as_the_start(tmp_path, no_samples):
+    peer = Peer(tmp_path, make_weights(tmp_path))
+    peer._states[0] = dataclasses.replace(peer._states[0], tokens=500)
+    assert [one.swarm_tokens for one in peer.train((100_000,))] == [100_000]
