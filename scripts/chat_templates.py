@@ -13,6 +13,19 @@ Each NAME.jinja gets a byte-level tokenizer with the template's own markers as s
 
 Where NAME_training.jinja marks the assistant's turns, as TRL's do, the targets of a question and its answer are
 compared with the mask that TRL's assistant_only_loss uses. The exit code is 1 if anything is wrong.
+
+docs/data.md lists the common repairs. These are the others:
+
+    the template                                      what is trained
+    has a field for reasoning                         <think> tags in the content are moved there
+    always adds the next header                       the answer without it
+    takes arguments as text, content as parts,        the chat in that form
+      one call per turn, or only certain call ids
+    has a token that spans the end of the prompt      prompt and answer are tokenised separately
+    rewrites earlier turns, in a chat of over 32      each answer after 2 to 33 earlier turns
+
+The targets differ from TRL's on purpose for DeepSeek-R1 and Nemotron (TRL omits the opening <think>), for GLM (TRL
+learns the next turn's marker as the stop token), and for OLMo 3 (TRL learns the token between turns, not the last one).
 """
 
 from __future__ import annotations

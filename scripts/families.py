@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What works with which model family: tries every causal LM that transformers has, in a tiny config.
 
-    scripts/families.py                     writes swarm/model/families.json, and docs/model-families.md from it
+    scripts/families.py                     writes swarm/model/families.json and docs/reference/model-families.md
     scripts/families.py NAME ...            tries some, and says why something does not work
     scripts/families.py --update NAME ...   also writes the results of these
 
@@ -26,7 +26,7 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "swarm" / "model" / "families.json"
-PAGE = ROOT / "docs" / "model-families.md"
+PAGE = ROOT / "docs" / "reference" / "model-families.md"
 
 BLOCKS = 4
 EDGES = (0, 1, 3, 4)
@@ -328,7 +328,7 @@ def page(results: dict[str, Any]) -> str:
 
 A config can need more than its family's tiny one. With convolutional or linear-attention layers, or with a sliding
 window shorter than a row, texts are unpacked and prefixes are refused. So each new run begins with a
-[trial step](run-config.md#what-a-model-keeps) of its own architecture.
+[trial step](../run-config.md#pretrained-models-and-lora) of its own architecture.
 
 | `model_type` | full | LoRA | chats | stages | export | prefixes |
 |---|---|---|---|---|---|---|

@@ -1,4 +1,6 @@
-"""What README and docs/ tell people to type can be typed: commands parse, files and links exist, examples are runs."""
+"""The manual agrees with the code: commands parse, files and links exist, and generated pages are current.
+
+tests/swarm/test_getting_started.py runs the commands of the tutorial."""
 
 import importlib
 import importlib.util
@@ -7,6 +9,7 @@ import re
 import shlex
 from pathlib import Path
 
+import docs_tables
 import pytest
 import yaml
 
@@ -14,17 +17,18 @@ from swarm.cli.commands import command_module
 from swarm.config import run_from_dict
 
 ROOT = Path(__file__).parent.parent
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), *sorted(ROOT.glob("scripts/*/README.md"))]
+README = ROOT / "README.md"
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("scripts/*/README.md")])
 TEXTS = {path: path.read_text() for path in PAGES}
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`((?:python -m swarm\.\w+|swarm [a-z]+ -|scripts/)[^`]*)`")
 LINK = re.compile(r"\]\(([^)]+)\)")
-PLACES = ["", "swarm", "swarm/averaging", "swarm/averaging/round", "swarm/pipeline", "swarm/data"]
-"""folders that docs/architecture.md names files in"""
+PLACES = ["", "swarm", "swarm/averaging", "tests", "tests/unit"]
+"""folders to which the paths of source files in the manual are relative"""
 
 
-def blocks(kind):
-    return [text for page in TEXTS.values() for found, text in BLOCK.findall(page) if found == kind]
+def blocks(kind, pages=PAGES):
+    return [text for page in pages for found, text in BLOCK.findall(TEXTS[page]) if found == kind]
 
 
 def commands():
@@ -72,41 +76,63 @@ def test_there_are_commands_to_check():
     assert len(commands()) > 40 and "scripts/quickstart" in commands()
 
 
+def leads_somewhere(link, page):
+    file, _, heading = link.partition("#")
+    target = (page.parent / file).resolve() if file else page
+    titles = re.findall(r"^#+ (.+)$", BLOCK.sub("", target.read_text()), re.MULTILINE) if target.is_file() else []
+    anchors = [re.sub(r"[^a-z0-9_ -]", "", title.lower()).replace(" ", "-") for title in titles]
+    return target.exists() and target.is_relative_to(ROOT) and (not heading or heading in anchors)
+
+
 def test_every_relative_link_leads_somewhere():
-    wrong = []
-    for path, text in TEXTS.items():
-        for link in LINK.findall(BLOCK.sub("", text)):
-            file, _, heading = link.partition("#")
-            target = (path.parent / file).resolve() if file else path
-            if link.startswith("http"):
-                continue
-            titles = re.findall(r"^#+ (.+)$", target.read_text(), re.MULTILINE) if target.is_file() else []
-            anchors = [re.sub(r"[^a-z0-9_ -]", "", title.lower()).replace(" ", "-") for title in titles]
-            if not target.exists() or not target.is_relative_to(ROOT) or (heading and heading not in anchors):
-                wrong.append(f"{path.name}: {link}")
-    assert wrong == []
+    links = [(link, path) for path, text in TEXTS.items() for link in LINK.findall(BLOCK.sub("", text))]
+    assert [one for one in links if not one[0].startswith("http") and not leads_somewhere(*one)] == []
+
+
+def test_every_page_that_the_code_names_exists():
+    sources = [*ROOT.glob("swarm/**/*.py"), *ROOT.glob("scripts/**/*.py"), *ROOT.glob("peers/**/*.yaml")]
+    named = {link for path in sources for link in re.findall(r"(?<!/)docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())}
+    assert "docs/gpus.md" in named
+    assert {link for link in named if not leads_somewhere(link, README)} == set()
+
+
+def test_the_readme_links_to_every_page():
+    linked = {ROOT / link.partition("#")[0] for link in LINK.findall(TEXTS[README])}
+    assert set(ROOT.glob("docs/**/*.md")) - linked == set()
+
+
+def test_the_commands_of_the_readme_are_those_of_the_tutorial():
+    """Which a test runs as they are written."""
+    def lines(page):
+        return {line for kind in ("sh", "bash") for text in blocks(kind, [page]) for line in text.splitlines()}
+
+    assert lines(README) and lines(README) <= lines(ROOT / "docs" / "getting-started.md")
+
+
+def test_the_api_page_shows_the_example_that_is_tested():
+    example = blocks("python", [ROOT / "docs" / "python-api.md"])[0]
+    assert example == (ROOT / "examples" / "finetune.py").read_text()
 
 
 def test_the_examples_are_run_configs():
     documents = [yaml.safe_load(text) for text in blocks("yaml")]
     wholes = [document for document in documents if "name" in document]
-    assert [document["name"] for document in wholes] == ["letters", "my-assistant", "tasks-and-text", "assistant"]
+    assert [document["name"] for document in wholes] == ["letters", "assistant", "tasks-and-text"]
     for document in documents:  # one without a name is a part
-        run = run_from_dict(document if "name" in document else {**wholes[0], **document}, origin="docs")
+        run = run_from_dict({"format": 3, **({} if "name" in document else wholes[0]), **document}, origin="docs")
         assert run.run_id.startswith(f"{run.name}-")
 
 
 def test_every_source_file_that_is_named_exists():
-    text = TEXTS[ROOT / "docs" / "architecture.md"]
-    named = set(re.findall(r"`((?:\w+/)*[a-z_]+\.py)`", text))
+    pages = [ROOT / "docs" / f"{name}.md" for name in ("architecture", "extending", "contributing", "trust-and-limits")]
+    named = {name for page in pages for name in re.findall(r"`((?:\w+/)*[a-z_]+\.py)`", TEXTS[page])}
     assert len(named) > 40
     assert {name for name in named if not any((ROOT / place / name).is_file() for place in PLACES)} == set()
 
 
-def test_the_table_of_keys_is_that_of_the_code():
-    docs = importlib.import_module("docs_tables")
-    page = TEXTS[docs.PAGE]
-    assert docs.with_table(page) == page, "run scripts/docs_tables.py"
+@pytest.mark.parametrize("name", docs_tables.PAGES)
+def test_a_generated_page_is_current(name):
+    assert docs_tables.render(name) == TEXTS[docs_tables.REFERENCE / name], "run scripts/docs_tables.py"
 
 
 def test_error_messages_that_are_explained_are_ours():

@@ -62,8 +62,8 @@ class AveragingConfig:
     """Embeddings are sent with more bits than other matrices. With `bits: 1` that can be half of a small model's
     traffic, and `false` saves it for more rounds"""
     adaptive: bool = False
-    """[Follow the peers that contribute](#adaptive-runs): `train` and `tokens_per_round` describe a run of one peer,
-    and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
+    """[Follow the peers that contribute](tuning.md#adaptive-runs): `train` and `tokens_per_round` describe a run of
+    one peer, and learning rates, whitening, rounds and the end of the run are scaled from there. Needs format 3"""
     seats: int = 48
     """The most peers that train a fragment at a time, 2 to 48. [Further peers stand by](large-swarms.md) and take
     turns. For `local` runs of format 3"""

@@ -3,7 +3,7 @@
 People write it as YAML, and peers exchange it as canonical JSON. `run_id` is its name and the first 12 hex digits of
 the SHA-256 of that JSON, so a changed config is another run.
 
-The text below each field of a run config is its row in the table of docs/run-config.md (scripts/docs_tables.py).
+The text below each field of a run config is its row in docs/reference/run-file.md (scripts/docs_tables.py).
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ def check_segments(config: PreTrainedConfig, *, sequence_length: int) -> None:
             f"model_type {config.model_type!r} cannot learn from prefixes",
             why="it ignores masks of other shapes than its own, or keeps a state from one token to the next",
             do="use the objective causal or answers, or a model such as gptj, gpt_neox, llama or qwen3"
-            " (docs/model-families.md)",
+            " (docs/reference/model-families.md)",
         )
     if longest is not None and longest < sequence_length:
         raise ConfigError(

@@ -73,7 +73,7 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
 #   swarm peer --new-swarm --run {printable(path, max_chars=5000)}
 #
 # With --check it shows what the run would do, and starts nothing. All peers of a run share these settings, so a changed
-# file starts a new run from the weights in model.source. docs/run-config.md explains all settings.
+# file starts a new run from the weights in model.source. docs/reference/run-file.md lists all keys.
 """
     entries = ["".join(f"{line}\n" for line in _lines(key, value, "", comments)) for key, value in _entries(run, "")]
     sections = [entry for entry in entries if "\n " in entry]

@@ -61,7 +61,7 @@ def trial_step(run: RunConfig) -> TrialResult:
             raise ConfigError(
                 f"this {architecture(run).model_type} model cannot be trained{how}",
                 why=f"a trial step has failed with {type(error).__name__}: {one_line(error)}",
-                do="check the model's config, or choose a family from docs/model-families.md",
+                do="check the model's config, or choose a family from docs/reference/model-families.md",
             ) from None
 
 
@@ -152,7 +152,7 @@ def _check_texts_apart(model: Any, ids: torch.Tensor) -> None:
         raise ConfigError(
             f"this {model.config.model_type} model cannot keep the texts of a row apart",
             why="in a trial step, one text changed what the model computed for the next",
-            do="train on plain text with `data`, or choose a family from docs/model-families.md",
+            do="train on plain text with `data`, or choose a family from docs/reference/model-families.md",
         )
 
 

@@ -1,4 +1,4 @@
-"""The trials of docs/model-families.md give what that page says, for one family of each kind."""
+"""The trials of docs/reference/model-families.md give what that page says, for one family of each kind."""
 
 import json
 
