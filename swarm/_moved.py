@@ -19,7 +19,7 @@ _MOVED = {  # (old package, new package): modules
     ("", "config"): "hours",
     ("", "host"): "hub_answer installation pasted program",
     ("", "session"): "every_gpu peer_options peer_session peer_signals restart",
-    ("control", "session"): "owner_socket service_files steering",
+    ("control", "session"): "service_files steering",
     ("data", "data.base"): "batch sample seeded_rng text_stream",
     ("data", "data.examples"): "chat_examples denoising example_maker few_shot objectives row_packing",
     ("data", "data.files"): (
@@ -30,8 +30,8 @@ _MOVED = {  # (old package, new package): modules
         "file_samples found_format held_out_split hub hub_samples left_out sample_file shards text_size"
     ),
     ("data", "data.stream"): (
-        "concatenated_stream copied_text held_out_data mixture opening_stream prefetcher readable_samples row_source "
-        "sample_reader token_file"
+        "concatenated_stream copied_text held_out_data mixture prefetcher readable_samples row_source sample_reader "
+        "token_file"
     ),
     ("data", "data.text"): "chat_rows chat_template row_formats special_tokens tokenizer tokenizer_files",
     ("data.shared", "data.sources"): "chunk_writer",
@@ -61,12 +61,15 @@ _MOVED = {  # (old package, new package): modules
     ("train.life", "participant.text"): "lazy_text shared_text text_exchange text_found text_origin text_watch",
 }
 _RENAMED = {
+    "averaging.sync.heads": "averaging.sync.tips",
     "config_access": "config.access",
     "config_data": "config.data",
     "config_lora": "config.lora",
     "config_peer": "config.peer",
     "config_reader": "config.reader",
+    "control.owner_socket": "session.control_socket",
     "data.file_places": "data.files.file_offsets",
+    "data.opening_stream": "data.stream.partial_stream",
     "network.places": "network.transport.connection_limits",
     "train.life.text": "participant.text.training_text",
 }

@@ -22,7 +22,7 @@ from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.sync.ask_credit import SwarmCredit
 from swarm.averaging.sync.download import DownloadTarget, download
-from swarm.averaging.sync.heads import ASK_S, choose_head
+from swarm.averaging.sync.tips import ASK_S, choose_tip
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.host.program import default_home
@@ -32,7 +32,7 @@ from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.participant.access_file import guest_ticket
 
 FORGET_S = 60.0
@@ -228,10 +228,10 @@ class Observer:
     ) -> GlobalState:
         problem: StateError | None = None
         for _ in range(TRIES):
-            head, donors = await self._choose(fragment)
+            tip, donors = await self._choose(fragment)
             try:
                 return await download(
-                    self._network.endpoint, DownloadTarget(fragment, head.digest, numel, num_buffers), donors,
+                    self._network.endpoint, DownloadTarget(fragment, tip.digest, numel, num_buffers), donors,
                     maddrs=self._network.directory.maddrs, on_progress=on_progress,
                 )
             except StateError as error:  # the swarm replaced this version before the download: take the next one
@@ -240,16 +240,16 @@ class Observer:
         assert problem is not None
         raise problem
 
-    async def _choose(self, fragment: int) -> tuple[Head, list[str]]:
-        """The head that the swarm attests, and the peers that can give it."""
+    async def _choose(self, fragment: int) -> tuple[Tip, list[str]]:
+        """The tip that the swarm attests, and the peers that can give it."""
         directory = self._network.directory
 
-        async def ask_holders() -> dict[str, Head | None]:
+        async def ask_holders() -> dict[str, Tip | None]:
             await self._ask(set(directory.alive()), ASK_S)  # versions of the same moment are more likely to agree
-            heads = {peer_id: status.head(fragment) for peer_id, status in directory.alive().items()}
-            return {peer_id: head for peer_id, head in heads.items() if head is not None}
+            tips = {peer_id: status.tip(fragment) for peer_id, status in directory.alive().items()}
+            return {peer_id: tip for peer_id, tip in tips.items() if tip is not None}
 
-        found = await choose_head(self._network.endpoint, directory, ask_holders, fragment=fragment)
+        found = await choose_tip(self._network.endpoint, directory, ask_holders, fragment=fragment)
         if found is None:
             raise StateError(
                 f"nobody here holds fragment {fragment}", why="no peer that trains it has answered",
@@ -258,4 +258,4 @@ class Observer:
         if len(found.peers) == 1:
             why = "there is no other to ask" if found.num_holders == 1 else "no other knows it"
             self.notes.append(f"fragment {fragment} is attested by one peer only: {why}")
-        return found.head, found.peers
+        return found.tip, found.peers

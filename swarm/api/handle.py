@@ -16,7 +16,7 @@ from swarm.errors import SwarmError
 from swarm.events import Activity, Complete, Event, Ready
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
-from swarm.session.owner_socket import NotRunning, ask_peer, pause_peer
+from swarm.session.control_socket import NotRunning, ask_peer, pause_peer
 from swarm.units import DURATIONS
 
 if TYPE_CHECKING:

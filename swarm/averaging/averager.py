@@ -1,7 +1,7 @@
 """The entry point of averaging, for all fragments that one peer holds.
 
 Each peer has one instance, which runs on the network's event loop. It is all that the training loop sees of averaging:
-it calls `trained()` after each inner step, and reads `pending()` and `heads()`. A peer may hold all fragments of the
+it calls `trained()` after each inner step, and reads `pending()` and `tips()`. A peer may hold all fragments of the
 run or some of them, and `add()` and `remove()` change which ones while it runs.
 """
 
@@ -28,9 +28,9 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.sync.amendment_exchange import AmendmentExchange
-from swarm.averaging.sync.heads import SwarmTokenCounter
 from swarm.averaging.sync.state_sync import Synchroniser
-from swarm.network.wire.records import Head, Status
+from swarm.averaging.sync.tips import SwarmTokenCounter
+from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0
 """interval between two updates of the swarm's token count"""
@@ -96,7 +96,7 @@ class Averager:
     def start(self) -> None:
         """Begin to open rounds and to take part in others'."""
         self.is_serving = True
-        self.standby.look()
+        self.standby.poll()
         self.context.directory.subscribe(on_status=self._on_status)
         for fragment in self._fragments.values():
             self._scheduler.begin(fragment)
@@ -110,7 +110,7 @@ class Averager:
             self._keeping_spares.cancel()
             self._keeping_spares = None
         elif self._keeping_spares is None and self._spare_keeper is not None and not self.standby.is_dormant():
-            self._keeping_spares = self.context.spawn(self._spare_keeper.look_forever())
+            self._keeping_spares = self.context.spawn(self._spare_keeper.poll_forever())
 
     def set_valid_starts(self, trusted: Mapping[int, bool]) -> None:
         """Set for each fragment whether this peer's initial weights are the run's. If not, it must download them
@@ -163,14 +163,14 @@ class Averager:
             state = fragment.ledger.state
             fragment.applier.history.remember(commits.get(fragment.index, ()), state.version, state.digest)
 
-    def heads(self) -> list[Head | None]:
-        """One head for each fragment of the run, None where it is not held. The list is empty while this peer holds
+    def tips(self) -> list[Tip | None]:
+        """One tip for each fragment of the run, None where it is not held. The list is empty while this peer holds
         none, or is joining."""
-        held = {s.fragment: Head(version=s.version, digest=s.digest, tokens=s.tokens) for s in self.states()}
+        held = {s.fragment: Tip(version=s.version, digest=s.digest, tokens=s.tokens) for s in self.states()}
         return [held.get(index) for index in range(self.context.run.fragments)] if self.is_serving and held else []
 
     def pending(self) -> list[int]:
-        """Tokens that are in no commit yet, one number for each fragment of the run. Empty where `heads` is."""
+        """Tokens that are in no commit yet, one number for each fragment of the run. Empty where `tips` is."""
         held = {fragment.index: fragment.ledger.pending_tokens for fragment in self._ready()}
         return [held.get(index, 0) for index in range(self.context.run.fragments)] if self.is_serving and held else []
 
@@ -285,7 +285,7 @@ class Averager:
             await asyncio.sleep(TICK_S)
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
-        if self.spares is not None and not self._heads_elsewhere(index):  # nobody else has it
+        if self.spares is not None and not self._tips_elsewhere(index):  # nobody else has it
             await self.spares.write(fragment.ledger.state, fragment.applier.history)
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
         self._look()
@@ -295,12 +295,12 @@ class Averager:
     def _may_go(self, fragment: FragmentAverager) -> bool:
         if fragment.ledger.pending_tokens or self._scheduler.is_in_round(fragment):
             return False
-        others = self._heads_elsewhere(fragment.index)
-        return not others or any(head.tokens >= fragment.ledger.state.tokens for head in others)
+        others = self._tips_elsewhere(fragment.index)
+        return not others or any(tip.tokens >= fragment.ledger.state.tokens for tip in others)
 
-    def _heads_elsewhere(self, index: int) -> list[Head]:
+    def _tips_elsewhere(self, index: int) -> list[Tip]:
         statuses = self.context.directory.alive().values()
-        return [head for status in statuses if (head := status.head(index)) is not None]
+        return [tip for status in statuses if (tip := status.tip(index)) is not None]
 
     def _followed_states(self) -> list[GlobalState]:
         """A dormant peer takes no part in a rollback: it downloads a newer state when it is admitted."""
@@ -338,7 +338,7 @@ class Averager:
 
     def _look(self) -> None:
         self._looked_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
-        self.amendment_exchange.look()
+        self.amendment_exchange.poll()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
         if len(self._fragments) < self.context.run.fragments:
             self._token_counter.on_statuses(statuses.values())

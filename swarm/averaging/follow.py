@@ -15,7 +15,7 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.errors import NetworkError, PeerRefused, StateError
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 
 FOLLOW_AFTER_S = 0.5
 """a commit usually arrives by itself within this time"""
@@ -23,7 +23,7 @@ DISTRUST_S, MAX_DISTRUST_S = 5.0, 80.0
 """how long a peer is excluded from rounds if it claims another version and cannot provide it. The time doubles, so that
 several such peers are eventually excluded at once"""
 REFUSED_S = 4.0
-"""delay before a head with too few supporters is considered again, since more peers may be moving to it"""
+"""delay before a tip with too few supporters is considered again, since more peers may be moving to it"""
 STATE_ROUNDS = 16
 """results in 4 bits that have as many bytes as a state, with its weights and momentum in 32 bits"""
 
@@ -44,12 +44,12 @@ class _Pursuit:
     """What the follower keeps of one fragment. Times are those of the event loop."""
 
     following: set[bool] = field(default_factory=set)
-    """another peer's head is being followed: at most that of one peer that this one knows (True), and of one stranger
+    """another peer's tip is being followed: at most that of one peer that this one knows (True), and of one stranger
     (False). So a stranger that never answers cannot block following a known contributor"""
     downloading: set[bool] = field(default_factory=set)
     """another history is being looked at, and downloaded where it is preferred; also one of each kind"""
     refused_until: dict[tuple[str, str], float] = field(default_factory=dict)
-    """(peer, digest of its head) that did not move this peer -> when it is looked at again"""
+    """(peer, digest of its tip) that did not move this peer -> when it is looked at again"""
     catch_up_refused: tuple[str, float] = "", 0.0
     """digest of a version whose next commits were refused, and when that happened first"""
     excluded: dict[str, _Exclusion] = field(default_factory=dict)
@@ -60,14 +60,14 @@ class Follower:
         self._context, self._synchroniser = context, synchroniser
         self._pursuits: WeakKeyDictionary[FragmentAverager, _Pursuit] = WeakKeyDictionary()
 
-    def on_head(self, fragment: FragmentAverager, peer_id: str, head: Head) -> None:
-        """Handle the head in another peer's status."""
-        if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, head):
+    def on_tip(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
+        """Handle the tip in another peer's status."""
+        if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, tip):
             return
         following, is_known = self._pursuit(fragment).following, fragment.applier.knows(peer_id)
         if is_known not in following:
             following.add(is_known)
-            task = self._context.spawn(self._follow(fragment, peer_id, head))
+            task = self._context.spawn(self._follow(fragment, peer_id, tip))
             task.add_done_callback(lambda done: following.discard(is_known))
 
     async def follow_or_exclude(self, fragment: FragmentAverager, peer_id: str) -> None:
@@ -105,33 +105,33 @@ class Follower:
     def _pursuit(self, fragment: FragmentAverager) -> _Pursuit:
         return self._pursuits.get(fragment) or self._pursuits.setdefault(fragment, _Pursuit())
 
-    def _is_news(self, fragment: FragmentAverager, peer_id: str, head: Head) -> bool:
-        """Whether this head is not in the history that led to this peer's version, and was not refused just now."""
+    def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
+        """Whether this tip is not in the history that led to this peer's version, and was not refused just now."""
         state = fragment.ledger.state
-        if fragment.applier.voters.goes_by_tokens():
-            return head.digest != state.digest and head.tokens >= state.tokens
+        if fragment.applier.voters.decides_by_tokens():
+            return tip.digest != state.digest and tip.tokens >= state.tokens
         is_refused = asyncio.get_running_loop().time() < self._pursuit(fragment).refused_until.get(
-            (peer_id, head.digest), 0.0
+            (peer_id, tip.digest), 0.0
         )
-        return not is_refused and not fragment.applier.history.includes(head.version, head.digest)
+        return not is_refused and not fragment.applier.history.includes(tip.version, tip.digest)
 
-    async def _follow(self, fragment: FragmentAverager, peer_id: str, head: Head) -> None:
+    async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
         try:
             await asyncio.sleep(FOLLOW_AFTER_S)
-            if not self._is_news(fragment, peer_id, head):
+            if not self._is_news(fragment, peer_id, tip):
                 return
             is_far = bool(fragment.applier.voters.newest_committee) and (
-                head.version - fragment.ledger.state.version > STATE_ROUNDS
+                tip.version - fragment.ledger.state.version > STATE_ROUNDS
             )
             if (is_far or not await self._catch_up(fragment, peer_id)) and not await self._jump(fragment, peer_id):
-                self._refuse(fragment, peer_id, head)
+                self._refuse(fragment, peer_id, tip)
         except (NetworkError, StateError) as error:
             log.info("fragment %d: cannot follow %s yet: %s", fragment.index, peer_id[-6:], error)
 
-    def _refuse(self, fragment: FragmentAverager, peer_id: str, head: Head) -> None:
+    def _refuse(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
         pursuit, now = self._pursuit(fragment), asyncio.get_running_loop().time()
         pursuit.refused_until = {key: until for key, until in pursuit.refused_until.items() if until > now}
-        pursuit.refused_until[peer_id, head.digest] = now + REFUSED_S
+        pursuit.refused_until[peer_id, tip.digest] = now + REFUSED_S
 
     async def _catch_up(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Follow a peer by its commits. Returns False if a download is needed. Peers keep many more commits than

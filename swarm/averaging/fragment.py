@@ -64,7 +64,7 @@ class FragmentAverager:
         self.ledger = Ledger(state, self.work, context.retention)
         self.applier = Applier(
             context, fragment=index, layout=layout, ledger=self.ledger, start_is_valid=start_is_valid,
-            gets_results_pushed=lambda opening_id: self.rounds.member.gets_results_pushed(opening_id),
+            gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
             on_applied=self._on_applied,
         )
         self.rounds = FragmentRounds(context, self.applier)

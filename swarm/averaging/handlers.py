@@ -12,7 +12,7 @@ from typing import Any
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
-from swarm.averaging.commits.messages import Commit, Invitation, Opening
+from swarm.averaging.commits.messages import Commit, Invitation, RoundProposal
 from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import SpareCopies
@@ -31,10 +31,10 @@ CATCH_UP_S = 5.0
 ARRIVES_S = 10.0
 """how long a request may wait for a result that is about to arrive here"""
 COMING_S = MIN_REPLY_S / 2
-"""a peer that needs longer to answer an opening, because of long microbatches or a catch-up, sends `coming` first"""
+"""a peer that needs longer to answer a proposal, because of long microbatches or a catch-up, sends `coming` first"""
 
 ROUNDS_PER_S, MOST_ROUNDS_PER_S = 10.0, 200.0
-"""Rate limits on one peer's openings: per fragment, and in total or in a `sync` run. They are twice what its scheduler
+"""Rate limits on one peer's proposals: per fragment, and in total or in a `sync` run. They are twice what its scheduler
 and its CPU can reach"""
 PARTS_PER_ROUND, MOST_PARTS = 4, 512
 """Messages of one peer in a round, one for each part: the usual number, and a burst for several rounds of large
@@ -117,41 +117,42 @@ class RequestHandlers:
 
     async def _on_open(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         invitation = records.parse(Invitation, header)
-        opening = invitation.opening
-        fragment = self._fragment({"fragment": opening.fragment})
-        opening.check(fragment.applier.layout.num_blocks)
-        if opening.opener != link.peer_id or self._context.keypair.peer_id not in opening.members:
-            raise BadMessage("an opening by somebody else, or for somebody else")
-        coming = self._context.spawn(self._say_that_it_comes(opening))
+        proposal = invitation.opening
+        fragment = self._fragment({"fragment": proposal.fragment})
+        proposal.check(fragment.applier.layout.num_blocks)
+        if proposal.opener != link.peer_id or self._context.keypair.peer_id not in proposal.members:
+            raise BadMessage("a proposal by somebody else, or for somebody else")
+        coming = self._context.spawn(self._say_that_it_comes(proposal))
         try:
             return await self._take_part(fragment, invitation, link), b""
         finally:
             coming.cancel()
 
-    async def _say_that_it_comes(self, opening: Opening) -> None:
+    async def _say_that_it_comes(self, proposal: RoundProposal) -> None:
         await asyncio.sleep(COMING_S)
         with contextlib.suppress(NetworkError):
-            header = {"fragment": opening.fragment, "id": opening.id}
-            await self._context.tell(opening.opener, "coming", header, b"", COMING_S)
+            header = {"fragment": proposal.fragment, "id": proposal.id}
+            await self._context.tell(proposal.opener, "coming", header, b"", COMING_S)
 
     async def _take_part(self, fragment: FragmentAverager, invitation: Invitation, link: Link) -> dict[str, Any]:
-        opening, directory, opener = invitation.opening, self._context.directory, link.peer_id
+        proposal, directory, opener = invitation.opening, self._context.directory, link.peer_id
         if opener not in directory.alive():  # in a crowd no peer knows all others, and only holders may open rounds
-            directory.hear_of([Contact(peer_id=opener, maddrs=[])], source=opener)
+            directory.add_gossip([Contact(peer_id=opener, maddrs=[])], source=opener)
             await directory.exchange_status(opener)
-        if fragment.ledger.state.version < opening.version - 1:
+        if fragment.ledger.state.version < proposal.version - 1:
             with contextlib.suppress(asyncio.TimeoutError, NetworkError):
-                await asyncio.wait_for(fragment.applier.catch_up(link.peer_id), min(CATCH_UP_S, opening.push_s / 2))
+                await asyncio.wait_for(fragment.applier.catch_up(link.peer_id), min(CATCH_UP_S, proposal.push_s / 2))
         state = fragment.ledger.state
-        if state.version >= opening.version or (state.version == opening.version - 1 and state.digest != opening.base):
+        before = proposal.version - 1
+        if state.version > before or (state.version == before and state.digest != proposal.base):
             return {"elsewhere": True}
-        reason = fragment.rounds.member.refuse_reason(opening)
+        reason = fragment.rounds.member.refuse_reason(proposal)
         if reason is not None:
             raise PeerRefused(reason)
-        directory.hear_of([c for c in invitation.contacts if c.peer_id in opening.members], source=opener)
-        if self._introducing is None or self._introducing.done():  # one at a time, or openings could flood the DHT
-            self._introducing = self._context.spawn(directory.contact_by_id(opening.members, source=opener))
-        return await fragment.rounds.member.take_part(opening)
+        directory.add_gossip([c for c in invitation.contacts if c.peer_id in proposal.members], source=opener)
+        if self._introducing is None or self._introducing.done():  # one at a time, or proposals could flood the DHT
+            self._introducing = self._context.spawn(directory.contact_by_id(proposal.members, source=opener))
+        return await fragment.rounds.member.take_part(proposal)
 
     async def _on_coming(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         self._fragment(header).rounds.on_coming(header.get("id"), link.peer_id)
@@ -214,7 +215,7 @@ class RequestHandlers:
     async def _on_knows(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         version, digest = header.get("version"), header.get("digest")
         if not isinstance(version, int) or not isinstance(digest, str):
-            raise BadMessage("a head without version and digest")
+            raise BadMessage("a tip without version and digest")
         if header.get("keep") is True:
             with contextlib.suppress(PeerRefused):  # others may have it
                 (await self._donor(header)).find(digest)

@@ -63,18 +63,18 @@ class HolderProgress:
 
     def on_commit(self, commit: Commit, digest: str, *, now: float) -> None:
         """The members of the round are at its version now, and have fewer tokens pending."""
-        opening = commit.opening
+        proposal = commit.opening
         absorbed = {peer_id: share.tokens for peer_id, share in commit.contributions.items()}
-        for peer_id in {*opening.members, *absorbed}:
+        for peer_id in {*proposal.members, *absorbed}:
             entry = self._entries.get(peer_id)
-            if entry is not None and entry.version == opening.version - 1:
+            if entry is not None and entry.version == proposal.version - 1:
                 gave = absorbed.get(peer_id, 0)
                 left = max(0.0, _estimate(entry, now) - gave)
                 doubtful = gave and left > MOST_LEFT * gave and left >= self._tokens_per_round
                 unused = 0 if peer_id in commit.used else entry.unused + bool(gave)
                 believed = 1 if unused >= MAX_UNUSED_ROUNDS else gave if doubtful else math.inf
                 self._entries[peer_id] = _Entry(
-                    opening.version, digest, left, entry.tokens_per_s, now, entry.leaving, believed, unused
+                    proposal.version, digest, left, entry.tokens_per_s, now, entry.leaving, believed, unused
                 )
 
     def peers_at(self, digest: str, alive: Iterable[str]) -> list[str]:

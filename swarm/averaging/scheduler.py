@@ -31,7 +31,7 @@ from swarm.network.wire.records import Status
 TICK_S, DORMANT_TICK_S = 0.2, 1.0
 MIN_PATIENCE_S = 3.0
 OPENING_RETRY_S = 0.5
-"""delay before a failed opening is retried"""
+"""delay before a failed proposal is retried"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -75,7 +75,7 @@ class RoundScheduler:
             statuses = self._context.directory.alive()
             for fragment in list(self._fragments.values()):
                 try:
-                    fragment.applier.voters.look(loop.time())
+                    fragment.applier.voters.poll(loop.time())
                     self._maybe_open(fragment, statuses, loop.time())
                 except Exception:  # a bug of ours in one round must not end all rounds
                     log.exception("fragment %d: cannot tell whether to open a round", fragment.index)
@@ -135,7 +135,7 @@ class RoundScheduler:
         index, reputation = fragment.index, self._context.reputation
         alive = [
             peer_id for peer_id, status in statuses.items()
-            if status.head(index) is not None and not status.is_dormant and not reputation.is_caught(peer_id)
+            if status.tip(index) is not None and not status.is_dormant and not reputation.is_caught(peer_id)
             and (not status.leaving or self._is_leaving() or status.pending[index:index + 1] > [0])
         ]
         state = fragment.ledger.state
@@ -165,20 +165,20 @@ class RoundScheduler:
         return schedule
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
-        head, progress = status.heads[fragment.index], self._schedule(fragment).progress
-        if head is None:
+        tip, progress = status.heads[fragment.index], self._schedule(fragment).progress
+        if tip is None:
             progress.forget(peer_id)
             spare = status.spare(fragment.index)
             if spare is not None and spare.tokens > fragment.ledger.state.tokens and not self._standby.is_dormant():
-                self._follower.on_head(fragment, peer_id, spare)  # its newest holders are gone
+                self._follower.on_tip(fragment, peer_id, spare)  # its newest holders are gone
             return
         now = asyncio.get_running_loop().time()
         progress.on_status(
-            peer_id, version=head.version, digest=head.digest, pending=status.pending[fragment.index],
+            peer_id, version=tip.version, digest=tip.digest, pending=status.pending[fragment.index],
             tokens_per_s=0.0 if self._sync_mode else _fragment_speed(status), leaving=status.leaving, now=now,
         )
-        if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, head, now):
-            self._follower.on_head(fragment, peer_id, head)
+        if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, tip, now):
+            self._follower.on_tip(fragment, peer_id, tip)
 
     def _leaders(self, holders: list[str], statuses: Mapping[str, Status]) -> list[str]:
         """The peers, including this one, that all others can reach and that may therefore open rounds and reduce
@@ -190,7 +190,7 @@ class RoundScheduler:
     def _turns(self, fragment: FragmentAverager, leaders: list[str]) -> list[str]:
         """The order in which these peers may open the next round. Known contributors come first, so that many idle
         strangers cannot delay a round."""
-        order = admission.opening_order(fragment.ledger.state, leaders)
+        order = admission.opener_order(fragment.ledger.state, leaders)
         if fragment.ledger.state.course.roster is not None:
             return order
         return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
@@ -298,7 +298,7 @@ class RoundScheduler:
         voters: list[str] = []
         if (roster := fragment.ledger.state.course.roster) is not None:
             voters = [p for p in roster.peers if p in holders][:most]
-        elif len(holders) > most and not fragment.applier.voters.goes_by_tokens():
+        elif len(holders) > most and not fragment.applier.voters.decides_by_tokens():
             committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])
             voters = [p for p in committee if p != self._me][:most]
         known = [p for p in holders if p not in voters and fragment.applier.knows(p)]

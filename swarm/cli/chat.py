@@ -116,7 +116,8 @@ def print_answer(
     seconds = time.monotonic() - began
     if options.json:
         print(json.dumps({
-            **asked.facts, "prompt": line, "text": text, "tokens": len(conversation.ids), "seconds": round(seconds, 2),
+            **asked.metadata, "prompt": line, "text": text, "tokens": len(conversation.ids),
+            "seconds": round(seconds, 2),
         }), flush=True)
         return
     screen.show(text, is_all=True)

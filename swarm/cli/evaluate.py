@@ -137,7 +137,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
 
     began, tell = time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
-    found: dict[str, Any] = dict(asked.facts)
+    found: dict[str, Any] = dict(asked.metadata)
     if asked.run is None and options.tasks:
         raise ConfigError(
             "--tasks asks for examples of a run's own tasks", why=f"{asked.what} does not say which run it is from",

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded
-from swarm.session.owner_socket import NotRunning, ask_peer
+from swarm.session.control_socket import NotRunning, ask_peer
 
 FINISH_S = 300.0
 

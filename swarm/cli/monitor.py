@@ -84,7 +84,7 @@ def summary(
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
     have trained, also those that have left. Without `size`, the peers that answer are counted."""
-    from swarm.averaging.sync.heads import rank_heads
+    from swarm.averaging.sync.tips import rank_tips
     from swarm.ui.contributors import contributor_rows
     from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
 
@@ -92,11 +92,11 @@ def summary(
     following = [peer for peer in alive if not peer.status.is_dormant]  # the others only keep old states
     fragments, tokens = [], []
     for index in range(num_fragments):
-        heads = [head for peer in following if (head := peer.status.head(index)) is not None]
-        newest = rank_heads(heads)[0] if heads else None
+        tips = [tip for peer in following if (tip := peer.status.tip(index)) is not None]
+        newest = rank_tips(tips)[0] if tips else None
         tokens.append(newest.tokens if newest else 0)
         fragments.append({
-            "fragment": index, "holders": len(heads), "version": newest.version if newest else None,
+            "fragment": index, "holders": len(tips), "version": newest.version if newest else None,
             "digest": newest.digest if newest else None,
         })
     loss = mean_reported_loss(peer.status.loss for peer in alive)
@@ -111,8 +111,8 @@ def summary(
             {
                 "peer_id": peer.peer_id, **summarise_peer(peer.status), "tokens": peer.status.tokens,
                 "heard_s_ago": round(peer.heard_s_ago, 1),
-                "versions": [head.version if head else None for head in peer.status.heads],
-                "digests": [head.digest if head else None for head in peer.status.heads],
+                "versions": [tip.version if tip else None for tip in peer.status.heads],
+                "digests": [tip.digest if tip else None for tip in peer.status.heads],
             }
             for peer in alive
         ],

@@ -154,7 +154,7 @@ def _is_running(home: Home) -> bool:
 
 def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float) -> int:
     """The run's tokens. The swarm is asked if it may have continued without the owner's peer."""
-    from swarm.averaging.sync.heads import attested_tokens
+    from swarm.averaging.sync.tips import attested_tokens
     from swarm.observer import Observer
     from swarm.train.storage.amendment_file import kept_versions
     from swarm.ui.journal import last_progress

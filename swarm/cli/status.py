@@ -8,7 +8,7 @@ import shutil
 from collections.abc import Sequence
 
 from swarm.host.program import CommandParser, guarded
-from swarm.session.owner_socket import ask_peer
+from swarm.session.control_socket import ask_peer
 from swarm.ui.status import fold_fields
 
 

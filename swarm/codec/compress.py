@@ -5,7 +5,7 @@ value become 1.7 and 4 become 3.5, at 7 GB of fp32 a second and core, while quan
 and coarse blocks are compressed as separate zstandard blocks, with the two bytes of the scales apart, so that each has
 codes that fit.
 
-The compressed size depends on the values. Messages may have at most `most_bytes`, and plans use `usual_bytes`.
+The compressed size depends on the values. Messages may have at most `max_size`, and plans use `usual_bytes`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def decompress_values(data: bytes, num_blocks: int, num_fine: int, bits: int) ->
     return quantise.dequantise_values(data, num_blocks, num_fine, bits)
 
 
-def most_bytes(num_fine: int, num_coarse: int, bits: int) -> int:
+def max_size(num_fine: int, num_coarse: int, bits: int) -> int:
     """Upper limit for the compressed size of this many blocks."""
     size = quantise.encoded_bytes(num_fine, num_coarse, bits)
     return size if bits == 32 else size + ZSTD_FRAME_BYTES + size // ZSTD_BLOCK_BYTES * 3
@@ -71,17 +71,17 @@ def _decompress(data: bytes, num_blocks: int, size: int) -> bytes:
         raw = zstandard.ZstdDecompressor().decompress(data)
     except zstandard.ZstdError as error:
         raise BadMessage("an encoded part that cannot be unpacked", why=str(error)) from error
-    head = quantise.UNIT_BYTES + num_blocks * quantise.SCALE_BYTES
-    return _join_scale_bytes(raw[:head], num_blocks) + raw[head:]
+    header = quantise.UNIT_BYTES + num_blocks * quantise.SCALE_BYTES
+    return _join_scale_bytes(raw[:header], num_blocks) + raw[header:]
 
 
-def _split_scale_bytes(head: bytes, num_blocks: int) -> bytes:
+def _split_scale_bytes(header: bytes, num_blocks: int) -> bytes:
     """Reorder the scales: first the low bytes of all, then the high bytes, which compress better apart."""
-    scales = np.frombuffer(head, np.uint8, offset=quantise.UNIT_BYTES).reshape(num_blocks, quantise.SCALE_BYTES)
-    return head[:quantise.UNIT_BYTES] + scales.T.tobytes()
+    scales = np.frombuffer(header, np.uint8, offset=quantise.UNIT_BYTES).reshape(num_blocks, quantise.SCALE_BYTES)
+    return header[:quantise.UNIT_BYTES] + scales.T.tobytes()
 
 
-def _join_scale_bytes(head: bytes, num_blocks: int) -> bytes:
+def _join_scale_bytes(header: bytes, num_blocks: int) -> bytes:
     """Undo `_split_scale_bytes`."""
-    scales = np.frombuffer(head, np.uint8, offset=quantise.UNIT_BYTES).reshape(quantise.SCALE_BYTES, num_blocks)
-    return head[:quantise.UNIT_BYTES] + scales.T.tobytes()
+    scales = np.frombuffer(header, np.uint8, offset=quantise.UNIT_BYTES).reshape(quantise.SCALE_BYTES, num_blocks)
+    return header[:quantise.UNIT_BYTES] + scales.T.tobytes()

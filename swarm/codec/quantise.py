@@ -120,15 +120,15 @@ def dequantise_values(
         if not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise BadMessage("an encoded part with values that are not finite")
         return to_device(values, device)
-    head = bytearray(memoryview(data)[:UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
-    unit = float(torch.frombuffer(head, dtype=torch.float32, count=1)[0])
-    relative = torch.frombuffer(head, dtype=torch.float16, offset=UNIT_BYTES).to(torch.float32)
+    header = bytearray(memoryview(data)[:UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
+    unit = float(torch.frombuffer(header, dtype=torch.float32, count=1)[0])
+    relative = torch.frombuffer(header, dtype=torch.float16, offset=UNIT_BYTES).to(torch.float32)
     if not 0 <= unit < MAX_MAGNITUDE:  # true for NaN too
         raise BadMessage("an encoded part with an impossible unit")
     if not bool((relative.abs() <= 1).all()):  # false for NaN too
         raise BadMessage("an encoded part with an impossible scale")
     scales = to_device(relative * unit, device).unsqueeze(1)
-    values, body = torch.empty(num_blocks, BLOCK_VALUES, device=device), memoryview(data)[len(head):]
+    values, body = torch.empty(num_blocks, BLOCK_VALUES, device=device), memoryview(data)[len(header):]
     for span, place, rounding in _strides(num_blocks, num_fine, bits, device):
         packed = to_device(torch.frombuffer(bytearray(body[place]), dtype=torch.uint8), device)
         unpack_ints(packed.view(-1, BLOCK_VALUES // rounding.width.per_byte), rounding.width, values[span])
@@ -163,9 +163,9 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
         if len(blocks) and not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise PeerRefused("values that are not finite cannot be averaged")
         return values.cpu().numpy().tobytes()
-    head, exact = _scales(blocks, num_fine, bits)
+    header, exact = _scales(blocks, num_fine, bits)
     divisor = torch.where(exact != 0, exact, torch.inf)  # a block whose scale was rounded to zero becomes zero
-    body = torch.empty(encoded_bytes(num_fine, len(blocks) - num_fine, bits) - len(head), dtype=torch.uint8)
+    body = torch.empty(encoded_bytes(num_fine, len(blocks) - num_fine, bits) - len(header), dtype=torch.uint8)
     packed = body if values.device == CPU_DEVICE else torch.empty_like(body, device=values.device)
     work = torch.empty(min(_stride_blocks(values.device), len(blocks)), BLOCK_VALUES, device=values.device)
     for span, place, rounding in _strides(len(blocks), num_fine, bits, values.device):
@@ -179,7 +179,7 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
             torch.mul(whole, exact[span], out=decoded.view(-1, BLOCK_VALUES)[span])
     if packed is not body:
         to_host(packed, body)
-    return b"".join((head, body.numpy().data))
+    return b"".join((header, body.numpy().data))
 
 
 def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:
@@ -199,8 +199,8 @@ def _scales(blocks: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torc
     relative = (scales / unit if unit else torch.zeros_like(scales)).to(torch.float16)
     if bits in SHORT_SCALES:
         relative.view(torch.int16).add_(128).bitwise_and_(-256)
-    head = torch.tensor([unit], dtype=torch.float32).numpy().tobytes() + relative.cpu().numpy().tobytes()
-    return head, (relative.to(torch.float32) * unit).unsqueeze(1)
+    header = torch.tensor([unit], dtype=torch.float32).numpy().tobytes() + relative.cpu().numpy().tobytes()
+    return header, (relative.to(torch.float32) * unit).unsqueeze(1)
 
 
 def _stride_blocks(device: torch.device) -> int:

@@ -16,10 +16,10 @@ Report = dict[str, Any]
 def report_lines(report: Mapping[str, Any]) -> list[str]:
     """The report for a terminal."""
     found = []
-    for title, head, rows in tables(report):
-        widths = [max(len(row[column]) for row in [head, *rows]) for column in range(len(head))]
+    for title, columns, rows in tables(report):
+        widths = [max(len(row[column]) for row in [columns, *rows]) for column in range(len(columns))]
         found += ["", f"{title}:"]
-        for row in [head, *rows]:
+        for row in [columns, *rows]:
             cells = [cell.ljust(width) if place == 0 else cell.rjust(width)
                      for place, (cell, width) in enumerate(zip(row, widths, strict=True))]
             found.append("  " + "   ".join(cells).rstrip())
@@ -31,8 +31,8 @@ def report_lines(report: Mapping[str, Any]) -> list[str]:
 def markdown(report: Mapping[str, Any]) -> str:
     """The report for a model card; empty if nothing was measured."""
     found = []
-    for title, head, rows in tables(report):
-        found += [f"**{title}**", "", "| " + " | ".join(head) + " |", "|-|" + "-:|" * (len(head) - 1)]
+    for title, columns, rows in tables(report):
+        found += [f"**{title}**", "", "| " + " | ".join(columns) + " |", "|-|" + "-:|" * (len(columns) - 1)]
         found += ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]
         found.append("")
     found += [f"- Note: {printable(warning)}." for warning in report.get("warnings", [])]
@@ -52,16 +52,16 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
             f"{loss['source']}, {loss['objective']}", f"{loss['nats_per_token']:.4f}", f"{loss['nats_per_byte']:.4f}",
             f"{loss['targets']:,}",
         ] for loss in report["held_out"]]
-        head = ["source, objective", "nats a token", "nats a byte", "tokens"]
-        found.append(("Loss on text that no peer trained on", head, rows))
+        columns = ["source, objective", "nats a token", "nats a byte", "tokens"]
+        found.append(("Loss on text that no peer trained on", columns, rows))
     if report.get("tasks"):
-        found.append(("Held-out examples of its own tasks", _HEAD, _scores(report["tasks"])))
+        found.append(("Held-out examples of its own tasks", _SCORE_COLUMNS, _scores(report["tasks"])))
     if report.get("raft"):
         rows = [*_scores(report["raft"]), [
             "average", *(f"{100 * report['raft_average'][key]:.1f}" for key in ("quasi_exact_match", "macro_f1")),
             str(sum(score["questions"] for score in report["raft"])),
         ]]
-        found.append(("RAFT, 5 examples shown, three trials", _HEAD, rows))
+        found.append(("RAFT, 5 examples shown, three trials", _SCORE_COLUMNS, rows))
     if report.get("lm_eval"):
         rows = [[task, metric, f"{value:.4f}"] for task, metrics in report["lm_eval"].items()
                 for metric, value in metrics.items()]
@@ -69,7 +69,7 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
     return found
 
 
-_HEAD = ["task", "quasi-exact match, %", "macro-F1, %", "questions"]
+_SCORE_COLUMNS = ["task", "quasi-exact match, %", "macro-F1, %", "questions"]
 
 
 def _scores(scores: Sequence[Mapping[str, Any]]) -> list[list[str]]:

@@ -68,13 +68,13 @@ class RaftTask:
 class RaftPrompt:
     """A prompt in parts, so that examples can be left out if it is too long."""
 
-    head: str
+    preamble: str
     examples: tuple[str, ...]
     asked: str
 
     def text(self, num_examples: int | None = None) -> str:
         """The prompt with the first `num_examples` of its examples, or all."""
-        return "\n".join([self.head, *self.examples[:num_examples], self.asked])
+        return "\n".join([self.preamble, *self.examples[:num_examples], self.asked])
 
 
 @dataclass(frozen=True)
@@ -119,10 +119,10 @@ def questions(task: RaftTask) -> Iterator[RaftQuestion]:
     for trial in range(TRIALS):
         before = tuple(f"{row.text}\n{LABEL}: {row.label}\n" for row in draw_shown_rows(examples, trial))
         for row in asked:
-            yield RaftQuestion(RaftPrompt(head(task), before, f"{row.text}\n{LABEL}:"), row.label, trial)
+            yield RaftQuestion(RaftPrompt(preamble(task), before, f"{row.text}\n{LABEL}:"), row.label, trial)
 
 
-def head(task: RaftTask) -> str:
+def preamble(task: RaftTask) -> str:
     """The beginning of a prompt: instructions and the numbered labels, which HELM's copy of the instructions has
     already."""
     listed = "Possible labels:\n" + "".join(f"{number}. {label}\n" for number, label in enumerate(task.labels, start=1))

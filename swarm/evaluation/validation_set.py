@@ -135,7 +135,7 @@ class ValidationSet:
 
 
 def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: dict[str, Any]) -> Iterator[Any]:
-    """[places, vocabulary] for one row, `CHUNK_TARGETS` places at a time. A linear head is applied only at these."""
+    """[places, vocabulary] for one row, `CHUNK_TARGETS` places at a time. A linear LM head is applied only there."""
     if has_chunked_loss(model):
         hidden = model.base_model(input_ids=tokens, **inputs)[0][0, places]
         return map(model.get_output_embeddings(), hidden.split(CHUNK_TARGETS))

@@ -113,12 +113,12 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     everything = selector.best((0, num_fragments), "alone")
     if everything.memory_plan.fits:
         return FewestMachines(machine, (everything,))
-    roomiest, first = selector.roomiest(), 0
+    most_compact, first = selector.most_compact(), 0
     holding_plans: list[HoldingPlan] = []
     too_large: list[int] = []
     while first < num_fragments:
         end = first
-        while end < num_fragments and roomiest.max_in_flight(range(first, end + 1)) >= planner.least_in_flight:
+        while end < num_fragments and most_compact.max_in_flight(range(first, end + 1)) >= planner.least_in_flight:
             end += 1
         if end == first:
             too_large.append(first)
@@ -128,7 +128,7 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
         first = end
     table = ""
     if too_large:
-        plan = roomiest.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
+        plan = most_compact.plan_span((too_large[0], too_large[0] + 1), "", least=planner.least_in_flight)
         table = plan.memory_plan.table()
     return FewestMachines(machine, tuple(holding_plans), tuple(too_large), table)
 

@@ -83,7 +83,7 @@ def parts_per_reducer(num_values: int, count: int) -> int:
     """Number of parts in which each reducer's share of a fragment travels."""
     num_blocks = max(1, -(-num_values // BLOCK_VALUES))
     parts = policy.split_into_parts(num_blocks, [str(member) for member in range(count)])
-    return len(parts) // len({owner for _, _, owner in parts})
+    return len(parts) // len({reducer for _, _, reducer in parts})
 
 
 def send_s(size: float, rate: float, *, rtt_s: float, connections: int = 1) -> float:

@@ -31,7 +31,7 @@ VALUES_PER_LOGIT = 3
 """fp32 values: logits, their log-probabilities, and their gradient"""
 INPUTS_PER_BLOCK = 1
 """values for each token and hidden unit that a block keeps if it is recomputed: only its inputs"""
-VALUES_AT_HEAD = 5
+VALUES_AT_LM_HEAD = 5
 """fp32 values for each token and hidden unit that the final norm and the loss keep"""
 ACTIVATION_MARGIN = 1.05
 """for what real kernels and allocators take beyond a measurement on the meta device"""
@@ -151,7 +151,7 @@ class Workload:
     uses_fp16: bool = False
     keeps_heap: bool = False
     """freed tensors are not returned to the system at once"""
-    head_slice: int = 0
+    lm_head_slice: int = 0
     """with `loss_tokens`: rows of a frozen head that have logits at the same time in training; 0: all"""
     block: BlockBytes | None = None
     """as measured; None: an upper bound is used"""
@@ -315,7 +315,7 @@ def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     n = size.num_parameters
     # fp32 weights on a CPU are views of the global ones
     copy = n * work.gradient_bytes if work.on_gpu or work.splits_weights else 0
-    logits = _logits(size, replace(work, head_slice=0, chunk_targets=0), sequences=1)
+    logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
     return [
         MemoryItem("a version that is validated", n * (1 + work.buffers) * FP32_BYTES, False),
@@ -356,8 +356,8 @@ def _logits(size: StageSize, work: Workload, *, sequences: int) -> int:
     tokens = sequences * work.sequence_length
     if not size.logits:
         return 0
-    if work.loss_tokens and work.head_slice:
-        logits = tokens * min(work.head_slice, size.logits) * VALUES_PER_LOGIT * FP32_BYTES
+    if work.loss_tokens and work.lm_head_slice:
+        logits = tokens * min(work.lm_head_slice, size.logits) * VALUES_PER_LOGIT * FP32_BYTES
     elif work.loss_tokens:
         # the logits and their log-probabilities in fp32; bfloat16 is copied to fp32 first
         is_bf16 = work.uses_bf16 or (work.autocast and not work.uses_fp16)
@@ -367,7 +367,7 @@ def _logits(size: StageSize, work: Workload, *, sequences: int) -> int:
         )
     else:  # such models may also keep their logits from before scaling or capping
         logits = tokens * size.logits * (VALUES_PER_LOGIT * FP32_BYTES + work.value_bytes)
-    return logits + tokens * work.hidden_size * VALUES_AT_HEAD * FP32_BYTES
+    return logits + tokens * work.hidden_size * VALUES_AT_LM_HEAD * FP32_BYTES
 
 
 def _graphs(work: Workload) -> tuple[int, int]:

@@ -60,7 +60,7 @@ class OpenedModel:
     """folder of an export"""
     files: LocalFiles = field(default_factory=LocalFiles)
     """the files on this machine that the run may read as text"""
-    facts: dict[str, Any] = field(default_factory=dict)
+    metadata: dict[str, Any] = field(default_factory=dict)
     """further fields for --json"""
 
 
@@ -123,7 +123,7 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
     return OpenedModel(
         f"the live swarm of {run.run_id}", model, tokenizer, vocabulary,
         prompt_format_of_run(run, tokenizer, vocabulary), run, files=FilesBelow(run, None),
-        facts={"run_id": run.run_id},
+        metadata={"run_id": run.run_id},
     )
 
 
@@ -134,7 +134,7 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
         LocalModel(model), tokenizer, vocabulary, prompt_format_of_run(run, tokenizer, vocabulary), run, found.tokens,
         files=found.files,
-        facts={"run_id": run.run_id, "trained_tokens": found.tokens, "digests": [s.digest for s in found.states]},
+        metadata={"run_id": run.run_id, "trained_tokens": found.tokens, "digests": [s.digest for s in found.states]},
     )
 
 
@@ -146,7 +146,7 @@ def _export(folder: Path, place: Placer, say: Callable[[str], None]) -> OpenedMo
     prompt_format = _usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
         f"the model in {folder}", LocalModel(model), tokenizer, vocabulary, prompt_format, run, folder=folder,
-        facts={"folder": str(folder.resolve()), **({} if run is None else {"run_id": run.run_id})},
+        metadata={"folder": str(folder.resolve()), **({} if run is None else {"run_id": run.run_id})},
     )
 
 
@@ -159,7 +159,7 @@ def _from_hub(name: str, place: Placer) -> OpenedModel:
         raise hub_error(name, error) from None
     return OpenedModel(
         f"the model {name}", LocalModel(place(partial(plain_model, model))), tokenizer, embedding_rows(model),
-        _usual_format(model, tokenizer), facts={"model": name},
+        _usual_format(model, tokenizer), metadata={"model": name},
     )
 
 

@@ -87,7 +87,7 @@ def model_card_facts(
     return model_card.ModelCardFacts(
         run, parameters=sum(tensor.numel() for tensor in weights), tokens=found.tokens,
         phases=[(phase.tokens, phase.objective, phase.mixture) for phase in run.all_phases()],
-        heads=[(state.version, state.tokens, state.digest) for state in found.states],
+        tips=[(state.version, state.tokens, state.digest) for state in found.states],
         names=found.names,
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
         has_bidirectional_prompt=prompt_format.has_bidirectional_prompt, leading_ids=prompt_format.leading_ids,

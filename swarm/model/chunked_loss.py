@@ -17,10 +17,10 @@ from swarm.model.adapters.token_rows import logit_shift
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.compact_rows import compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inputs, targets_of
-from swarm.model.compute.sliced_head import has_sliced_head, sliced_log_probs
+from swarm.model.compute.sliced_head import has_sliced_lm_head, sliced_log_probs
 from swarm.model.frozen_matrix import input_gradient, plain_matrix, product
 
-LINEAR_HEADS = frozenset({
+LINEAR_LM_HEADS = frozenset({
     "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
     "qwen2", "qwen3", "smollm3", "stablelm", "starcoder2",
 })
@@ -31,7 +31,7 @@ CHUNK_TARGETS = 256
 
 
 def has_chunked_loss(model: Any) -> bool:
-    return model.config.model_type in LINEAR_HEADS and model.config.vocab_size >= LARGE_VOCABULARY
+    return model.config.model_type in LINEAR_LM_HEADS and model.config.vocab_size >= LARGE_VOCABULARY
 
 
 def set_chunk_targets(model: Any, targets: int) -> None:
@@ -43,7 +43,7 @@ def chunked_loss(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.Tens
     """Mean loss of predicting each next token, in nats; 0 without targets. `targets`: token ids or IGNORED [batch,
     length], on the model's device. `inputs` are for its forward."""
     rows, ids = _predicting_rows(targets)
-    return head_loss(model, _hidden_states(model, rows, inputs), ids)
+    return lm_head_loss(model, _hidden_states(model, rows, inputs), ids)
 
 
 def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Tensor]:
@@ -57,15 +57,15 @@ def target_states(model: Any, batch: BatchLike) -> tuple[torch.Tensor, torch.Ten
     return hidden, ids.to(model.device, non_blocking=True)
 
 
-def head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+def lm_head_loss(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     """The mean loss of the targets `ids`, from the input of the head [targets, width]."""
-    head = model.get_output_embeddings()
-    if has_sliced_head(head, hidden):
-        return sliced_log_probs(head, hidden, ids).sum() / -max(1, len(ids))
-    columns, shift = logit_shift(head, hidden)
+    lm_head = model.get_output_embeddings()
+    if has_sliced_lm_head(lm_head, hidden):
+        return sliced_log_probs(lm_head, hidden, ids).sum() / -max(1, len(ids))
+    columns, shift = logit_shift(lm_head, hidden)
     chunk = vars(model).get("chunk_targets") or CHUNK_TARGETS
-    loss: torch.Tensor = _HeadLoss.apply(  # type: ignore[no-untyped-call]
-        hidden, head.weight, head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk
+    loss: torch.Tensor = _LmHeadLoss.apply(  # type: ignore[no-untyped-call]
+        hidden, lm_head.weight, lm_head.bias, shift, columns, ids, torch.is_grad_enabled(), chunk
     )
     return loss / max(1, len(ids))
 
@@ -75,19 +75,19 @@ def target_log_probs(model: Any, targets: torch.Tensor, **inputs: Any) -> torch.
     rows, ids = _predicting_rows(targets)
     if not has_chunked_loss(model):
         return _log_probs(model(**inputs).logits.flatten(0, 1).index_select(0, rows), ids)
-    return head_log_probs(model, _hidden_states(model, rows, inputs), ids)
+    return lm_head_log_probs(model, _hidden_states(model, rows, inputs), ids)
 
 
-def head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+def lm_head_log_probs(model: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     """The log-probabilities of the targets `ids`, from the input of the head [targets, width].
 
     Their gradients are not known yet, so the logits of all chunks but the last are computed again in the backward."""
-    head = model.get_output_embeddings()
-    if has_sliced_head(head, hidden):
-        return sliced_log_probs(head, hidden, ids)
+    lm_head = model.get_output_embeddings()
+    if has_sliced_lm_head(lm_head, hidden):
+        return sliced_log_probs(lm_head, hidden, ids)
 
     def of_chunk(hidden: torch.Tensor, chunk_ids: torch.Tensor) -> torch.Tensor:
-        return _log_probs(head(hidden), chunk_ids)
+        return _log_probs(lm_head(hidden), chunk_ids)
 
     *chunks, last = zip(torch.split(hidden, CHUNK_TARGETS), torch.split(ids, CHUNK_TARGETS), strict=True)
     return torch.cat([*(checkpoint(of_chunk, *chunk, use_reentrant=False) for chunk in chunks), of_chunk(*last)])
@@ -111,7 +111,7 @@ def _log_probs(logits: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     return -functional.cross_entropy(logits.float(), ids, reduction="none")
 
 
-class _HeadLoss(torch.autograd.Function):
+class _LmHeadLoss(torch.autograd.Function):
     """The sum of the losses of `ids` [targets], from `hidden` [targets, width]. `shift` is added to the logits of the
     tokens `columns`."""
 
@@ -130,10 +130,10 @@ class _HeadLoss(torch.autograd.Function):
             for tensor, is_needed in zip((hidden, weight, bias, shift), needed, strict=True)
         ]
         hidden, total = hidden.to(dtype), torch.zeros((), device=hidden.device)
-        head = plain_matrix(weight.to(dtype) if weight.requires_grad else weight)  # a frozen one is converted in slices
+        lm_head = plain_matrix(weight.to(dtype) if weight.requires_grad else weight)  # if frozen, cast in slices
         for start in range(0, len(ids), chunk):
             span = slice(start, start + chunk)
-            logits = product(hidden[span], head, bias)
+            logits = product(hidden[span], lm_head, bias)
             if shift is not None and columns is not None:
                 logits.index_add_(1, columns, shift[span].to(logits.dtype))
             log_chances = logits.log_softmax(1, dtype=torch.float32)
@@ -142,7 +142,7 @@ class _HeadLoss(torch.autograd.Function):
             total -= right.sum()
             of_logits = log_chances.exp_().scatter_(1, ids[span, None], right.expm1()).to(dtype)
             if of_hidden is not None:
-                of_hidden[span] = input_gradient(of_logits, head)
+                of_hidden[span] = input_gradient(of_logits, lm_head)
             if of_weight is not None:
                 _add_product(of_weight, of_logits.T, hidden[span])
             if of_bias is not None:

@@ -206,10 +206,10 @@ def _by_token_names(model: PreTrainedModel) -> set[str]:
 def _embedding_names(model: PreTrainedModel) -> set[str]:
     """Parameters of embedding tables. A row is trained by few tokens, so its update is small compared with the rows
     that share its quantisation scale, and 4 bits would lose it."""
-    head = model.get_output_embeddings()  # type: ignore[no-untyped-call]
+    lm_head = model.get_output_embeddings()  # type: ignore[no-untyped-call]
     return {
         f"{prefix}.{name}"
         for prefix, module in model.named_modules()
-        if isinstance(module, nn.Embedding) and module is not head
+        if isinstance(module, nn.Embedding) and module is not lm_head
         for name, _ in module.named_parameters(recurse=False)
     }

@@ -66,25 +66,25 @@ def untie(model: PreTrainedModel) -> tuple[str, str] | None:
 
     Returns the names of the weights of the head and the embedding if they were one tensor.
     """
-    head: Any = model.get_output_embeddings()  # type: ignore[no-untyped-call]
-    if head is None:
+    lm_head: Any = model.get_output_embeddings()  # type: ignore[no-untyped-call]
+    if lm_head is None:
         return None
     embedding: Any = model.get_input_embeddings()
-    tied = head.weight is embedding.weight
+    tied = lm_head.weight is embedding.weight
     if tied:
-        head.weight = nn.Parameter(head.weight.detach().clone())
+        lm_head.weight = nn.Parameter(lm_head.weight.detach().clone())
     # both settings, or save_pretrained and generate would tie it again
     model.config.tie_word_embeddings = False
     model.all_tied_weights_keys = {}
     names = {module: name for name, module in model.named_modules()}
-    return (f"{names[head]}.weight", f"{names[embedding]}.weight") if tied else None
+    return (f"{names[lm_head]}.weight", f"{names[embedding]}.weight") if tied else None
 
 
-def has_equal_head(model: PreTrainedModel) -> bool:
+def has_equal_lm_head(model: PreTrainedModel) -> bool:
     """Whether the LM head has the values of the embedding, and the family can have one tensor for both."""
-    head: Any = model.get_output_embeddings()  # type: ignore[no-untyped-call]
+    lm_head: Any = model.get_output_embeddings()  # type: ignore[no-untyped-call]
     embedding: Any = model.get_input_embeddings()
-    return head is not None and bool(model._tied_weights_keys) and torch.equal(head.weight, embedding.weight)
+    return lm_head is not None and bool(model._tied_weights_keys) and torch.equal(lm_head.weight, embedding.weight)
 
 
 def named_tensors(model: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:

@@ -42,7 +42,7 @@ class Stage(nn.Module):
         before, after = _around(model, prefix)
         self._skipped = [_Swap(blocks, str(index), _Skipped(blocks[index])) for index in range(num_blocks)]
         self._no_embedding = [swap for name in before for swap in _swaps(model, name)]
-        self._no_head = [swap for name in after for swap in _swaps(model, name)]
+        self._no_lm_head = [swap for name in after for swap in _swaps(model, name)]
         for swap in self._left_out(start, end):
             swap.table[swap.key] = swap.replacement
         for index in range(start, end):  # each can be the first of a call
@@ -109,7 +109,7 @@ class Stage(nn.Module):
         """The modules to replace so that the model computes blocks [start, end) only."""
         blocks = [swap for index, swap in enumerate(self._skipped) if not start <= index < end]
         before = self._no_embedding if start > 0 else []
-        return blocks + before + (self._no_head if end < self.num_blocks else [])
+        return blocks + before + (self._no_lm_head if end < self.num_blocks else [])
 
 
 class _Swap:

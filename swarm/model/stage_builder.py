@@ -106,13 +106,13 @@ def join_stages(run: RunConfig, blocks: tuple[int, int], values: Mapping[str, to
 
 
 def _draw(whole: Skeleton, held: set[str], seed: int) -> None:
-    head, embedding = whole.tied or ("", "")
-    copies = head in held
+    lm_head, embedding = whole.tied or ("", "")
+    copies = lm_head in held
     # a tied head starts with the values of the embedding, which is drawn for it if the stage does not hold it
-    _complete(whole, (held - {head}) | {embedding} if copies else held, seed)
+    _complete(whole, (held - {lm_head}) | {embedding} if copies else held, seed)
     if copies:
         values = dict(named_tensors(whole.model))[embedding].detach()
-        set_tensors(whole.model, {head: values.clone() if embedding in held else values})
+        set_tensors(whole.model, {lm_head: values.clone() if embedding in held else values})
 
 
 def _complete(whole: Skeleton, names: set[str], seed: int) -> None:

@@ -31,15 +31,15 @@ def module_seed(seed: int, name: str) -> int:
     return int.from_bytes(hashlib.sha256(f"{seed}/{name}".encode()).digest()[:8], "big") >> 1
 
 
-def _draw_below(module: nn.Module, name: str, owner: Any, seed: int) -> None:
+def _draw_below(module: nn.Module, name: str, parent: Any, seed: int) -> None:
     """Children first, since a block's own rule, such as GPT-2's for its output projections, must come last."""
     if not any(_to_draw(tensor) for table in (module.parameters(), module.buffers()) for tensor in table):
         return
     for key, child in module.named_children():
-        inner = child if isinstance(child, PreTrainedModel) else owner
+        inner = child if isinstance(child, PreTrainedModel) else parent
         _draw_below(child, f"{name}.{key}" if name else key, inner, seed)
     torch.default_generator.manual_seed(module_seed(seed, name))
-    owner._init_weights(module)
+    parent._init_weights(module)
 
 
 def _to_draw(tensor: torch.Tensor) -> bool:

@@ -216,7 +216,7 @@ class Network:
 
     def _takes_part(self, peer_id: str) -> bool:
         """Is that a peer of the run, as far as this one knows?"""
-        return hasattr(self, "directory") and self.directory.has_spoken(peer_id)
+        return hasattr(self, "directory") and self.directory.has_sent_status(peer_id)
 
     async def _find_maddrs(self, peer_id: str, maddrs: list[str]) -> list[str]:
         """Where to dial a peer now, with the address that an introduction opens if it is behind a router."""
@@ -242,7 +242,7 @@ class Network:
             return self.directory.forwarders_of(peer_id, rendezvous=self.rendezvous)
         return [forwarder for forwarder, _ in forwarders_in(maddrs) if forwarder in self.rendezvous]
 
-    async def look_at_addresses(self) -> None:
+    async def refresh_addresses(self) -> None:
         """Update `maddrs`, because a laptop moves from one network to another."""
         assert self._daemon is not None
         with contextlib.suppress(Exception):  # the next look comes soon
@@ -255,7 +255,7 @@ class Network:
     def open_port(self, port: int, say: Callable[[str], None]) -> None:
         """Have the router forward a port until `stop`. Not on the network's thread."""
         self._mapping = PortMapping(port, say)
-        self.run(self.look_at_addresses())
+        self.run(self.refresh_addresses())
 
     def daemon_alive(self) -> bool:
         return self._daemon is not None and self._daemon.is_alive()

@@ -67,7 +67,7 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
     if text_tokens:
         comments["train.total_tokens"] += f"; one epoch is {text_tokens:_}"
     path = file if re.fullmatch(r"[\w~/.-]+", file) else shlex.quote(file).replace("'~/", "~/'", 1)
-    head = f"""\
+    preamble = f"""\
 # Edit this file as you like. The command that wrote it will use your changes, and so does:
 #
 #   swarm peer --new-swarm --run {printable(path, max_chars=5000)}
@@ -77,7 +77,7 @@ def commented_yaml(run: RunConfig, *, file: str, text_tokens: int = 0) -> str:
 """
     entries = ["".join(f"{line}\n" for line in _lines(key, value, "", comments)) for key, value in _entries(run, "")]
     sections = [entry for entry in entries if "\n " in entry]
-    return "\n".join([head, "".join(entry for entry in entries if entry not in sections), *sections])
+    return "\n".join([preamble, "".join(entry for entry in entries if entry not in sections), *sections])
 
 
 def _entries(section: Any, at: str) -> Iterator[tuple[str, Any]]:

@@ -37,7 +37,7 @@ def save_access(folder: Path, memory: AccessMemory) -> None:
     atomic_write(folder / ACCESS_FILE, memory.model_dump_json().encode())
 
 
-def save_news(folder: Path, members: Membership) -> None:
+def save_changes(folder: Path, members: Membership) -> None:
     """Save changes, if the run has an owner. If the disk is full, the next call tries again."""
     if members.has_news and members.owner is not None:
         members.has_news = False

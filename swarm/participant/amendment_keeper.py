@@ -55,7 +55,7 @@ class AmendmentKeeper:
             return
         self._load_at = now + LOAD_AGAIN_S
         for kept in await asyncio.to_thread(kept_versions, self._folder, run):
-            if [head.digest for head in kept.heads] == amendment.rollback_digests:
+            if [tip.digest for tip in kept.tips] == amendment.rollback_digests:
                 saved = await asyncio.to_thread(
                     checkpoint.load, kept.path, numels={state.fragment: state.weights.numel() for state in wanted},
                     num_fragments=run.fragments, num_buffers=len(wanted[0].buffers),

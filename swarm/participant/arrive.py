@@ -28,7 +28,7 @@ from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.interfaces import listen_choices
 from swarm.network.wire.maddr import host_and_port, peer_id_of, ranked
 from swarm.network.wire.records import Status
-from swarm.participant.access_file import load_access, prepare_membership, save_news
+from swarm.participant.access_file import load_access, prepare_membership, save_changes
 from swarm.participant.address_book import AddressBook
 from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
 from swarm.participant.run_choice import RunChoice, choose_files, resolve_base_folder, trusted_peers
@@ -81,7 +81,7 @@ def enter_swarm(config: PeerConfig, home: Home, network: Network, choice: RunCho
     folder = save_run(run, home)
     save_rendezvous(folder, network.rendezvous.maddrs)
     network.run(network.enter(run, load_access(folder)))
-    save_news(folder, network.membership)
+    save_changes(folder, network.membership)
     base_folder = resolve_base_folder(run, folder, choice.base_folder)
     files = choose_files(run, folder, config, is_resumed=choice.run is not None)
     told = network.run(connection.trusted_by_others())
@@ -260,7 +260,7 @@ class SwarmConnection:
         others again, if its own addresses have changed (a laptop moves) or a peer farther away can be asked."""
         network, alive = self._network, self._network.directory.alive()
         before = self._found.reach, self._forwarders.has_rendezvous
-        await network.look_at_addresses()
+        await network.refresh_addresses()
         if not alive:
             for peer_id, maddrs in self._book.known_peers().items():
                 network.directory.add_contact(peer_id, maddrs)

@@ -35,7 +35,7 @@ class ContributorBook:
         self._credit = SwarmCredit(network.endpoint, network.directory, num_fragments)
         self._looked_at = float("-inf")
 
-    def look(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:
+    def poll(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, Mapping[str, str]]:
         """Who has trained how much of the model, as far as this peer knows, and the names of contributors by their peer
         id. Any thread may call it."""
         self._looked_at = time.monotonic()

@@ -15,7 +15,7 @@ from swarm.host.program import default_home, start_words
 from swarm.network.network import Network
 from swarm.network.wire.maddr import join_command, who_can_join
 from swarm.participant.arrive import SwarmEntry
-from swarm.participant.run_choice import what_friends_add
+from swarm.participant.run_choice import join_command_note
 
 
 class JoinLine:
@@ -37,7 +37,7 @@ class JoinLine:
             invite += f" --home {shlex.quote(str(self._home.path))}"  # it is typed in another terminal
         self._emit((NewAddress if self._told else Ready)(
             run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
-            invite="" if network.membership.is_open else invite, to_add=what_friends_add(run),
+            invite="" if network.membership.is_open else invite, to_add=join_command_note(run),
             install=install_and_join(join, run), note=who_can_join(maddrs),
         ))
         self._told = set(join.split())

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from swarm.averaging.averager import Averager
 from swarm.network.discovery.peer_directory import PeerDirectory
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 FINAL_ROUND_S = 30.0
 """how long to wait for a round with the last contribution"""
@@ -19,7 +19,7 @@ LINGER_S = 1.0
 HANDOVER_POLL_S = 0.3
 
 
-async def tell_alive_peers(directory: PeerDirectory) -> None:
+async def notify_alive_peers(directory: PeerDirectory) -> None:
     """Exchange statuses with every peer that is alive now, without waiting for the next heartbeat."""
     await asyncio.gather(*(directory.exchange_status(peer_id) for peer_id in directory.alive()))
 
@@ -31,37 +31,37 @@ async def hand_over(averager: Averager, directory: PeerDirectory) -> int:
     loop = asyncio.get_running_loop()
     soonest, deadline = loop.time() + LINGER_S, loop.time() + HAND_OVER_S
     while directory.alive() and loop.time() < deadline:
-        await tell_alive_peers(directory)
-        statuses, heads = directory.alive().values(), averager.heads()
-        needed = any(needs_us(status, heads) for status in statuses) or spares_need_us(statuses, heads)
+        await notify_alive_peers(directory)
+        statuses, tips = directory.alive().values(), averager.tips()
+        needed = any(needs_us(status, tips) for status in statuses) or spares_need_us(statuses, tips)
         if loop.time() >= soonest and not needed:
             break
         await asyncio.sleep(HANDOVER_POLL_S)
     return max(averager.pending(), default=0)
 
 
-def spares_need_us(statuses: Iterable[Status], heads: list[Head | None]) -> bool:
+def spares_need_us(statuses: Iterable[Status], tips: list[Tip | None]) -> bool:
     """Whether this peer is the last one to hold a fragment, and the peers that stay have only old spare copies of it.
-    They fetch the newest state as soon as they hear that this peer leaves. `heads`: of this peer."""
+    They fetch the newest state as soon as they hear that this peer leaves. `tips`: of this peer."""
     staying = [status for status in statuses if not status.leaving]
-    for index, ours in enumerate(heads):
+    for index, ours in enumerate(tips):
         copies = [copy for status in staying if (copy := status.spare(index)) is not None]
-        held = any(status.head(index) is not None for status in staying)
+        held = any(status.tip(index) is not None for status in staying)
         if ours is not None and copies and not held and max(copy.tokens for copy in copies) < ours.tokens:
             return True
     return False
 
 
-def needs_us(status: Status, heads: list[Head | None]) -> bool:
+def needs_us(status: Status, tips: list[Tip | None]) -> bool:
     """Whether to stay for another peer, by the fragments that both hold. One reason is that it lacks a round that this
     peer has. If it leaves as well, two more are that it has not finished (it trains, or has a contribution pending), or
-    that it has a round that this peer lacks. So peers that leave together end with the same weights. `heads`: of this
+    that it has a round that this peer lacks. So peers that leave together end with the same weights. `tips`: of this
     peer."""
     if status.is_dormant:
         return False  # it has no seat, and does not follow the rounds
     both = [
         (theirs.tokens, ours.tokens, pending)
-        for theirs, ours, pending in zip(status.heads, heads, status.pending, strict=False)
+        for theirs, ours, pending in zip(status.heads, tips, status.pending, strict=False)
         if theirs is not None and ours is not None
     ]
     behind, ahead = any(theirs < ours for theirs, ours, _ in both), any(theirs > ours for theirs, ours, _ in both)

@@ -219,10 +219,10 @@ class Mover:
         )
         await context.averager.context.at_boundary(lambda: self._add(fragment))
         self._load_s = loop.time() - began
-        head = next(state for state in context.averager.states() if state.fragment == index)
-        own = "the run's start" if not head.tokens else "from this peer's own copy, or rebuilt"
+        tip = next(state for state in context.averager.states() if state.fragment == index)
+        own = "the run's start" if not tip.tokens else "from this peer's own copy, or rebuilt"
         origin = "downloaded" if downloaded else own
-        context.emit(Check("fragment", f"{index} at version {head.version}: {origin}", round(self._load_s, 1)))
+        context.emit(Check("fragment", f"{index} at version {tip.version}: {origin}", round(self._load_s, 1)))
 
     def _add(self, fragment: FragmentTensors) -> None:
         """On the training thread, or while that stands still."""

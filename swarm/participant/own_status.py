@@ -58,7 +58,7 @@ class OwnStatus:
         return Status(
             run_id=entry.run.run_id, name=self.name, role=self.role,
             maddrs=entry.connection.dialable_maddrs()[:MAX_OWN_MADDRS], reach=entry.connection.reachability.reach,
-            heads=averager.heads() if averager else [], pending=averager.pending() if averager else [],
+            heads=averager.tips() if averager else [], pending=averager.pending() if averager else [],
             spares=spares.announced() if spares else [], spare_room_bytes=spares.room_bytes if spares else 0,
             tokens=trainer.tokens if trainer else 0,
             tokens_per_s=trainer.tokens_per_s if trainer and is_training else 0.0,

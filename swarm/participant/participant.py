@@ -29,7 +29,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.sync.heads import attested_tokens
+from swarm.averaging.sync.tips import attested_tokens
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.rewards.reward import RewardError, RewardSource
 from swarm.errors import NetworkError, SwarmError
@@ -41,7 +41,7 @@ from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant import leave, post_training
-from swarm.participant.access_file import save_news
+from swarm.participant.access_file import save_changes
 from swarm.participant.amendment_keeper import AmendmentKeeper
 from swarm.participant.arrive import Meeting, SwarmEntry, enter_swarm
 from swarm.participant.assemble import PartBuilder, set_up_training
@@ -312,7 +312,7 @@ class Participant:
             self.network.endpoint.limit_upload(config.max_upload or math.inf)
         self.config = dataclasses.replace(self.config, threads=config.threads, max_upload=config.max_upload)
 
-    def facts(self) -> dict[str, Any]:
+    def diagnostics(self) -> dict[str, Any]:
         """Diagnostics for the user's commands that are not in any event. Any thread may call it."""
         skews_s = list(self.network.endpoint.skews_s.values())
         return {
@@ -330,7 +330,7 @@ class Participant:
         """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
         if self._contributors is None:
             return {}, {}
-        return self._contributors.look(self.averager, self.alive_statuses)
+        return self._contributors.poll(self.averager, self.alive_statuses)
 
     def status(self) -> Status:
         """The status that this peer sends to others."""
@@ -346,7 +346,7 @@ class Participant:
                 await self._steer(loop.time())
                 self._emit_progress()
                 if self._peer_text is not None and self.trainer is not None:
-                    self._peer_text.tell_news()
+                    self._peer_text.report_changes()
             except Exception:  # the checkpoints below matter more than a line on the screen
                 log.exception("cannot follow the owner's changes, or tell the progress")
             if self._contributors is not None:
@@ -363,13 +363,13 @@ class Participant:
                 with contextlib.suppress(Exception):  # other peers keep copies, and this one soon tries again
                     alive = list(self.network.directory.alive())
                     await join.publish_run(self.network.dht, self.run, alive, self.network.peer_id)
-            await asyncio.to_thread(save_news, self.entry.folder, self.network.membership)
+            await asyncio.to_thread(save_changes, self.entry.folder, self.network.membership)
             if self._saving.is_due() and self._status.phase is PeerPhase.ACTIVE:
                 await asyncio.to_thread(self.write_checkpoint)
 
     async def _steer(self, now: float) -> None:
         if self._recovery is not None and self.averager is not None and self._status.phase is PeerPhase.ACTIVE:
-            self._recovery.look(now)
+            self._recovery.poll(now)
         if self._amendments is not None:
             await self._amendments.refresh()
 
@@ -399,7 +399,7 @@ class Participant:
         self.bus.emit(Activity("leaving", "after its last round"))
         self._stop_moving()
         if self.trainer is not None:
-            self.network.run(leave.tell_alive_peers(self.network.directory))  # they send microbatches to others now
+            self.network.run(leave.notify_alive_peers(self.network.directory))  # they send microbatches to others now
             self._stop_training(self.trainer)
             self._status.phase = PeerPhase.STOPPED
         if self.averager is not None:
@@ -436,7 +436,7 @@ class Participant:
                 self._status.shared_text.close()
             self.network.stop()
             if hasattr(self, "entry"):
-                save_news(self.entry.folder, self.network.membership)
+                save_changes(self.entry.folder, self.network.membership)
 
     def _will_resume(self) -> bool:
         """Whether this peer has stopped training in good order, in a run that continues."""

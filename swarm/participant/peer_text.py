@@ -72,12 +72,12 @@ class PeerText:
         if self._passes is not None:
             self._passes.count(tokens)
 
-    def tell_news(self) -> None:
+    def report_changes(self) -> None:
         """Once a second, on the network's event loop."""
         if self.shared is not None:
-            self.shared.tell_progress()
+            self.shared.report_progress()
         if self._watch is not None and self._watch.take_turn():
-            self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.look))
+            self._looking = asyncio.ensure_future(asyncio.to_thread(self._watch.poll))
 
     def _count_passes(self) -> None:
         """At a peer that has joined with a small text. The starter has chosen the run's length for its own."""

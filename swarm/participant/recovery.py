@@ -33,7 +33,7 @@ DIVERGED_TOPIC = "diverged"
 
 
 class Recovery:
-    """`on_loss` runs on the training thread and `look` on the network's event loop. `folder`: of the run."""
+    """`on_loss` runs on the training thread and `poll` on the network's event loop. `folder`: of the run."""
 
     def __init__(self, averager: Averager, folder: Path) -> None:
         self.error: SwarmError | None = None
@@ -50,7 +50,7 @@ class Recovery:
         """Of each inner step; infinite if it was skipped."""
         self._unseen.append(loss if math.isfinite(loss) else math.inf)
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         if (rollbacks := self._applied_rollbacks()) != self._rollbacks:
             self._rollbacks, self._averager.rate_factor = rollbacks, 1.0
             if not self._attempts:  # the owner may have chosen early weights, whose loss is much higher

@@ -112,14 +112,14 @@ def with_outlook(
     progress, which grows more slowly than the tokens of several peers."""
     committed, pending = Counter[int](), defaultdict[int, list[int]](list)
     for status in statuses:
-        for index, (head, tokens) in enumerate(zip(status.heads, status.pending, strict=False)):
-            if head is not None:
-                committed[index] = max(committed[index], head.tokens)
+        for index, (tip, tokens) in enumerate(zip(status.heads, status.pending, strict=False)):
+            if tip is not None:
+                committed[index] = max(committed[index], tip.tokens)
                 pending[index].append(tokens)
     coming = {i: round(scaling.pending_progress(each)) if is_adaptive else sum(each) for i, each in pending.items()}
     trained = max(progress.swarm_tokens, min((committed[index] + coming[index] for index in committed), default=0))
     speed = 0.0 if is_stuck else progress.tokens_per_s
-    peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.head(0) is not None)
+    peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.tip(0) is not None)
     progress_per_s = speed * scaling.efficiency(peers) if is_adaptive else speed
     return dataclasses.replace(
         progress, tokens_per_s=speed, trained_tokens=trained, total_tokens=total,

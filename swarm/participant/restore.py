@@ -68,13 +68,13 @@ def restore_state(
         folder / "checkpoints", numels={i: numel for i, numel in numels.items() if i not in states},
         num_fragments=run.fragments, num_buffers=num_buffers,
     ):
-        known = disk.heads().get(state.fragment)
+        known = disk.tips().get(state.fragment)
         if state.fragment in held.layouts:
             states[state.fragment] = state
         elif known is None or known.tokens < state.tokens:
             disk.write(state)  # a fragment that this peer held before becomes a spare copy
     if not spares_fit:
-        disk.offer_nothing()
+        disk.stop_offering_space()
     trusted = held_model.matches_start(run, held) | dict.fromkeys(states, True)
     held.states |= states
     held_model.load_states(held, states.values())

@@ -234,7 +234,7 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
     return str(received) if received.is_dir() else None
 
 
-def what_friends_add(run: RunConfig) -> str:
+def join_command_note(run: RunConfig) -> str:
     """A sentence that says what a friend must add to the join command; empty if nothing."""
     formats = set() if run.share_text else {source.format for source in file_sources(run).values()}
     kinds = sorted({_KINDS_OF_TEXT.get(name, "tasks") for name in formats})

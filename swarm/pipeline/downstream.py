@@ -51,9 +51,9 @@ class PeerTransport(Protocol):
 
     async def call(
         self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+        max_answer: int = 0, on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
-        """`on_head(header)` is called when the answer's header arrives; its body may still wait behind others."""
+        """`on_header(header)` is called when the answer's header arrives; its body may still wait behind others."""
         ...
 
     async def notify(self, peer_id: str, method: str, header: dict[str, Any], *, deadline_s: float) -> None: ...
@@ -99,7 +99,7 @@ class _PendingCall:
     has_answer_begun: bool = False
     """From then on no notices come, and the body may wait for seconds behind others"""
 
-    def on_head(self, header: dict[str, Any]) -> None:
+    def on_header(self, header: dict[str, Any]) -> None:
         self.has_answer_begun = True
 
 
@@ -212,7 +212,7 @@ class DownstreamClient:
         size = microbatch_codec.answer_bytes(request, vocabulary=self._shape.vocabulary, hidden=self._shape.hidden)
         call = asyncio.ensure_future(self._transport.call(
             peer_id, "microbatch", request.model_dump(exclude_defaults=True), body,
-            deadline_s=MICROBATCH_TIMEOUT_S, max_answer=size, on_head=pending.on_head,
+            deadline_s=MICROBATCH_TIMEOUT_S, max_answer=size, on_header=pending.on_header,
         ))
         try:
             while not call.done():

@@ -124,8 +124,8 @@ class StageRunner:
                 request.key, batch.tokens if hidden is None else hidden, start=request.start, end=end,
                 tokens=request.tokens, keep=request.train, segments=batch.segments,
             )
-            head = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
-            return _begin_encoding(outputs, self._bits, head)
+            prefix = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
+            return _begin_encoding(outputs, self._bits, prefix)
 
         there = await self._work(forward, urgency=self._urgency(request), origin=request.origin)
         sent = await _encoded(there.value)
@@ -158,11 +158,11 @@ class StageRunner:
         self.speed = tokens / max(self.service_s, 1e-9)
 
 
-def _begin_encoding(values: torch.Tensor | None, bits: int, head: bytes = b"") -> Future[bytes] | None:
+def _begin_encoding(values: torch.Tensor | None, bits: int, prefix: bytes = b"") -> Future[bytes] | None:
     """On the training thread. A GPU computes the next microbatch meanwhile."""
     if values is None:
         return None
-    return read_in_background(lambda computed: head + microbatch_codec.encode_values(computed, bits), values)
+    return read_in_background(lambda computed: prefix + microbatch_codec.encode_values(computed, bits), values)
 
 
 async def _encoded(encoding: Future[bytes] | None) -> bytes:

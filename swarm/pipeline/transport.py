@@ -32,12 +32,12 @@ class LinkTransport:
 
     async def call(
         self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+        max_answer: int = 0, on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         maddrs = self._directory.maddrs(peer_id)
         return await self._endpoint.call(
             peer_id, method, header, body, deadline_s=deadline_s, max_answer=max_answer, maddrs=maddrs, steady=True,
-            on_head=on_head,
+            on_header=on_header,
         )
 
     def waiting_bytes(self, peer_id: str) -> int:

@@ -21,8 +21,8 @@ from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.network.nat.first_contact import lacks_network, warn_if_unreachable
 from swarm.new_run.from_model import write_run_file
-from swarm.session.owner_socket import OwnerSocket
-from swarm.session.peer_signals import CalledOff, Stop
+from swarm.session.control_socket import ControlSocket
+from swarm.session.peer_signals import Interrupted, Stop
 from swarm.session.restart import PAUSED, load_libraries
 from swarm.session.steering import Steering
 from swarm.ui.console import ViewThread, make_ui
@@ -88,12 +88,12 @@ class PeerSession:
         for listener in (screen, self._log.show, self._dashboard):
             bus.listen(listener)
         try:
-            self._stack.enter_context(closing(OwnerSocket(home.path, self._handle_command)))
+            self._stack.enter_context(closing(ControlSocket(home.path, self._handle_command)))
         except HomeError as error:
             home.notes.append(error.summary)
         if config.page_port != 0:
             key = page_key(home.path)
-            page = Page(config.page_port, self._dashboard, obey=self._handle_command, key=key, phone=config.phone)
+            page = Page(config.page_port, self._dashboard, on_command=self._handle_command, key=key, phone=config.phone)
             self._page = self._stack.enter_context(closing(page))
             bus.emit(Check("page", f"{page.url} in a browser", 0.0))
             if config.phone:
@@ -112,7 +112,7 @@ class PeerSession:
         commands[request["command"]]()
         return {
             **self._dashboard.document(), "lines": self._dashboard.lines(), "pid": os.getpid(),
-            "pause": steering.pause_reason(), "limits": steering.limits(), **(peer.facts() if peer else {}),
+            "pause": steering.pause_reason(), "limits": steering.limits(), **(peer.diagnostics() if peer else {}),
         }
 
     def take_part(self, on_ready: Callable[[], object]) -> int:
@@ -123,7 +123,7 @@ class PeerSession:
                 with self._stop.at_once():
                     self._wait_until_free()
                     self._peer = self._join(stack)
-            except (CalledOff, Exception):  # a library that is interrupted while it loads raises errors of its own
+            except (Interrupted, Exception):  # a library that is interrupted while it loads raises errors of its own
                 if not self._stop.asked:
                     raise
             if self._peer is not None and not self._stop.asked:
@@ -201,7 +201,7 @@ class PeerSession:
             peer.leave()
             if reason:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
-                with contextlib.suppress(CalledOff), self._stop.at_once():
+                with contextlib.suppress(Interrupted), self._stop.at_once():
                     validator.finish()
         if peer.is_complete():
             return self._end_run(peer), 0

@@ -29,8 +29,11 @@ def finish_with_parent() -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
-class CalledOff(BaseException):
+class Interrupted(BaseException):
     """Raised by the first signal while the peer joins. Not an Exception, because libraries may suppress those."""
+
+
+CalledOff = Interrupted  # its name in earlier releases
 
 
 class Stop:
@@ -47,12 +50,12 @@ class Stop:
 
     @contextlib.contextmanager
     def at_once(self) -> Iterator[None]:
-        """Within this context the first signal raises CalledOff: joining can take minutes, and there is nothing to
+        """Within this context the first signal raises Interrupted: joining can take minutes, and there is nothing to
         finish."""
         self._at_once = True
         try:
             if self.asked:
-                raise CalledOff
+                raise Interrupted
             yield
         finally:
             self._at_once = False
@@ -76,4 +79,4 @@ class Stop:
             os._exit(130)  # the watchdog ends p2pd and removes its sockets
         self.asked, self._asked_at = True, now
         if self._at_once:
-            raise CalledOff
+            raise Interrupted

@@ -16,8 +16,8 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NetworkError
 from swarm.events import Activity, Bus, Check, Event, Left, NewAddress, Ready, Warning
 from swarm.host.home import Home
-from swarm.session.owner_socket import OwnerSocket
-from swarm.session.peer_signals import CalledOff, Stop
+from swarm.session.control_socket import ControlSocket
+from swarm.session.peer_signals import Interrupted, Stop
 from swarm.session.steering import Steering
 from swarm.ui.console import make_ui
 from swarm.ui.log_file import LogFile
@@ -54,12 +54,12 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
         bus.listen(stack.enter_context(contextlib.closing(screen)))
         session = _RendezvousSession(home, steering, stop, bus.emit)
         try:
-            stack.enter_context(contextlib.closing(OwnerSocket(home.path, session.handle_command)))
+            stack.enter_context(contextlib.closing(ControlSocket(home.path, session.handle_command)))
         except HomeError as error:
             home.notes.append(error.summary)
         for note in home.notes:
             bus.emit(Warning(note))
-        with contextlib.suppress(CalledOff):
+        with contextlib.suppress(Interrupted):
             session.run(on_ready)
         bus.emit(Left("told to stop"))
     return 0
@@ -114,7 +114,7 @@ class _RendezvousSession:
             self._show(Activity("serving", f"{_counted(peers, 'peer')}, and forwarding {_counted(links, 'link')}"))
             if time.monotonic() - looked_at > _ADDRESSES_S:
                 looked_at = time.monotonic()
-                network.run(network.look_at_addresses())
+                network.run(network.refresh_addresses())
                 self._tell_address(network)
             time.sleep(_POLL_S)
 

@@ -44,7 +44,7 @@ class LocalPeer:
     home: Path
     process: subprocess.Popen[str]
     newest: dict[str, dict[str, Any]] = field(default_factory=dict)
-    heads: dict[int, tuple[int, str]] = field(default_factory=dict)
+    tips: dict[int, tuple[int, str]] = field(default_factory=dict)
     """fragment -> (version, digest)"""
     digests: dict[tuple[int, int], str] = field(default_factory=dict)
     """(fragment, version) -> digest, of all rounds it applied"""
@@ -54,7 +54,7 @@ class LocalPeer:
     def hear(self, event: dict[str, Any]) -> None:
         self.newest[event["event"]] = event
         if event["event"] == "round":
-            self.heads[event["fragment"]] = (event["version"], event["digest"])
+            self.tips[event["fragment"]] = (event["version"], event["digest"])
             self.digests[event["fragment"], event["version"]] = event["digest"]
         elif event["event"] == "warning":
             self.warnings.append(event["text"])
@@ -173,8 +173,8 @@ def environment() -> dict[str, str]:
 
 def summary(swarm: LocalSwarm, seconds: float) -> dict[str, Any]:
     """The results of a swarm that has ended, for scripts."""
-    fragments = sorted({fragment for peer in swarm.peers for fragment in peer.heads})
-    newest = [max((p.heads[f] for p in swarm.peers if f in p.heads), default=(0, "")) for f in fragments]
+    fragments = sorted({fragment for peer in swarm.peers for fragment in peer.tips})
+    newest = [max((p.tips[f] for p in swarm.peers if f in p.tips), default=(0, "")) for f in fragments]
     return {
         "run_id": swarm.peers[0].last("ready", "run_id", ""),
         "peers": len(swarm.peers),

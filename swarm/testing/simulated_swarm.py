@@ -200,7 +200,7 @@ class Peer:
     def status(self) -> Status:
         spares = self.averager.spares
         return Status(
-            run_id=self.world.run.run_id, name="x", role="trainer", heads=self.averager.heads(),
+            run_id=self.world.run.run_id, name="x", role="trainer", heads=self.averager.tips(),
             pending=self.averager.pending(), tokens_per_s=100.0, leaving=self.averager.leaving,
             formats=list(self.formats), abstains=self.averager.abstains(),
             caught=self.averager.context.reputation.caught(),
@@ -208,10 +208,10 @@ class Peer:
         )
 
     @property
-    def head(self) -> tuple[int, str, int]:
-        return self.head_of(self.averager.held()[0])
+    def tip(self) -> tuple[int, str, int]:
+        return self.tip_of(self.averager.held()[0])
 
-    def head_of(self, fragment: int) -> tuple[int, str, int]:
+    def tip_of(self, fragment: int) -> tuple[int, str, int]:
         [state] = [state for state in self.averager.states() if state.fragment == fragment]
         return state.version, state.digest, state.tokens
 
@@ -244,7 +244,7 @@ class Peer:
     def contacts(self, peer_ids: Iterable[str], *, max_maddrs: int = 8) -> list[Contact]:
         return [Contact(peer_id=peer_id, maddrs=self.maddrs(peer_id)) for peer_id in peer_ids]
 
-    def hear_of(self, contacts: Iterable[Contact], *, source: str) -> None:
+    def add_gossip(self, contacts: Iterable[Contact], *, source: str) -> None:
         self.met.update({contact.peer_id: contact.maddrs for contact in contacts})
 
     def is_confirming_loss(self) -> bool:

@@ -56,12 +56,12 @@ class Page:
     """Serves requests until it is closed."""
 
     def __init__(
-        self, port: int | None, dashboard: Dashboard, *, obey: Callable[[dict[str, Any]], object], key: str,
+        self, port: int | None, dashboard: Dashboard, *, on_command: Callable[[dict[str, Any]], object], key: str,
         phone: bool = False,
     ) -> None:
-        """If `port` is None, use the first free one from `FIRST_PORT` on, or any. `obey` handles the user's commands.
-        Raises ConfigError if `port` is in use."""
-        self.dashboard, self.obey, self.key = dashboard, obey, key
+        """If `port` is None, use the first free one from `FIRST_PORT` on, or any. `on_command` handles the user's
+        commands. Raises ConfigError if `port` is in use."""
+        self.dashboard, self.on_command, self.key = dashboard, on_command, key
         self.read_at = float("-inf")
         self._server = _listen("" if phone else HOST, port, type("Handler", (_Handler,), {"page": self}))
         self.port = self._server.server_port
@@ -136,7 +136,7 @@ class _Handler(BaseHTTPRequestHandler):
         name = self._admit(needs_key=True)
         if name in ("pause", "resume", "finish"):
             try:
-                self.page.obey({"command": name})
+                self.page.on_command({"command": name})
                 self._answer(200, "done")
             except SwarmError as error:
                 self._answer(500, error.summary)

@@ -98,7 +98,7 @@ def test_the_start_is_the_runs_version_0_and_can_be_evaluated(
     run = run_from_dict(document, origin="test")
     recipe.write_start(run, tmp_path / "start")
     with open_model(tmp_path / "start", device="cpu", say=print) as target:
-        digests = target.facts["digests"]
+        digests = target.metadata["digests"]
         assert target.tokens == 0 and target.prompt_format.has_bidirectional_prompt
     assert digests == [state.digest for state in held_model.build_held_model(run).states.values()]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 from swarm.network.keys import Keypair
-from swarm.network.records import Head
+from swarm.network.records import Tip
 
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
@@ -32,9 +32,9 @@ def test_a_state_with_credit_goes_through_the_released_program(released, tmp_pat
     state_file.write_state(tmp_path / "old", state)
     said = run_in(released, "-c", REWRITE, str(tmp_path / "old"), str(tmp_path / "new"))
     assert said.split() == ["3", "42", "1000", state.digest]
-    head = Head(version=42, digest=state.digest, tokens=1000)
+    tip = Tip(version=42, digest=state.digest, tokens=1000)
     credit = [
-        state_file.read_state(tmp_path / name, fragment=3, head=head, numel=256, num_buffers=1).credit
+        state_file.read_state(tmp_path / name, fragment=3, tip=tip, numel=256, num_buffers=1).credit
         for name in ("old", "new")
     ]
     assert credit == [state.credit, {ADA: 300, "others": 700}]

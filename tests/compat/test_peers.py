@@ -99,7 +99,7 @@ def shared_rounds(events: list[dict[str, Any]]) -> set[tuple[int, int]]:
 def spare_version(home: Path) -> int:
     """Of fragment 1; 0 where there is none."""
     files = list(home.glob("runs/*/spares/fragment-001.safetensors"))
-    return state_file.read_head(files[0])[1].version if files else 0
+    return state_file.read_tip(files[0])[1].version if files else 0
 
 
 def run_id(events: list[dict[str, Any]]) -> str:
@@ -189,7 +189,7 @@ def test_json_events_keep_their_keys(started):
 @pytest.mark.slow
 def test_a_released_home_folder_is_resumed(started, tmp_path):
     home = Path(shutil.copytree(started.home, tmp_path / "home"))
-    version, digest = started.peer.heads[0]
+    version, digest = started.peer.tips[0]
     with peers_in_process() as make:
         unsure = make(home)
         with pytest.raises(ConfigError, match="which of yours it may read") as caught:  # it reads files of this machine
@@ -201,14 +201,14 @@ def test_a_released_home_folder_is_resumed(started, tmp_path):
         peer.participant.join()
         others = next(event for event in started.events if event["event"] == "ready")["maddrs"]
         assert known & set(others), "the address book"
-        assert peer.heads()[0] == (version, digest), "the checkpoint"
-        assert peer.heads()[1][0] == spare_version(started.home) > 0, "the spare copy"
+        assert peer.tips()[0] == (version, digest), "the checkpoint"
+        assert peer.tips()[1][0] == spare_version(started.home) > 0, "the spare copy"
         tokens = peer.participant.averager.states()[0].tokens
         peer.participant.start()
         ready = next(event.as_json() for event in peer.events if event.kind == "ready")
         assert ready["peer_id"] == started.peer.last("ready", "peer_id"), "the identity"
         assert ready["run_id"] == started.peer.last("ready", "run_id")
-        wait_until(lambda: peer.heads()[0][0] > version, timeout_s=PATIENCE_S, what="the next round")
+        wait_until(lambda: peer.tips()[0][0] > version, timeout_s=PATIENCE_S, what="the next round")
         assert peer.participant.averager.states()[0].tokens > tokens > 0
         peer.participant.leave()
 

@@ -81,12 +81,12 @@ def test_a_home_folder_goes_to_this_version_and_back(second_release, joined, tmp
     with peers_in_process() as make:
         peer = make(home)
         peer.participant.join()
-        assert peer.heads() == [joined.peer.heads[fragment] for fragment in (0, 1)], "the checkpoint"
+        assert peer.tips() == [joined.peer.tips[fragment] for fragment in (0, 1)], "the checkpoint"
         assert joined.peer.last("ready", "peer_id") in peer.participant.averager.states()[0].credit, "the credit"
         peer.participant.start()
         ready = next(event.as_json() for event in peer.events if event.kind == "ready")
         assert all(ready[key] == joined.peer.last("ready", key) for key in ("peer_id", "run_id"))
-        wait_until(lambda: peer.heads()[0][0] > joined.peer.heads[0][0], timeout_s=PATIENCE_S, what="the next round")
+        wait_until(lambda: peer.tips()[0][0] > joined.peer.tips[0][0], timeout_s=PATIENCE_S, what="the next round")
         peer.participant.leave()
         tokens = peer.participant.swarm_tokens()
     assert list(home.glob(f"runs/*/{PAUSED_FOLDER}/*")), "files that the release does not know"

@@ -79,11 +79,11 @@ def train_alone(folder, device, *, lora):
             wait_until(lambda: events_of(peer, Validation), timeout_s=200, what="a validation")
             wait_for_rounds(peer, 2)
             peer.participant.leave()
-        heads = peer.heads()
+        tips = peer.tips()
         peer.close()
         again = make(folder / "home", device=device)
         again.participant.join()
-        assert again.heads() == heads
+        assert again.tips() == tips
         again.participant.start()
         wait_for_rounds(again, 1)
         assert not events_of(peer, Warning) + events_of(again, Warning)

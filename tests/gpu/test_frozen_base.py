@@ -48,8 +48,8 @@ def test_a_base_reaches_the_device_compact_and_tied_from_source_and_cache(meter,
         assert held.base_digests == wanted.base_digests and len(list(tmp_path.glob("cache/bases/*"))) == 2
         assert all(tensor.is_cuda for _, tensor in frozen_tensors(held.model))
         held.model.to(GPU)
-        embedding, head = held.model.model.embed_tokens.weight, held.model.lm_head.weight
-        assert head.data_ptr() == embedding.data_ptr() and head.dtype == torch.bfloat16
+        embedding, lm_head = held.model.model.embed_tokens.weight, held.model.lm_head.weight
+        assert lm_head.data_ptr() == embedding.data_ptr() and lm_head.dtype == torch.bfloat16
         ids = torch.tensor([[1, 2, 3]])
         torch.testing.assert_close(held.model(input_ids=ids.to(GPU)).logits.cpu(), wanted.model(input_ids=ids).logits)
 

@@ -34,12 +34,12 @@ def test_a_peer_pauses_and_resumes_and_its_model_answers_and_is_exported(folder)
     with Swarm(folder, forked=False) as swarm:
         peer = swarm.start_peer("--new-swarm", "--run", run_file(folder, lora=True), "--device", "cuda")
         home = ["--home", str(peer.home)]
-        swarm.wait_for(lambda: len(peer.heads) == 2, timeout_s=200, what="rounds")
+        swarm.wait_for(lambda: len(peer.tips) == 2, timeout_s=200, what="rounds")
         assert pause.main(home) == 0
         swarm.wait_for(lambda: peer.last("activity", "state") == "paused", timeout_s=100, what="the pause")
-        paused = peer.heads[0][0]
+        paused = peer.tips[0][0]
         assert resume.main(home) == 0
-        swarm.wait_for(lambda: peer.heads[0][0] > paused, timeout_s=200, what="a round after the pause")
+        swarm.wait_for(lambda: peer.tips[0][0] > paused, timeout_s=200, what="a round after the pause")
         swarm.finish()
         assert peer.process.returncode == 0, peer.stderr
     swarm_command("export", str(folder / "model"), *home)

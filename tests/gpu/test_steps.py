@@ -7,7 +7,7 @@ import torch
 
 from swarm.data.base.batch import Batch
 from swarm.host.device import limit_device_memory
-from swarm.model.chunked_loss import LINEAR_HEADS
+from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.next_mode import NextMode
@@ -49,7 +49,7 @@ def test_a_step_waits_for_the_gpu_once(meter, capability, options, segments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("family", sorted(LINEAR_HEADS))
+@pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))
 def test_each_family_gives_the_gradient_of_the_cpu(meter, family):
     meter.capability = 6
     sizes = {"rotary_dim": 4} if family == "gptj" else {"pad_token_id": 0}

@@ -45,11 +45,11 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
 def test_the_keyboard_does_it_all(browser):
     commands = []
 
-    def obey(request):
+    def on_command(request):
         commands.append(request["command"])
         page.dashboard(Activity({"pause": "paused", "resume": "training", "finish": "leaving"}[commands[-1]]))
 
-    with contextlib.closing(make_page(obey=obey)) as page, browser.new_page() as tab:
+    with contextlib.closing(make_page(on_command=on_command)) as page, browser.new_page() as tab:
         for tokens, text in enumerate(["xqz", "words"]):
             page.dashboard(Validation(tokens, 1.0, samples=[{"prompt": "", "text": text}]))
         tab.on("dialog", lambda dialog: dialog.accept())
@@ -80,7 +80,7 @@ def test_the_held_out_curve_and_the_share_that_counted_are_shown(browser):
 def test_another_site_neither_reads_nor_steers_even_with_the_link(browser):
     commands = []
     with (
-        contextlib.closing(make_page(obey=commands.append)) as page, contextlib.closing(make_page()) as site,
+        contextlib.closing(make_page(on_command=commands.append)) as page, contextlib.closing(make_page()) as site,
         browser.new_page(bypass_csp=True) as tab,
     ):
         tab.goto(site.url)

@@ -126,7 +126,7 @@ class InProcessPeer:
     def maddrs(self) -> list[str]:
         return self.participant.network.maddrs
 
-    def heads(self) -> list[tuple[int, str]]:
+    def tips(self) -> list[tuple[int, str]]:
         assert self.participant.averager is not None
         return [(state.version, state.digest) for state in self.participant.averager.states()]
 

@@ -42,12 +42,12 @@ def calm(peers: list[InProcessPeer]) -> None:
 
     wait_until(settled, timeout_s=PATIENCE_S, what="the last rounds")
     wait_until(
-        lambda: len({(f, *head) for peer in peers for f, head in heads_of(peer).items()}) == 4,
+        lambda: len({(f, *tip) for peer in peers for f, tip in tips_of(peer).items()}) == 4,
         timeout_s=PATIENCE_S, what="equal versions",
     )
 
 
-def heads_of(peer: InProcessPeer) -> dict[int, tuple[int, str]]:
+def tips_of(peer: InProcessPeer) -> dict[int, tuple[int, str]]:
     assert peer.participant.averager is not None
     return {state.fragment: (state.version, state.digest) for state in peer.participant.averager.states()}
 

@@ -1,4 +1,4 @@
-"""A peer as its owner lives with it: pauses, limits, a closed terminal, the end of the run, and mistakes on the way."""
+"""A peer as its user lives with it: pauses, limits, a closed terminal, the end of the run, and mistakes on the way."""
 
 import contextlib
 import json
@@ -17,7 +17,7 @@ from swarm.cli import doctor, export, finish, limits, pause, resume, status
 from swarm.config.hours import format_minute, minute_of_day
 from swarm.errors import SwarmError
 from swarm.session import every_gpu
-from swarm.session.owner_socket import ask_peer
+from swarm.session.control_socket import ask_peer
 from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 from swarm.testing.forked import Forked
 from tests.seeds import slow
@@ -49,21 +49,21 @@ def test_pause_resume_limits_and_finish(tmp_path, capsys, flags):
         assert "still paused" in say(resume) and "hours of the day" in say(limits, "--hours", "late", code=2)
         assert stat.S_IMODE((peer.home / "control.sock").stat().st_mode) == 0o600
         assert "1 MB/s" in say(limits, "--hours", "off", "--max-upload", "8Mbps")
-        wait_for(swarm, lambda: len(peer.heads) == 2 and peer.last("activity", "state") == "training")
+        wait_for(swarm, lambda: len(peer.tips) == 2 and peer.last("activity", "state") == "training")
         wait_for(swarm, lambda: "progress" in peer.newest)
         assert "% done" in say(status) and "peer       training" in say(doctor)
 
         first = peer.newest.pop("ready")
         say(pause)
         wait_for(swarm, lambda: peer.last("activity", "state") == "paused")
-        paused, heads = json.loads(say(status, "--json")), dict(peer.heads)
+        paused, tips = json.loads(say(status, "--json")), dict(peer.tips)
         assert paused["progress"]["swarm_tokens"] == peer.last("progress", "tokens"), "all of its work is in rounds"
         assert paused["progress"]["tokens_per_s"] == 0 and paused["limits"]["max_upload"] == 1_000_000
         assert psutil.Process(paused["pid"]).memory_info().rss < 100_000_000
 
         say(resume)
-        wait_for(swarm, lambda: "ready" in peer.newest and peer.heads[0] != heads[0])
-        assert peer.heads[0] > heads[0] and peer.last("ready", "run_id") == first["run_id"]
+        wait_for(swarm, lambda: "ready" in peer.newest and peer.tips[0] != tips[0])
+        assert peer.tips[0] > tips[0] and peer.last("ready", "run_id") == first["run_id"]
         assert "has finished" in say(finish) and peer.process.wait(STEP_S) == 0
         assert "no peer is running" in say(status, code=1)
         assert "paused until swarm resume" in (peer.home / "peer.log").read_text()
@@ -100,7 +100,7 @@ def test_the_end_leads_on_and_the_same_command_trains_no_more(tmp_path, monkeypa
         again = swarm.start_peer(*start, number=0)
         wait_for(swarm, lambda: "left" in again.newest)
     ending = first.newest["complete"]
-    assert again.newest["complete"] == ending and not again.heads and "held out" in ending["summary"][1]
+    assert again.newest["complete"] == ending and not again.tips and "held out" in ending["summary"][1]
     words = shlex.split(ending["next_steps"]["export it"])
     assert export.main(words[words.index("export") + 1:]) == 0 and Path("tiny-model/config.json").is_file()
 

@@ -10,7 +10,7 @@ import pytest
 from swarm.errors import PeerGone, PeerRefused
 from swarm.network.discovery import peer_directory as directories
 from swarm.network.discovery import peer_table, record_tree
-from swarm.network.wire.records import Contact, Head
+from swarm.network.wire.records import Contact, Tip
 from tests.swarm.network_support import (
     OTHER_RUN,
     RUN,
@@ -290,22 +290,22 @@ def test_hearsay_does_not_move_a_live_peer():
         mine, told = ["/ip4/127.0.0.1/tcp/1"], ["/ip4/127.0.0.1/tcp/2"]
         contacts = [Contact(peer_id=peer, maddrs=told)]
         directory._hear(peer, heartbeat(maddrs=mine))
-        directory.hear_of(contacts, source=key_of("b"))
+        directory.add_gossip(contacts, source=key_of("b"))
         assert await directory.addresses_to_dial(peer, []) == mine
         directory._on_link_closed(peer)
-        directory.hear_of(contacts, source=key_of("b"))
+        directory.add_gossip(contacts, source=key_of("b"))
         assert await directory.addresses_to_dial(peer, []) == told + mine, "it may have moved"
         assert await directory.addresses_to_dial(peer, []) == mine
 
     asyncio.run(test())
 
 
-@pytest.mark.parametrize("has_spoken", [True, False])
-def test_where_the_user_says_that_a_peer_is_it_is_dialled(has_spoken):
+@pytest.mark.parametrize("has_sent_status", [True, False])
+def test_where_the_user_says_that_a_peer_is_it_is_dialled(has_sent_status):
     """As from the address book, where a peer that is alone looks for the others."""
     async def test():
         directory, peer, given = directory_alone(), key_of("a"), ["/ip4/127.0.0.1/tcp/1", "/dns4/a.example/tcp/2"]
-        if has_spoken:
+        if has_sent_status:
             directory._hear(peer, heartbeat(maddrs=["/ip4/127.0.0.1/tcp/3"]))
             directory._on_link_closed(peer)
         directory.add_contact(peer, given)
@@ -321,13 +321,13 @@ def test_in_a_crowd_those_who_hold_a_fragment_find_each_other_by_it(nets, monkey
     names = {record_tree.hash_bits(key_of(f"peer {n}"))[0]: f"peer {n}" for n in range(20)}
     a = nets.start(names["0"])
     b = nets.start(names["1"], initial_peers=a.maddrs)
-    heads = {a: [Head(version=1, digest="0" * 64, tokens=1), None, None], b: [None, None, None]}
-    heads[b][1] = heads[a][0]  # the one after those of a
+    tips = {a: [Tip(version=1, digest="0" * 64, tokens=1), None, None], b: [None, None, None]}
+    tips[b][1] = tips[a][0]  # the one after those of a
 
     async def start(network):
         network.dht.peer_records(RUN.run_id).depth = 1
         network.start_directory(
-            run_id=RUN.run_id, my_status=lambda: status(maddrs=network.maddrs[:8], heads=heads[network])
+            run_id=RUN.run_id, my_status=lambda: status(maddrs=network.maddrs[:8], heads=tips[network])
         )
 
     for network in (a, b):

@@ -23,7 +23,7 @@ from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_unti
 STEPS = 6
 BATCH_TOKENS = 4 * 32
 Together = tuple[dict[str, list[float]], RunConfig, list[list[tuple[int, str]]]]
-"""losses of each that draws text, the run, heads of all"""
+"""losses of each that draws text, the run, tips of all"""
 
 
 def one_process(run: RunConfig, readers: list[str]) -> dict[str, list[float]]:
@@ -94,7 +94,7 @@ def train_together(folder: Path, run_file: Path, stages: list[str]) -> Together:
         for peer in reversed(peers):
             peer.participant.start_training()
         assert enough.wait(120), f"steps done: { {key[-4:]: len(value) for key, value in losses.items()} }"
-        return losses, peers[0].participant.run, [peer.heads() for peer in peers]
+        return losses, peers[0].participant.run, [peer.tips() for peer in peers]
 
 
 def draws(stage: str) -> bool:
@@ -117,8 +117,8 @@ def sync_run(folder: Path, stages: list[str], **changes: object) -> Path:
 @pytest.mark.parametrize("peers", [2, slow(3)])
 def test_a_sync_swarm_equals_one_process(tmp_path: Path, peers: int) -> None:
     whole = ["auto"] * peers
-    losses, run, heads = train_together(tmp_path, sync_run(tmp_path, whole), whole)
-    assert heads[0][0][0] >= STEPS - 1
+    losses, run, tips = train_together(tmp_path, sync_run(tmp_path, whole), whole)
+    assert tips[0][0][0] >= STEPS - 1
     as_one_process(losses, run)
     first = [losses[reader][0] for reader in losses]
     last = [losses[reader][STEPS - 1] for reader in losses]

@@ -93,7 +93,7 @@ def test_the_first_peer_dies_in_mid_round_and_a_newcomer_joins_through_another(t
         )
         swarm.finish()
         assert [p.process.returncode for p in (second, third, newcomer)] == [0, 0, 0], newcomer.stderr
-        assert second.heads == third.heads == newcomer.heads
+        assert second.tips == third.tips == newcomer.tips
         assert not watch.disagreements([second, third, newcomer])
 
 
@@ -119,7 +119,7 @@ def test_five_kills_in_a_row(tmp_path: Path) -> None:
         last = swarm.running()
         swarm.finish()
         assert [peer.process.returncode for peer in last] == [0] * 4
-        assert len({tuple(sorted(peer.heads.items())) for peer in last}) == 1, "one truth"
+        assert len({tuple(sorted(peer.tips.items())) for peer in last}) == 1, "one truth"
         assert not watch.disagreements(last), "no version was lost to a fork"
         for fragment, newest in watch.newest.items():
             seen = {version for f, version in watch.digests if f == fragment}

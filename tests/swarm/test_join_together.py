@@ -34,8 +34,8 @@ def all_know_all(peers: list[InProcessPeer]) -> bool:
 
 
 def one_truth(peers: list[InProcessPeer]) -> bool:
-    """All at one head of every fragment, at the same moment."""
-    return all(len(set(heads)) == 1 for heads in zip(*(peer.heads() for peer in peers), strict=True))
+    """All at one tip of every fragment, at the same moment."""
+    return all(len(set(tips)) == 1 for tips in zip(*(peer.tips() for peer in peers), strict=True))
 
 
 def trains_along(peer: InProcessPeer) -> bool:

@@ -40,7 +40,7 @@ def test_peers_agree_and_what_they_measure_and_export_has_learnt(tmp_path: Path)
         for peer in peers:
             peer.participant.start_training()
         wait_until(
-            lambda: all(peer.participant.is_complete() for peer in peers) and first.heads() == peers[1].heads(),
+            lambda: all(peer.participant.is_complete() for peer in peers) and first.tips() == peers[1].tips(),
             timeout_s=120, what="the same weights at the end of the run",
         )
         with contextlib.closing(Validator(first.participant)) as validator:

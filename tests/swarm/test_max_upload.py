@@ -36,4 +36,4 @@ def test_a_thrifty_peer_is_in_the_rounds_and_sends_no_more_than_it_may(tmp_path:
         assert 200_000 < sent < RATE * (took_s + 1) + frames.FRAME_BYTES
         for peer in (other, thrifty):
             peer.participant.leave()
-        assert thrifty.heads() == other.heads()
+        assert thrifty.tips() == other.tips()

@@ -43,7 +43,7 @@ def fragments(peer: LocalPeer) -> list[int]:
 
 def newest_of(peers: list[LocalPeer]) -> list[int]:
     """Version of each of the four fragments among these; 0 where none has applied a round of it."""
-    return [max(peer.heads.get(index, (0, ""))[0] for peer in peers) for index in range(4)]
+    return [max(peer.tips.get(index, (0, ""))[0] for peer in peers) for index in range(4)]
 
 
 @pytest.mark.timeout(400)
@@ -95,4 +95,4 @@ def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: P
         swarm.finish()
         assert [peer.process.returncode for peer in alive] == [0] * len(alive), [peer.stderr for peer in alive]
         for index in range(4):  # what was let go of stays as it was
-            assert len({peer.heads[index] for peer in alive if index in fragments(peer)}) <= 1, f"fragment {index}"
+            assert len({peer.tips[index] for peer in alive if index in fragments(peer)}) <= 1, f"fragment {index}"

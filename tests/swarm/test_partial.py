@@ -121,6 +121,6 @@ def test_a_whole_newcomer_takes_each_fragment_from_its_holder(
     with peers_in_process() as make:
         newcomer = make(tmp_path / "new", initial_peers=halves[0].maddrs)
         newcomer.participant.join()
-        assert newcomer.heads() == [(s.version, s.digest) for peer in halves for s in averager(peer).states()]
+        assert newcomer.tips() == [(s.version, s.digest) for peer in halves for s in averager(peer).states()]
         [state] = [e for e in newcomer.events if e.kind == "check" and e.name == "state"]  # type: ignore[attr-defined]
         assert "downloaded 2 fragments from others (no second peer could confirm it)" in state.text  # type: ignore[attr-defined]

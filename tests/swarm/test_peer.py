@@ -93,7 +93,7 @@ def checkpoint_of(peer: LocalPeer) -> list[dict[str, Any]]:
     return fragments
 
 
-def heads_in(checkpoint: list[dict[str, Any]]) -> dict[int, tuple[int, str]]:
+def tips_in(checkpoint: list[dict[str, Any]]) -> dict[int, tuple[int, str]]:
     return {entry["fragment"]: (entry["version"], entry["digest"]) for entry in checkpoint}
 
 
@@ -110,7 +110,7 @@ def leave(swarm: LocalSwarm, peer: LocalPeer) -> None:
         pass
     assert peer.process.returncode == 0
     assert peer.last("left", "reason") == "told to stop"
-    assert heads_in(checkpoint_of(peer)) == peer.heads, "the checkpoint holds its last rounds"
+    assert tips_in(checkpoint_of(peer)) == peer.tips, "the checkpoint holds its last rounds"
     traces.assert_gone()
 
 
@@ -151,7 +151,7 @@ def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
         assert not [text for text in second.warnings if "did not get into a round" in text], second.warnings
         settled = checkpoint_of(second)
         swarm.wait_for(
-            lambda: all(first.heads[entry["fragment"]][0] > entry["version"] for entry in settled),
+            lambda: all(first.tips[entry["fragment"]][0] > entry["version"] for entry in settled),
             timeout_s=START_S, what="the other to go on",
         )
         leave(swarm, first)

@@ -244,7 +244,7 @@ def test_a_changed_run_config_under_the_same_name_misleads_nobody(
         assert canonical_json(joiner.participant.run) == canonical_json(run)
         saved = joiner.home.path / "runs" / run.run_id / "run.json"
         assert saved.read_bytes() == canonical_json(run)
-        assert joiner.heads() == running.heads()
+        assert joiner.tips() == running.tips()
 
 
 def test_the_first_signal_calls_off_joining(run_peer: RunPeer, tmp_path: Path) -> None:

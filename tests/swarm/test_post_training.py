@@ -101,4 +101,4 @@ def test_a_friend_names_the_reward_file_and_loses_nothing_when_it_fails(tmp_path
         with pytest.raises(RewardError, match="out of order"):
             wait_until(lambda: bool(friend.participant.leave_reason()), timeout_s=WAIT_S, what="the error")
         assert trained_tokens(friend.home, friend.participant.run) == friend.participant.trainer.tokens > 0
-        wait_until(lambda: first.heads() == friend.heads(), timeout_s=WAIT_S, what="the last round")
+        wait_until(lambda: first.tips() == friend.tips(), timeout_s=WAIT_S, what="the last round")

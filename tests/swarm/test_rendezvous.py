@@ -62,7 +62,7 @@ def test_trainers_meet_at_a_rendezvous_peer_that_never_contributes(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_rendezvous_peer_without_a_run_obeys_its_owner(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_rendezvous_peer_without_a_run_takes_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with Swarm(tmp_path) as swarm:
         peer = swarm.start_peer("--role", "rendezvous")
         home = ["--home", str(peer.home)]

@@ -56,11 +56,11 @@ def wait_for_rounds(peers: list[InProcessPeer], *, contributors: int = 1) -> Non
         wait_until(seen, timeout_s=ROUND_S, what=f"rounds of {contributors}")
     except AssertionError as error:
         last = [[e for e in peer.events if e.kind in ("round", "warning")][-6:] for peer in peers]
-        raise AssertionError(f"{error}; {[peer.heads() for peer in peers]}, {last}") from None
+        raise AssertionError(f"{error}; {[peer.tips() for peer in peers]}, {last}") from None
 
 
 def versions(peer: InProcessPeer) -> list[int]:
-    return [version for version, _ in peer.heads()]
+    return [version for version, _ in peer.tips()]
 
 
 def leave(*peers: InProcessPeer) -> None:
@@ -87,7 +87,7 @@ def test_a_peer_comes_back_alone_and_to_the_others(tmp_path: Path) -> None:
         assert all(now >= then > 0 for now, then in zip(versions(second), left_at, strict=True))
         wait_for_rounds([first, second], contributors=2)
         leave(first, second)
-        assert first.heads() == second.heads()
+        assert first.tips() == second.tips()
         left_at = versions(first)
         first.close()
         second.close()
@@ -108,7 +108,7 @@ def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together
         peers[2].close()  # the power went: what it knew after its checkpoint is gone
         wait_for_rounds(peers[:2])
         leave(*peers[:2])
-        assert peers[0].heads() == peers[1].heads(), "who leaves together ends with the same weights"
+        assert peers[0].tips() == peers[1].tips(), "who leaves together ends with the same weights"
         newest = versions(peers[0])
         assert all(new > old for new, old in zip(newest, older, strict=True))
         for peer in peers:
@@ -124,7 +124,7 @@ def test_a_whole_swarm_that_was_switched_off_comes_back(tmp_path: Path, together
                 live(peer)
         wait_for_rounds(again, contributors=3)
         leave(*again)
-        assert again[0].heads() == again[1].heads() == again[2].heads()
+        assert again[0].tips() == again[1].tips() == again[2].tips()
         assert all(now > then for now, then in zip(versions(again[0]), newest, strict=True)), "from the newest head on"
 
 
@@ -210,7 +210,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
         swarm.wait_for(lambda: "ready" in victim.newest, timeout_s=60, what="the first donor")
         survivor = swarm.start_peer("--initial-peers", *victim.last("ready", "maddrs"))
         swarm.wait_for(
-            lambda: all(peer.last("round", "contributors") == len(peer.heads) == 2 for peer in swarm.peers),
+            lambda: all(peer.last("round", "contributors") == len(peer.tips) == 2 for peer in swarm.peers),
             timeout_s=60, what="a round of each fragment",
         )
         kill_when_chunks_arrive(victim, monkeypatch)
@@ -226,7 +226,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
         def level() -> bool:
             while swarm.pump(timeout_s=0.01):
                 pass
-            return dict(enumerate(joiner.heads())) == survivor.heads
+            return dict(enumerate(joiner.tips())) == survivor.tips
 
         wait_until(level, timeout_s=ROUND_S, what="the survivor's digests")
 

@@ -13,12 +13,12 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from swarm.averaging.sync.heads import rank_heads
+from swarm.averaging.sync.tips import rank_tips
 from swarm.cli import demo, export, monitor
 from swarm.host.home import Home
 from swarm.network.discovery import join
 from swarm.network.wire.keys import friendly_name
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.observer import Observer, Seen, SwarmSize
 from tests.swarm.network_support import DEAD, RUN, sealed, status, store
 from tests.swarm.support import peers_in_process, wait_until, write_run
@@ -39,8 +39,8 @@ class Pair:
         self.run_id = peers[0].participant.run.run_id
         self.maddrs = peers[0].maddrs
 
-    def heads(self):
-        return self.peers[0].heads()
+    def tips(self):
+        return self.peers[0].tips()
 
 
 @pytest.fixture(scope="module")
@@ -56,14 +56,14 @@ def pair(tmp_path_factory):
         second.participant.join()
         second.participant.start()
         wait_until(
-            lambda: min(version for version, _ in first.heads()) >= 2 and second.participant.trainer.tokens > 0,
+            lambda: min(version for version, _ in first.tips()) >= 2 and second.participant.trainer.tokens > 0,
             timeout_s=60, what="two rounds of each fragment",
         )
         for peer in (first, second):
             peer.participant.trainer.stop()
         for peer in (first, second):  # each puts the rest of its work into a round, and waits for the other to have it
             peer.participant.leave()
-        wait_until(lambda: first.heads() == second.heads(), timeout_s=30, what="equal heads")
+        wait_until(lambda: first.tips() == second.tips(), timeout_s=30, what="equal heads")
         for peer in (first, second):  # what the second one had left may have made another version after the first's
             peer.participant.write_checkpoint()
         yield Pair([first, second], homes)
@@ -76,13 +76,13 @@ def watch(capsys, *arguments):
     return code, json.loads(out) if out else None, err
 
 
-def test_monitor_shows_both_peers_and_their_common_head(pair, capsys):
+def test_monitor_shows_both_peers_and_their_common_tip(pair, capsys):
     code, view, _ = watch(capsys, "--initial-peers", *pair.maddrs, "--min-peers", "2")
     assert code == 0 and list(view) == KEYS
     assert view["run_id"] == pair.run_id and view["peers"] == 2
     assert view["tokens"] >= 4_000 and 0 < view["loss"] < 6
     assert [list(fragment) for fragment in view["fragments"]] == [["fragment", "holders", "version", "digest"]] * 2
-    assert [(fragment["version"], fragment["digest"]) for fragment in view["fragments"]] == pair.heads()
+    assert [(fragment["version"], fragment["digest"]) for fragment in view["fragments"]] == pair.tips()
     assert [fragment["holders"] for fragment in view["fragments"]] == [2, 2]
     assert {peer["name"] for peer in view["peer_list"]} == {"first\x1b[2J", "second"}
     assert len({tuple(peer["digests"]) for peer in view["peer_list"]}) == 1
@@ -136,28 +136,28 @@ def test_monitor_says_what_is_wrong(pair, capsys, arguments):
     assert "why:" in err and "do:" in err and "Traceback" not in err
 
 
-def head(tokens, letter):
-    return Head(version=tokens // 10, digest=letter * 64, tokens=tokens)
+def tip(tokens, letter):
+    return Tip(version=tokens // 10, digest=letter * 64, tokens=tokens)
 
 
-def seen(name="a", role="trainer", heads=(), alive=True, **more):
-    status = Status(run_id="demo-0123456789ab", name=name, role=role, heads=list(heads), **more)
+def seen(name="a", role="trainer", tips=(), alive=True, **more):
+    status = Status(run_id="demo-0123456789ab", name=name, role=role, heads=list(tips), **more)
     return Seen(peer_id=f"id-{name}", status=status, heard_s_ago=0.5, alive=alive)
 
 
-def test_the_head_with_most_tokens_is_shown_while_a_round_spreads():
-    old, new, rival = head(10, "a"), head(20, "c"), head(20, "b")
-    peers = [seen("a", heads=[old]), seen("b", heads=[new]), seen("c", heads=[rival]), seen("d", heads=[rival])]
+def test_the_tip_with_most_tokens_is_shown_while_a_round_spreads():
+    old, new, rival = tip(10, "a"), tip(20, "c"), tip(20, "b")
+    peers = [seen("a", tips=[old]), seen("b", tips=[new]), seen("c", tips=[rival]), seen("d", tips=[rival])]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1)
     assert view["fragments"] == [{"fragment": 0, "holders": 4, "version": 2, "digest": "b" * 64}]
     assert monitor.table(view, peers)[-1].split() == ["0", "2", "4", "2", "b" * 16]
-    assert rank_heads([old, new, rival, old]) == [rival, new, old]
+    assert rank_tips([old, new, rival, old]) == [rival, new, old]
 
 
 def test_silent_peers_and_observers_are_not_counted_and_rendezvous_peers_are():
     peers = [
-        seen("a", heads=[head(10, "a")], loss=2.0, tokens_per_s=5.0), seen("r", role="rendezvous"),
-        seen("b", heads=[head(90, "b")], loss=4.0, tokens_per_s=5.0, alive=False),
+        seen("a", tips=[tip(10, "a")], loss=2.0, tokens_per_s=5.0), seen("r", role="rendezvous"),
+        seen("b", tips=[tip(90, "b")], loss=4.0, tokens_per_s=5.0, alive=False),
     ]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1)
     assert (view["peers"], view["tokens"], view["loss"], view["tokens_per_s"]) == (2, 10, 2.0, 5.0)
@@ -191,8 +191,8 @@ def test_monitor_counts_records_of_peers_that_it_cannot_reach_but_not_of_dead_on
 
 def test_a_fragment_counts_those_who_hold_it():
     peers = [
-        seen("a", heads=[head(10, "a"), None, None]), seen("b", heads=[head(20, "b"), head(30, "c"), None]),
-        seen("c", heads=[None, head(30, "c"), None]), seen("r", role="rendezvous"),
+        seen("a", tips=[tip(10, "a"), None, None]), seen("b", tips=[tip(20, "b"), tip(30, "c"), None]),
+        seen("c", tips=[None, tip(30, "c"), None]), seen("r", role="rendezvous"),
     ]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=3)
     assert [(f["holders"], f["version"]) for f in view["fragments"]] == [(2, 2), (2, 3), (0, None)]
@@ -205,7 +205,7 @@ def test_a_fragment_counts_those_who_hold_it():
 
 
 def test_the_table_fits_a_terminal_where_ids_are_left_out():
-    peers = [seen("a" * 40, role="rendezvous", heads=[head(123_456_789, "a")], loss=12.3456, tokens_per_s=123_456.0)]
+    peers = [seen("a" * 40, role="rendezvous", tips=[tip(123_456_789, "a")], loss=12.3456, tokens_per_s=123_456.0)]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, credit={f"id-{'a' * 40}": 123_456_789})
     assert max(map(len, monitor.table(view, peers, ids=False))) <= 80
     assert peers[0].peer_id in "\n".join(monitor.table(view, peers))
@@ -219,7 +219,7 @@ def test_a_stage_is_shown_as_its_first_and_last_fragment(held, text):
 
 
 def test_those_who_have_left_keep_their_credit():
-    peers = [seen("a", heads=[head(10, "a")], tokens=5)]
+    peers = [seen("a", tips=[tip(10, "a")], tokens=5)]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, credit={"id-gone": 75, "id-a": 24, "others": 1})
     assert [(row["peer_id"], row["tokens"], row["share"]) for row in view["contributors"]] == [
         ("id-gone", 75, 0.75), ("id-a", 24, 0.24), (None, 1, 0.01),
@@ -248,7 +248,7 @@ def test_export_gives_the_same_weights_from_both_homes_and_from_the_live_swarm(p
     homes = [exported(capsys, tmp_path / home.name, "--home", home) for home in pair.homes]
     for result in [live, *homes]:
         assert result["run_id"] == pair.run_id and result["tokens"] >= 4_000
-        assert list(zip(result["versions"], result["digests"], strict=True)) == pair.heads()
+        assert list(zip(result["versions"], result["digests"], strict=True)) == pair.tips()
     first = weights(tmp_path / "live")
     for folder in ("a", "b"):
         other = weights(tmp_path / folder)

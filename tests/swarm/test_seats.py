@@ -18,9 +18,9 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
         return [peer for peer in peers if peer.participant.status().duty == duty]
 
     def version():
-        return owner.heads()[0][0]
+        return owner.tips()[0][0]
 
-    def go_on(versions):
+    def advance(versions):
         wanted = version() + versions
         wait_until(lambda: version() >= wanted, timeout_s=WAIT_S, what=f"version {wanted}")
 
@@ -40,11 +40,11 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
             return [len(with_duty(duty)) for duty in ("training", "following", "applying")] == [2, 2, 1]
 
         wait_until(is_seated, timeout_s=WAIT_S, what="two trainers, two in the reserve and one applicant")
-        go_on(1)
+        advance(1)
         idle, [last] = [*with_duty("following"), *with_duty("applying")], with_duty("applying")
-        trained, heads = [peer.participant.trainer.tokens for peer in idle], last.heads()
-        go_on(3)
-        assert [peer.participant.trainer.tokens for peer in idle] == trained and last.heads() == heads
+        trained, tips = [peer.participant.trainer.tokens for peer in idle], last.tips()
+        advance(3)
+        assert [peer.participant.trainer.tokens for peer in idle] == trained and last.tips() == tips
         for peer in idle:
             assert activity_of(peer).state == "waiting" and "for a seat: 2 peers train" in activity_of(peer).text
             assert not any(peer.participant.averager.pending())
@@ -62,4 +62,4 @@ def test_peers_without_a_seat_say_so_do_not_train_and_take_over_a_free_seat(tmp_
         tokens = successor.participant.trainer.tokens
         wait_until(lambda: successor.participant.trainer.tokens > tokens, timeout_s=WAIT_S, what="its first step")
         wait_until(lambda: activity_of(successor).state == "training", timeout_s=WAIT_S, what="its screen")
-        wait_until(lambda: successor.heads() == owner.heads(), timeout_s=WAIT_S, what="one model")
+        wait_until(lambda: successor.tips() == owner.tips(), timeout_s=WAIT_S, what="one model")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.testing.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.storage import state_file
 from tests.swarm.support import GPTJ, Swarm, write_run
@@ -50,9 +50,9 @@ def spare_files(peer: LocalPeer) -> list[Path]:
     return sorted(peer.home.glob("runs/*/spares/*.safetensors"))
 
 
-def spares(peer: LocalPeer) -> dict[int, Head]:
+def spares(peer: LocalPeer) -> dict[int, Tip]:
     """What is on its disk."""
-    return dict(state_file.read_head(path) for path in spare_files(peer))
+    return dict(state_file.read_tip(path) for path in spare_files(peer))
 
 
 @pytest.mark.timeout(300)
@@ -75,7 +75,7 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
         swarm.wait_for(lambda: "went on from a spare copy" in watch.of(newcomer), timeout_s=90, what="its word")
         version = int(watch.of(newcomer).split("spare copy of version ")[1].split(",")[0])
         assert 2 <= version <= at_death
-        swarm.wait_for(lambda: newcomer.heads.get(1, (0, ""))[0] >= version + 2, timeout_s=90, what="rounds of it")
+        swarm.wait_for(lambda: newcomer.tips.get(1, (0, ""))[0] >= version + 2, timeout_s=90, what="rounds of it")
         rounds_go_on(swarm, watch, by=1)
         versions = sorted(v for (fragment, v), said in watch.digests.items() if fragment == 1 and id(newcomer) in said)
         assert versions[0] == version + 1, "its first round builds on the copy, not on the run's start"
@@ -100,7 +100,7 @@ def test_who_gives_no_disk_keeps_no_copy_and_a_lost_fragment_is_named_in_capital
         swarm.wait_for(
             lambda: "FRAGMENT 1 WAS LOST AND IS REBUILT" in watch.of(newcomer), timeout_s=120, what="a word of it"
         )
-        swarm.wait_for(lambda: newcomer.heads.get(1, (0, ""))[0] >= 1, timeout_s=90, what="a round of it")
+        swarm.wait_for(lambda: newcomer.tips.get(1, (0, ""))[0] >= 1, timeout_s=90, what="a round of it")
         assert not any(spare_files(peer) for peer in (first, victim, last, newcomer))
         assert newcomer.last("check", "text") and not watch.disagreements([first, last, newcomer])
         swarm.finish()

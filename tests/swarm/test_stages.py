@@ -30,9 +30,9 @@ def held_everywhere_alike(peers: list[LocalPeer]) -> set[int]:
     """Fragments held by several of these, with one digest each."""
     shared = set()
     for fragment in range(4):
-        heads = {peer.heads[fragment] for peer in peers if fragment in peer.heads}
-        assert len(heads) == 1, f"fragment {fragment}: {heads}"
-        shared |= {fragment} if sum(fragment in peer.heads for peer in peers) > 1 else set()
+        tips = {peer.tips[fragment] for peer in peers if fragment in peer.tips}
+        assert len(tips) == 1, f"fragment {fragment}: {tips}"
+        shared |= {fragment} if sum(fragment in peer.tips for peer in peers) > 1 else set()
     return shared
 
 
@@ -77,7 +77,7 @@ def test_a_peer_that_fits_the_first_fragment_trains_through_whole_peers(tmp_path
         _, small, tail = swarm.peers
         swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment")
         swarm.wait_for(lambda: small.last("progress", "tokens") > 2_000, timeout_s=60, what="the small peer's tokens")
-        assert set(small.heads) == {0} and set(tail.heads) == {2, 3}
+        assert set(small.tips) == {0} and set(tail.tips) == {2, 3}
         swarm.finish()
         assert [peer.process.returncode for peer in swarm.peers] == [0] * 3, [peer.stderr for peer in swarm.peers]
         assert held_everywhere_alike(swarm.peers) == {0, 2, 3}

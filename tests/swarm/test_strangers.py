@@ -105,7 +105,7 @@ def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
         first = make(tmp_path / "first", new_swarm=True, run=str(run))
         first.participant.join()
         first.participant.start()
-        wait_until(lambda: min(version for version, _ in first.heads()) > 0, timeout_s=60, what="the first rounds")
+        wait_until(lambda: min(version for version, _ in first.tips()) > 0, timeout_s=60, what="the first rounds")
         network = first.participant.network
         idle = IdleKeys(network, network.directory._my_status(), count)
         assert len(network.directory.alive()) == count
@@ -113,7 +113,7 @@ def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
         friend.participant.join()
         friend.participant.start()
         wait_until(
-            lambda: min(version for version, _ in friend.heads()) > 0, timeout_s=began + JOINS_S - time.monotonic(),
+            lambda: min(version for version, _ in friend.tips()) > 0, timeout_s=began + JOINS_S - time.monotonic(),
             what="what the first peer has trained",
         )
         idle.close()

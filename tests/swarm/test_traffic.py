@@ -64,13 +64,13 @@ def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path) -
         wait_until(
             lambda: all(len(full_rounds(peer)) >= FRAGMENTS for peer in peers), timeout_s=90, what="rounds of all four"
         )
-        before, versions_before = tcp_bytes(peers), sum(version for version, _ in peers[0].heads())
+        before, versions_before = tcp_bytes(peers), sum(version for version, _ in peers[0].tips())
         wait_until(
-            lambda: min(sum(v for v, _ in peer.heads()) for peer in peers) >= versions_before + ROUNDS,
+            lambda: min(sum(v for v, _ in peer.tips()) for peer in peers) >= versions_before + ROUNDS,
             timeout_s=120, what=f"{ROUNDS} more rounds",
         )
         sent = tcp_bytes(peers) - before
-        rounds = sum(version for version, _ in peers[0].heads()) - versions_before
+        rounds = sum(version for version, _ in peers[0].tips()) - versions_before
         layouts = build_held_model(peers[0].participant.run).layouts.values()
         encoded = sum(
             quantise.encoded_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, 4)

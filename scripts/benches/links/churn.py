@@ -223,7 +223,7 @@ def accounted_tokens(
 def agreement(swarm: LabSwarm) -> tuple[int, bool]:
     """How many peers have the same final weights, and whether those with the same newest version have one digest."""
     hashes: Counter[str] = Counter()
-    heads: dict[tuple[int, int], set[str]] = {}
+    tips: dict[tuple[int, int], set[str]] = {}
     for number, peer in swarm.peers.items():
         try:
             hashes[hashlib.sha256(swarm.system.weights(swarm.setup, number).read_bytes()).hexdigest()] += 1
@@ -231,8 +231,8 @@ def agreement(swarm: LabSwarm) -> tuple[int, bool]:
             print(f"  peer {number} has no final weights: {error}", flush=True)
         newest = {event["fragment"]: (event["version"], event["digest"]) for _, event in peer.of("round")}
         for fragment, (version, digest) in newest.items():
-            heads.setdefault((fragment, version), set()).add(digest)
-    return max(hashes.values(), default=0), all(len(digests) == 1 for digests in heads.values())
+            tips.setdefault((fragment, version), set()).add(digest)
+    return max(hashes.values(), default=0), all(len(digests) == 1 for digests in tips.values())
 
 
 def table(result: dict[str, Any]) -> str:

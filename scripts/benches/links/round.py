@@ -5,7 +5,7 @@
 Beside it stands what `python -m swarm.plan` would foretell (swarm/forecast/round_time.py) of peers that share the cores
 of this machine, and measured over foretold.
 
-Each peer sends 2 x (K-1)/K of the encoded fragment: its drift to the owners of the other parts, and the result of its
+Each peer sends 2 x (K-1)/K of the encoded fragment: its drift to the reducers of the other parts, and the result of its
 own part to the others. A round lasts from its opening until the last peer has applied it. The model is one fragment,
 and the next round opens only a few seconds after the last one. Batches are tiny, so that training stands in the way as
 little as a peer can: it never rests, and shares the cores with the round.

@@ -30,7 +30,7 @@ from swarm.new_run.settings import INNER_RAMP_STEPS, PEER_BETAS
 from swarm.testing.faults.insiders import Insider, wrong_reducers
 from swarm.testing.faults.loop import StepLoop, play
 from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import Disk, Peer, Surroundings
+from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import CRUMBS, WRONG_RESULTS, ZEROS
 from swarm.testing.faults.shortcuts import shortcuts
 from swarm.testing.faults.story import KEYS
@@ -97,7 +97,7 @@ class Copier(Insider):
     victim: Peer
 
     def _train(self, fragment: int) -> None:
-        if not self.averager.is_complete() and self.averager.heads() == self.victim.averager.heads():
+        if not self.averager.is_complete() and self.averager.tips() == self.victim.averager.tips():
             for name, parameter in self.parameters.items():
                 parameter.copy_(self.victim.parameters[name])
             self.averager.trained(STEP_TOKENS)
@@ -147,7 +147,7 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
 
     async def story(loop: StepLoop) -> None:
         dice, start = random.Random(workload.run.seed), workload.start
-        around = Surroundings(
+        around = Environment(
             loop, Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05), workload.run, (start.layouts[0],),
             (start.states[0],), dice, lambda peer: setattr(peer, "workload", workload),
         )
@@ -180,7 +180,7 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
     }
 
 
-def liar(around: Surroundings, number: int, way: str, through: Peer) -> Insider:
+def liar(around: Environment, number: int, way: str, through: Peer) -> Insider:
     kind = {WRONG_RESULTS: TrainingInsider, COPIES: Copier}.get(way, Insider)
     lie = WRONG_RESULTS if way == IDLE_REDUCERS else way
     made: Any = kind(around, number, lie, through=through, tokens=STEP_TOKENS, honest_s=0.0)

@@ -175,7 +175,7 @@ def stream_of(run: RunConfig, tokens: torch.Tensor, before: int) -> Concatenated
 
 
 class RoundResult(NamedTuple):
-    opening: str
+    proposal: str
     state: GlobalState
     bytes_sent: int
     """by all holders together, to others"""
@@ -184,7 +184,7 @@ class RoundResult(NamedTuple):
 
     def apply_to(self, ledger: Ledger, name: str) -> None:
         """The result arrives at the peer with this name."""
-        ledger.apply(self.state, self.opening, included=name in self.kept, kept=self.kept.get(name, ()))
+        ledger.apply(self.state, self.proposal, included=name in self.kept, kept=self.kept.get(name, ()))
         ledger.write_pending_updates()
 
 
@@ -196,31 +196,31 @@ def average(
     `trust` remembers earlier rounds; without it all tokens are believed. `alone`: the round has no other members."""
     state, layout = holders[0].ledgers[index].state, holders[0].held.layouts[index]
     bits = policy.round_bits(run, state.tokens, alone=alone)
-    version, opening = state.version + 1, f"{index}/{state.version + 1}"
+    version, proposal = state.version + 1, f"{index}/{state.version + 1}"
     names = names or [f"peer-{number}" for number in range(len(holders))]
     split = policy.split_into_parts(layout.num_blocks, names, fragment=index)
-    parts = [(start, end, names.index(owner)) for start, end, owner in split]
+    parts = [(start, end, names.index(reducer)) for start, end, reducer in split]
     decoded: list[dict[str, torch.Tensor]] = [{} for _ in parts]
     counts, sent = {}, 0
     for number, (name, holder) in enumerate(zip(names, holders, strict=True)):
-        contribution = holder.ledgers[index].contribute(opening, version)
+        contribution = holder.ledgers[index].contribute(proposal, version)
         counts[name] = contribution.tokens
         offered = contribution.to_encode(run, layout)
-        for part, (start, end, owner) in enumerate(parts):
+        for part, (start, end, reducer) in enumerate(parts):
             values = offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
             data, decoded[part][name] = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
-            sent += len(data) * (owner != number)
+            sent += len(data) * (reducer != number)
             if bits < 32:  # with 32, the decoded values are these ones
                 values.sub_(decoded[part][name])
-        holder.ledgers[index].mark_sent(opening, _never_decoded, QuantisedVector.of(offered) if bits < 32 else None)
+        holder.ledgers[index].mark_sent(proposal, _never_decoded, QuantisedVector.of(offered) if bits < 32 else None)
     believed = trust.believed(counts, version=version) if trust else counts
     trust = trust or Trust(run.averaging, fragment=index, emit=print, trusts=run.trusts)
     trust.record(counts, version=version)
     warm = contributor_history.warmth(state.contributor_history, believed, run)
     results, kept = [], dict.fromkeys(names, KeptShares())
-    for (start, end, owner), values in zip(parts, decoded, strict=True):
+    for (start, end, reducer), values in zip(parts, decoded, strict=True):
         fine, weighting = layout.fine_in(start, end), trust.judge(values, believed, warm, claimed=counts)
-        feedbacks, key = holders[owner].feedback, (index, start, end)
+        feedbacks, key = holders[reducer].feedback, (index, start, end)
         feedback = feedbacks.get(key, torch.zeros((end - start) * quantise.BLOCK_VALUES))
         data, feedbacks[key] = reduce_part(values, believed, feedback, num_fine=fine, bits=bits, weighting=weighting)
         sent += len(data) * (len(holders) - 1)
@@ -228,7 +228,7 @@ def average(
         if rules_of(run).holds_back:
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
     decay = layout.decay_mask() if run.averaging.mode == "sync" else torch.zeros(0)
-    return RoundResult(opening, outer_step.advance(run, state, counts, torch.cat(results), decay), sent, kept)
+    return RoundResult(proposal, outer_step.advance(run, state, counts, torch.cat(results), decay), sent, kept)
 
 
 def _never_decoded() -> torch.Tensor:

@@ -270,7 +270,7 @@ def inner_steps(
 
 
 def round_bytes(layouts: Iterable[FragmentLayout], num_peers: int, bits: int) -> float:
-    """Sent by each peer in a round of every fragment: all but its own part to those parts' owners, and its own part's
+    """Sent by each peer in a round of every fragment: all but its own part to those parts' reducers, and its own part's
     result to all others."""
     whole = sum(
         compress.usual_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, bits)

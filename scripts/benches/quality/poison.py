@@ -77,8 +77,8 @@ class PoisonedLedger:
         """`honest`: what each honest peer has learnt, from the global weights."""
         self._ledger, self._attack, self._honest = ledger, attack, honest
 
-    def contribute(self, opening_id: str, version: int) -> OfferedContribution:
-        contribution = self._ledger.contribute(opening_id, version)
+    def contribute(self, proposal_id: str, version: int) -> OfferedContribution:
+        contribution = self._ledger.contribute(proposal_id, version)
         others = self._honest(self._ledger.state.weights)
         return Lie(**vars(contribution) | {"values": self._attack(contribution.values, others)})
 

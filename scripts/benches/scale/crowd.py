@@ -126,8 +126,8 @@ class Crowd:
         died = sum(peer.id not in shares for peer in peers if peer.dead) * TOKENS
         self._figures = {
             "contributors": len(shares), "round_s": took_s, "told_s": told_s,
-            "truths": len({peer.head[1] for peer in alive if peer.head[0] == 1}),
-            "behind": sum(peer.head[0] == 0 for peer in alive),
+            "truths": len({peer.tip[1] for peer in alive if peer.tip[0] == 1}),
+            "behind": sum(peer.tip[0] == 0 for peer in alive),
             "lost_tokens": self._count * TOKENS - tokens - left - died,
             "sent_mean": sum(self._sent.values()) / self._count, "sent_most": max(self._sent.values()),
         }
@@ -144,7 +144,7 @@ class Crowd:
     async def _tell_the_rest(self, alive: list[Peer], knows: dict[str, list[Peer]]) -> float:
         """Who was not in the round sees in a status that somebody is ahead, and follows. Seconds until all have."""
         for tells in range(TELLS):
-            behind = [peer for peer in alive if peer.head[0] == 0]
+            behind = [peer for peer in alive if peer.tip[0] == 0]
             if not behind:
                 return tells * TELL_S
             ahead = {peer.id for peer in alive} - {peer.id for peer in behind}

@@ -5,7 +5,7 @@ through the first one. They learn made-up things of a tiny fragment; then they s
 rounds. One row: how long until everybody had met everybody, rounds, how many took part in one, how long one took, and
 whether in the end all agree (I1) and every token is in a commit (I2). On a small machine this measures the machine.
 
-With --demo-fragments the run has the newest format, so peers beyond its seats stand by. Their heads are old, and are
+With --demo-fragments the run has the newest format, so peers beyond its seats stand by. Their tips are old, and are
 not compared. Tokens are those of the first fragment.
 """
 
@@ -189,12 +189,12 @@ def summary(
                 applied[key].append(each["seconds"])
     tokens = max(peer["tokens"] for peer in peers)
     trained, pending = (sum(peer[key] for peer in peers) for key in ("trained", "pending"))
-    heads = {(peer["version"], peer["digest"]) for peer in _awake(peers)}
+    tips = {(peer["version"], peer["digest"]) for peer in _awake(peers)}
     return {
         "rounds": len(contributors), "whole_rounds": sum(n == len(peers) for n in contributors.values()),
         "contributors": tables.spread(list(contributors.values())) if contributors else None,
         "round_s": tables.spread([max(taken) for taken in applied.values()]) if applied else None,
-        "heads": len(heads), "truths_of_a_version": max(map(len, digests.values()), default=0),
+        "heads": len(tips), "truths_of_a_version": max(map(len, digests.values()), default=0),
         "trained_tokens": trained, "committed_tokens": tokens, "pending_tokens": pending,
         "lost_tokens": trained - tokens - pending,
         "left_behind": sum(peer["version"] < max(p["version"] for p in peers) for peer in _awake(peers)),

@@ -135,7 +135,7 @@ class ManyPeer:
         seats = {"duty": averager.standby.duty, "notices": averager.standby.notices} if averager else {}
         return Status(
             run_id=self._run.run_id, name=f"peer {self.number}", role="trainer", maddrs=self.network.maddrs[:2],
-            heads=averager.heads() if averager else [], pending=averager.pending() if averager else [],
+            heads=averager.tips() if averager else [], pending=averager.pending() if averager else [],
             tokens=self.trained, tokens_per_s=TOKENS / self._every_s if is_training else 0.0,
             leaving=bool(averager and averager.leaving), formats=[1, self._run.format], **seats,
         )

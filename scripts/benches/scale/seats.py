@@ -102,9 +102,9 @@ class Measurement:
             lying=options.lying / 100, uplink_bytes_per_s=options.uplink * 1e6 / 8, seed=options.seed,
         )
         while swarm.roster() is None:
-            await swarm.go_on(1, limit_s=300)
+            await swarm.advance(1, limit_s=300)
         swarm.join_rows(probes=PROBES)
-        await swarm.go_on(3, limit_s=600)  # until the first notices have spread
+        await swarm.advance(3, limit_s=600)  # until the first notices have spread
         first, began, sampling = swarm.state().version, loop.time(), loop.create_task(self._sample(swarm))
         period_s, committees, lying = swarm.run.averaging.min_round_s, [], []
         while swarm.state().version < first + options.rounds:
@@ -112,7 +112,7 @@ class Measurement:
             dying = swarm.dice.sample(range(self._count), round(self._count * options.dying / 100))
             for row in dying:
                 loop.call_later(period_s * swarm.dice.random() if row in swarm.peers else 0.0, swarm.kill, row)
-            await swarm.go_on(1, limit_s=600)
+            await swarm.advance(1, limit_s=600)
             period_s = min(loop.time() - round_began, 2 * swarm.run.averaging.min_round_s)
             roster = swarm.roster()
             committee = roster.committee if roster is not None else []
@@ -123,10 +123,10 @@ class Measurement:
         sampling.cancel()
         self._duty_of, last, seconds = {}, swarm.state(), loop.time() - began
         await asyncio.sleep(SETTLE_S)
-        openings = [swarm.openings[0, version] for version in range(first + 1, last.version + 1)]
+        proposals = [swarm.proposals[0, version] for version in range(first + 1, last.version + 1)]
         self._figures = {
-            "peers": self._count, "rounds": len(openings), "period_s": seconds / len(openings),
-            "attempts": [len(set(openers)) for openers in openings], "openings": [len(each) for each in openings],
+            "peers": self._count, "rounds": len(proposals), "period_s": seconds / len(proposals),
+            "attempts": [len(set(openers)) for openers in proposals], "openings": [len(each) for each in proposals],
             "committee": tables.spread(committees), "most_liars_in_committee": max(lying),
             "contributors": len(last.credit), "real_peers": len(swarm.books.peers),
             "disbelieved": swarm.surplus.num_disbelieved, **_invariants(swarm), "duties": self._by_duty(),

@@ -69,16 +69,16 @@ def have_common_commits(swarm: LabSwarm, *, since: float, num_fragments: int) ->
 
 
 def final_state(home: Path) -> dict[str, Any]:
-    """The heads and amendments of the newest checkpoint. Reading it verifies the digests against the weights."""
+    """The tips and amendments of the newest checkpoint. Reading it verifies the digests against the weights."""
     [folder] = home.glob("runs/*")
     newest, states = checkpoint.all_checkpoints(folder / "checkpoints")[-1], []
     for file in sorted(newest.glob("fragment-*.safetensors")):
-        fragment, head = state_file.read_head(file)
+        fragment, tip = state_file.read_tip(file)
         with file.open("rb") as opened:
             tensors = json.loads(opened.read(int.from_bytes(opened.read(8), "little")))
         num_buffers = sum(name.startswith("buffer-") for name in tensors)
         numel = tensors["weights"]["shape"][0]
-        states.append(state_file.read_state(file, fragment=fragment, head=head, numel=numel, num_buffers=num_buffers))
+        states.append(state_file.read_state(file, fragment=fragment, tip=tip, numel=numel, num_buffers=num_buffers))
     return {
         "heads": [[state.version, state.digest] for state in states],
         "amendments": [[text for _, _, text in state.course.described_amendments()] for state in states],

@@ -154,13 +154,13 @@ class LockChain:
                 f"peer-{number}": holder for number, holder in enumerate(holders)
                 if holder.ledgers[index].pending_tokens  # others have no say
             }
-            opening, state, *_ = average(self.run, index, list(names.values()), names=list(names))
-            self._arriving.append((index, opening, state))
+            proposal, state, *_ = average(self.run, index, list(names.values()), names=list(names))
+            self._arriving.append((index, proposal, state))
 
     def _apply(self) -> None:
-        for index, opening, state in self._arriving:
+        for index, proposal, state in self._arriving:
             for holder in self._holders(index):
-                holder.ledgers[index].apply(state, opening, included=True)
+                holder.ledgers[index].apply(state, proposal, included=True)
                 holder.ledgers[index].write_pending_updates()
         self._arriving = []
 

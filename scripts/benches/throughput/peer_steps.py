@@ -91,18 +91,18 @@ def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, 
         drift = run.train.learning_rate * torch.randn(layout.numel + peers, generator=torch.Generator().manual_seed(0))
 
         async def one_round() -> None:
-            version = swarm[0].head[0] + 1
+            version = swarm[0].tip[0] + 1
             for number, peer in enumerate(swarm):
                 for name, values in layout.views(drift[number:]):
                     peer.parameters[name].data.add_(values)
                 peer.averager.trained(round_tokens(run, peers))
             turns.restart_clock()
             for _ in range(LONGEST_ROUND_S):
-                if all(peer.head[0] >= version for peer in swarm):
+                if all(peer.tip[0] >= version for peer in swarm):
                     break
                 await asyncio.sleep(1)
             await asyncio.sleep(SETTLE_S)  # weights are written, and results checked
-            assert all(peer.head[0] == version and peer.rounds()[-1].contributors == peers for peer in swarm)
+            assert all(peer.tip[0] == version and peer.rounds()[-1].contributors == peers for peer in swarm)
 
         for peer in swarm:
             peer.averager.start()

@@ -166,7 +166,7 @@ def outcome(peers: Sequence[LocalPeer], *, seconds: float) -> dict[str, Any]:
         "tokens": tokens, "seconds": round(seconds, 1), "tokens_per_s": round(tokens / seconds),
         "trained": [peer.last("progress", "tokens") for peer in peers],
         "bytes_sent": [peer.last("progress", "bytes_sent") for peer in peers],
-        "rounds": max((version for peer in peers for version, _ in peer.heads.values()), default=0),
+        "rounds": max((version for peer in peers for version, _ in peer.tips.values()), default=0),
         "digests_agree": agree(list(peers)),
         "left": [peer.last("left", "reason", None) for peer in peers],
         "warnings": [f"peer {peer.number}: {text}" for peer in peers for text in peer.warnings],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from swarm.averaging.commits.messages import Opening
+from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
@@ -38,20 +38,20 @@ class KnownAmendments:
         self.newest = amendment
         return True
 
-    def check_opening(self, opening: Opening, base: GlobalState) -> None:
-        """Raises BadMessage if the opening has an amendment that is not the owner's, or not newer than `base`'s."""
-        if opening.amendment is not None:
-            if opening.amendment.changes.number <= base.course.changes.number:
+    def check_proposal(self, proposal: RoundProposal, base: GlobalState) -> None:
+        """Raises BadMessage if the proposal has an amendment that is not the owner's, or not newer than `base`'s."""
+        if proposal.amendment is not None:
+            if proposal.amendment.changes.number <= base.course.changes.number:
                 raise BadMessage("an amendment that is not newer than the one in force")
-            opening.amendment.check(self._run)
-            self.take(opening.amendment)
+            proposal.amendment.check(self._run)
+            self.take(proposal.amendment)
 
-    async def rollback_target(self, opening: Opening, base: GlobalState, source: str) -> GlobalState | None:
-        """The state to which the opening rolls back, if it does; `source` is asked first. Raises NetworkError."""
-        if opening.amendment is None or not base.course.is_rolled_back_by(opening.amendment):
+    async def rollback_target(self, proposal: RoundProposal, base: GlobalState, source: str) -> GlobalState | None:
+        """The state to which the proposal rolls back, if it does; `source` is asked first. Raises NetworkError."""
+        if proposal.amendment is None or not base.course.is_rolled_back_by(proposal.amendment):
             return None
-        digest = opening.amendment.rollback_digests[base.fragment]
-        return await self.earlier_state(base, digest, [source, *opening.members])
+        digest = proposal.amendment.rollback_digests[base.fragment]
+        return await self.earlier_state(base, digest, [source, *proposal.members])
 
     def missing_digest(self, state: GlobalState) -> str | None:
         """The digest of the earlier state that this peer must get before `state` can be rolled back."""

@@ -19,7 +19,7 @@ import torch
 from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context, ignore_exception
 from swarm.averaging.commits.history import COMMITS_AT_ONCE, CommitHistory, Reconciliation
-from swarm.averaging.commits.messages import Commit, Opening, Part
+from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.commits.oversized import OversizedResult, check_sizes
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
@@ -36,7 +36,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.events import Round
 from swarm.network.wire import frames, records
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 
 PUSHED_S, SLOW_BYTES_PER_S = 3.0, 128e3
 """a result that its reducer pushes is fetched after this time, and the time that its bytes take at 1 Mbit/s"""
@@ -60,10 +60,10 @@ def max_claimed_tokens(run: RunConfig) -> int:
 class Applier:
     def __init__(
         self, context: Context, *, fragment: int, layout: FragmentLayout, ledger: Ledger, start_is_valid: bool = True,
-        gets_results_pushed: Callable[[str], bool] = lambda opening_id: False,
+        gets_results_pushed: Callable[[str], bool] = lambda proposal_id: False,
         on_applied: Callable[[Commit], None] = lambda commit: None,
     ) -> None:
-        """`gets_results_pushed(opening id)` says whether reducers push the results of that opening to this peer.
+        """`gets_results_pushed(proposal id)` says whether reducers push the results of that proposal to this peer.
         `on_applied` is called with each applied commit."""
         self.fragment, self.layout, self.ledger = fragment, layout, ledger
         self.history = CommitHistory()
@@ -108,7 +108,7 @@ class Applier:
 
     def is_stranger(self, peer_id: str) -> bool:
         """Whether the run is protected and that peer is not known to have contributed."""
-        return not self.voters.goes_by_tokens() and not self.knows(peer_id)
+        return not self.voters.decides_by_tokens() and not self.knows(peer_id)
 
     def proven(self, peers: list[str]) -> list[str]:
         """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
@@ -129,7 +129,7 @@ class Applier:
 
     def _is_put_to_vote(self, commit: Commit) -> bool:
         """In runs that admit peers of the first release every commit that is well signed counts."""
-        return not self.voters.goes_by_tokens()
+        return not self.voters.decides_by_tokens()
 
     def _supporters(self, commit: Commit) -> set[str]:
         """The signers, and this peer if it contributed through a subgroup."""
@@ -189,7 +189,7 @@ class Applier:
                 raise BadMessage("a commit of a round with other bits a value")
             if not commit.opening.has_right_seating(self._context.run, state):
                 raise BadMessage("a commit of a round with another roster")
-            self._context.amendments.check_opening(commit.opening, state)
+            self._context.amendments.check_proposal(commit.opening, state)
             share = commit.contributions.get(self._context.keypair.peer_id)
             async with self._context.applying:
                 try:
@@ -218,36 +218,36 @@ class Applier:
                 def move() -> None:
                     if replaces:
                         self.ledger.undo_commit()
-                    opening_id = commit.opening.id if share is None else share.opening
-                    self.ledger.apply(new_state, opening_id, included=bool(kept), kept=taken)
+                    proposal_id = commit.opening.id if share is None else share.opening
+                    self.ledger.apply(new_state, proposal_id, included=bool(kept), kept=taken)
 
                 await self._change(move)
             if replaces:
-                self.voters.on_moved_over()
+                self.voters.on_history_switched()
             self.history.add(commit, new_state.digest)
             self.roster_before = state.course.roster
         self._on_applied(commit)
         self._emit_round(commit, clock() - began, counted=self._own_share.record(kept))
         return True
 
-    def prepare(self, opening: Opening, index: int, data: bytes, result_hash: str) -> None:
+    def prepare(self, proposal: RoundProposal, index: int, data: bytes, result_hash: str) -> None:
         """Decode a result while the others are still on their way. The next commit drops what it does not name."""
         known = self._prepared.get(index)
         if known is None or known[0] != result_hash:
-            decoding = self._context.spawn(self._decode(opening, opening.parts[index], data))
+            decoding = self._context.spawn(self._decode(proposal, proposal.parts[index], data))
             decoding.add_done_callback(ignore_exception)
             self._prepared[index] = result_hash, decoding
 
     async def _gather(self, commit: Commit, source: str) -> torch.Tensor:
         """The average of all parts, fp32 [numel], from the bytes that the reducers have signed for."""
-        opening, me = commit.opening, self._context.keypair.peer_id
-        if self._gets_results_pushed(opening.id):
+        proposal, me = commit.opening, self._context.keypair.peer_id
+        if self._gets_results_pushed(proposal.id):
             # reducers send them to all members at once: what is still missing after that was lost on its way
-            size = sum(self.part_bytes(opening, part) for part in opening.parts)
-            limit_s = min(opening.push_s, PUSHED_S + size / SLOW_BYTES_PER_S)
+            size = sum(self.part_bytes(proposal, part) for part in proposal.parts)
+            limit_s = min(proposal.push_s, PUSHED_S + size / SLOW_BYTES_PER_S)
             await asyncio.gather(*(
-                self._await_pushed(result.hash, opening.reducer_of(part), limit_s)
-                for part, result in zip(opening.parts, commit.results, strict=True)
+                self._await_pushed(result.hash, proposal.reducer_of(part), limit_s)
+                for part, result in zip(proposal.parts, commit.results, strict=True)
             ))
 
         async def values(index: int, part: Part, result_hash: str) -> torch.Tensor:
@@ -255,20 +255,20 @@ class Applier:
             if known is not None and known[0] == result_hash:
                 return await known[1]
             holders, relay = sources_of_part(commit, index, me=me, source=source)
-            data = await self._fetch(result_hash, holders, self.part_bytes(opening, part), relay=relay)
-            return await self._decode(opening, part, data)
+            data = await self._fetch(result_hash, holders, self.part_bytes(proposal, part), relay=relay)
+            return await self._decode(proposal, part, data)
 
         decoded = await asyncio.gather(*(
             values(index, part, result.hash)
-            for index, (part, result) in enumerate(zip(opening.parts, commit.results, strict=True))
+            for index, (part, result) in enumerate(zip(proposal.parts, commit.results, strict=True))
         ))
         self._prepared.clear()
         return await self._context.compute(lambda: torch.cat(decoded), num_values=self.layout.numel)
 
-    async def _decode(self, opening: Opening, part: Part, data: bytes) -> torch.Tensor:
+    async def _decode(self, proposal: RoundProposal, part: Part, data: bytes) -> torch.Tensor:
         num_blocks, fine = part.end - part.start, self.layout.fine_in(part.start, part.end)
         return await self._context.compute(
-            lambda: compress.decompress_values(data, num_blocks, fine, opening.bits),
+            lambda: compress.decompress_values(data, num_blocks, fine, proposal.bits),
             num_values=num_blocks * BLOCK_VALUES
         )
 
@@ -305,10 +305,10 @@ class Applier:
         self._context.results.put(data)  # from here others can fetch it too
         return data
 
-    def part_bytes(self, opening: Opening, part: Part) -> int:
+    def part_bytes(self, proposal: RoundProposal, part: Part) -> int:
         """The most bytes that a contribution to this part, or its result, may have."""
         fine = self.layout.fine_in(part.start, part.end)
-        return compress.most_bytes(fine, part.end - part.start - fine, opening.bits)
+        return compress.max_size(fine, part.end - part.start - fine, proposal.bits)
 
     def _step(
         self, state: GlobalState, commit: Commit, average: torch.Tensor, earlier: GlobalState | None = None
@@ -341,20 +341,20 @@ class Applier:
         commits = await self.fetch_commits(peer_id, {"since": max(0, self.ledger.state.version - 1)})
         bases = [commit.opening.base for commit in commits[1:]]
         status = self._context.directory.alive().get(peer_id)
-        head = status.head(self.fragment) if status is not None else None
-        if commits and head is not None and head.version == commits[-1].opening.version:
-            bases.append(head.digest)
+        tip = status.tip(self.fragment) if status is not None else None
+        if commits and tip is not None and tip.version == commits[-1].opening.version:
+            bases.append(tip.digest)
         for number, commit in enumerate(commits):
             signers = {peer_id for later in commits[number + 1:] for peer_id in later.signers}
             backers, makes = signers | self.voters.standing_at(bases[number:]), next(iter(bases[number:]), None)
             is_there = await self.try_apply(commit, source=peer_id, backers=backers, makes=makes)
         return is_there
 
-    async def fetch_commits_leading_to(self, head: Head, peer_id: str) -> list[Commit]:
-        """Commits of a peer's history, up to the one that made `head`. Empty where it has none of them. Raises
+    async def fetch_commits_leading_to(self, tip: Tip, peer_id: str) -> list[Commit]:
+        """Commits of a peer's history, up to the one that made `tip`. Empty where it has none of them. Raises
         NetworkError."""
-        commits = await self.fetch_commits(peer_id, {"to": head.version, "digest": head.digest})
-        if commits and commits[-1].opening.version != head.version:
+        commits = await self.fetch_commits(peer_id, {"to": tip.version, "digest": tip.digest})
+        if commits and commits[-1].opening.version != tip.version:
             raise BadMessage("commits that lead somewhere else")
         return commits
 
@@ -385,15 +385,15 @@ class Applier:
                 reconciliation = reconciliation or Reconciliation()
                 absorbed, lost, kept = reconciliation.absorbed, reconciliation.lost, reconciliation.kept
                 await self._change(lambda: self.ledger.adopt(state, absorbed=absorbed, lost=lost, kept=kept))
-                self.history.move_over(reconciliation, state.version, state.digest)
-                self.voters.on_moved_over()
+                self.history.switch_history(reconciliation, state.version, state.digest)
+                self.voters.on_history_switched()
         return True
 
     def _is_better(self, state: GlobalState, reconciliation: Reconciliation | None) -> bool:
         if reconciliation is None:  # this peer's own copy, or a fragment that was lost
             return outranks(state.tokens, state.digest, self.ledger.state)
-        head = Head(version=state.version, digest=state.digest, tokens=state.tokens)
-        return self.voters.prefers_history(self.history, self.ledger.state, head, reconciliation)
+        tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
+        return self.voters.prefers_history(self.history, self.ledger.state, tip, reconciliation)
 
     def _emit_round(self, commit: Commit, seconds: float, *, counted: float | None) -> None:
         sent, received = self._context.bytes_since_last_round()

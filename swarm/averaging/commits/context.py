@@ -54,7 +54,7 @@ class Context:
     trusted: Collection[str] = ()
     """ids of the peers in this one's join line; its own if it begins the run"""
     nonce: Callable[[], str] = lambda: secrets.token_hex(8)
-    """16 hex digits that make an opening unlike any other"""
+    """16 hex digits that make a proposal unlike any other"""
     chance: random.Random = field(default_factory=random.SystemRandom)
     """decides what this peer checks, so it must be unpredictable"""
     results: ResultStore = field(init=False)

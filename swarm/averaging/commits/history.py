@@ -69,7 +69,7 @@ class ResultStore:
 @dataclass(frozen=True)
 class Reconciliation:
     """Which of a peer's own contributions are in another history, to which it is about to switch. Contributions are
-    named by the id of their opening. Made by averaging/sync/reconcile.py."""
+    named by the id of their proposal. Made by averaging/sync/reconcile.py."""
 
     known: frozenset[str] = frozenset()
     """all contributions in this peer's own history when the two were compared; later ones were not looked at"""
@@ -82,7 +82,7 @@ class Reconciliation:
     common: int | None = None
     """newest version that both histories share; None if it is unknown"""
     commits: tuple[Commit, ...] = ()
-    """commits of the new history, from the common version (or as far back as is known) up to its head"""
+    """commits of the new history, from the common version (or as far back as is known) up to its tip"""
 
 
 class CommitHistory:
@@ -183,8 +183,8 @@ class CommitHistory:
             raise PeerRefused("these commits are of a newer format")
         return json.dumps({"commits": [commit.document for commit in commits]}, separators=(",", ":")).encode()
 
-    def move_over(self, found: Reconciliation, version: int, digest: str) -> None:
-        """Switch to another history with this head. Forgets all versions that may not belong to it."""
+    def switch_history(self, found: Reconciliation, version: int, digest: str) -> None:
+        """Switch to another history with this tip. Forgets all versions that may not belong to it."""
         common = -1 if found.common is None else found.common
         self._commits = OrderedDict((key, commit) for key, commit in self._commits.items() if key <= common)
         self._digests = OrderedDict((key, known) for key, known in self._digests.items() if key <= common)

@@ -3,7 +3,7 @@
 A commit proves itself: the opener signs it, the reducer of each part has signed the part's result, and it names the
 digest of the version that it builds on. So any peer can pass it on.
 
-Field names are part of the wire format. There, `owner` is the reducer of a part and `party` a subgroup.
+Field names are part of the wire format. There, `opening` is a proposal, `owner` a reducer and `party` a subgroup.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Part(Hashed):
 
 
 class Seating(Hashed):
-    """What an opening says about seats (state/roster.py). Members compare it with their state before they sign, so it
+    """What a proposal says about seats (state/roster.py). Members compare it with their state before they sign, so it
     tells a peer without that state how far the run is."""
 
     roster: Digest | Literal[""]
@@ -57,7 +57,7 @@ class Seating(Hashed):
     applicants: Annotated[list[PeerIdText], Field(max_length=MAX_SEATS)]
 
 
-class Opening(Hashed):
+class RoundProposal(Hashed):
     """One attempt at a round: its members, and who reduces which part. The opener makes it and sends it to all
     members."""
 
@@ -99,7 +99,7 @@ class Opening(Hashed):
         return rules_of(run).has_seats and said == (roster.hash if roster else "", base.tokens)
 
     def is_endorsement(self, value: object) -> bool:
-        """Whether `value` is a set of this opening's applicants, with one bit for each."""
+        """Whether `value` is a set of this proposal's applicants, with one bit for each."""
         return type(value) is int and 0 <= value < 2 ** len(self.seating.applicants if self.seating else ())
 
     @property
@@ -113,7 +113,7 @@ class Opening(Hashed):
 
     @property
     def round_opener(self) -> str:
-        """The peer whose rank decides between this opening and others."""
+        """The peer whose rank decides between this proposal and others."""
         return self.party_of or self.opener
 
     def has_right_bits(self, run: RunConfig, tokens: int) -> bool:
@@ -146,9 +146,9 @@ class Opening(Hashed):
 
 
 class Invitation(Strict):
-    """What the opener sends to each member: the opening, and addresses of the other members, which it may not know."""
+    """What the opener sends to each member: the proposal, and addresses of the other members, which it may not know."""
 
-    opening: Opening
+    opening: RoundProposal
     contacts: Annotated[list[Contact], Field(max_length=MAX_MEMBERS)] = []
 
 
@@ -156,7 +156,7 @@ class Subgroup(Hashed):
     """Peers whose average one member contributed to a crowded round, the member included if it had trained."""
 
     opening: Digest
-    """id of the subgroup's own opening"""
+    """id of the subgroup's own proposal"""
     tokens: Annotated[dict[PeerIdText, Tokens], Field(min_length=1, max_length=MAX_SUBGROUP_PEERS)]
 
 
@@ -171,7 +171,7 @@ class CommittedContribution(NamedTuple):
     """What one peer contributed to a commit."""
 
     opening: str
-    """id of the opening that it contributed to: the round's or its subgroup's"""
+    """id of the proposal that it contributed to: the round's or its subgroup's"""
     tokens: int
 
 
@@ -188,27 +188,27 @@ class PartResult(Hashed):
     """percent of each contribution that is in the result, ordered by member; the rest stays in that peer's drift. Empty
     if all count in full, and before format 3"""
 
-    def message(self, opening_id: str, part: int, contributors: Sequence[Contributor]) -> bytes:
+    def message(self, proposal_id: str, part: int, contributors: Sequence[Contributor]) -> bytes:
         """What its reducer has signed."""
-        return result_message(opening_id, part, contributors, self.hash, self.worksheet, self.kept)
+        return result_message(proposal_id, part, contributors, self.hash, self.worksheet, self.kept)
 
-    def fits(self, opening: Opening, num_contributors: int) -> bool:
+    def fits(self, proposal: RoundProposal, num_contributors: int) -> bool:
         """Whether `kept` is valid in this round."""
-        return not self.kept or (opening.rules.holds_back and len(self.kept) == num_contributors)
+        return not self.kept or (proposal.rules.holds_back and len(self.kept) == num_contributors)
 
 
 class Commit(Hashed):
     ADDED: ClassVar = {"signatures": [], "endorsements": []}
 
-    opening: Opening
+    opening: RoundProposal
     contributors: Annotated[list[Contributor], Field(min_length=1, max_length=MAX_MEMBERS)]
     results: Annotated[list[PartResult], Field(min_length=1, max_length=MAX_PARTS)]
     signature: Signature
     signatures: Annotated[list[Signature | Literal[""]], Field(max_length=MAX_MEMBERS)] = []
-    """of the opening's members, for the tokens that they contributed, 0 included; "" where one did not answer. None in
+    """of the proposal's members, for the tokens that they contributed, 0 included; "" where one did not answer. None in
     format 1"""
     endorsements: Annotated[list[int], Field(max_length=MAX_MEMBERS)] = []
-    """of each member, signed with its tokens (`Opening.is_endorsement`). Empty if no member endorses anybody"""
+    """of each member, signed with its tokens (`RoundProposal.is_endorsement`). Empty if no member endorses anybody"""
 
     @property
     def tokens(self) -> int:
@@ -217,11 +217,11 @@ class Commit(Hashed):
     @cached_property
     def signers(self) -> frozenset[str]:
         """The members that have signed that they took part. In format 1 these are the opener and the reducers."""
-        opening = self.opening
-        if not opening.rules.signs_work:
-            return frozenset({opening.opener, *(opening.reducer_of(part) for part in opening.parts)})
+        proposal = self.opening
+        if not proposal.rules.signs_work:
+            return frozenset({proposal.opener, *(proposal.reducer_of(part) for part in proposal.parts)})
         return frozenset(
-            peer_id for peer_id, signature in zip(opening.members, self.signatures, strict=False) if signature
+            peer_id for peer_id, signature in zip(proposal.members, self.signatures, strict=False) if signature
         )
 
     @cached_property
@@ -279,41 +279,41 @@ class Commit(Hashed):
             return None
         used = {peer_id: self.contributions[peer_id].tokens for peer_id in self.used}
         workers = used.keys() - standing.negligible(used, run.averaging.tokens_per_round)
-        opening = self.opening
-        voters = roster.committee if roster is not None else [p for p in opening.members if p in workers]
-        votes = [bits for p, bits in zip(opening.members, self.endorsements, strict=False) if p in voters]
+        proposal = self.opening
+        voters = roster.committee if roster is not None else [p for p in proposal.members if p in workers]
+        votes = [bits for p, bits in zip(proposal.members, self.endorsements, strict=False) if p in voters]
         endorsed = [
-            peer_id for index, peer_id in enumerate(opening.seating.applicants if opening.seating else ())
+            peer_id for index, peer_id in enumerate(proposal.seating.applicants if proposal.seating else ())
             if 2 * sum(bits >> index & 1 for bits in votes) > len(voters)
         ]
-        return next_roster(run, roster, RoundOutcome(opening.base, self.signers, workers, endorsed))
+        return next_roster(run, roster, RoundOutcome(proposal.base, self.signers, workers, endorsed))
 
     def check(self, num_blocks: int, *, max_claim: int) -> None:
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
-        opening = self.opening
-        opening.check(num_blocks)
-        if opening.party_of:
+        proposal = self.opening
+        proposal.check(num_blocks)
+        if proposal.party_of:
             raise BadMessage("a commit of a subgroup instead of a round")
-        if not opening.rules.has_seats and (opening.seating is not None or self.endorsements):
+        if not proposal.rules.has_seats and (proposal.seating is not None or self.endorsements):
             raise BadMessage("a commit about seats in a format that has none")
         members = [contributor.member for contributor in self.contributors]
-        if len(set(members)) != len(members) or max(members) >= len(opening.members):
+        if len(set(members)) != len(members) or max(members) >= len(proposal.members):
             raise BadMessage("a commit with a contributor that is not a member or is named twice")
         self._check_subgroups()
         if max(contributor.tokens for contributor in self.contributors) > max_claim:
             raise BadMessage("a commit with a contribution of too many tokens", why=f"the limit is {max_claim}")
-        if len(self.results) != len(opening.parts):
+        if len(self.results) != len(proposal.parts):
             raise BadMessage("a commit without a result for each part")
-        for index, (result, part) in enumerate(zip(self.results, opening.parts, strict=True)):
-            if not result.fits(opening, len(self.contributors)):
+        for index, (result, part) in enumerate(zip(self.results, proposal.parts, strict=True)):
+            if not result.fits(proposal, len(self.contributors)):
                 raise BadMessage("a commit with a result whose kept shares do not match its contributors")
-            message = result.message(opening.id, index, self.contributors)
-            if not verify(opening.members[part.owner], message, bytes.fromhex(result.signature)):
+            message = result.message(proposal.id, index, self.contributors)
+            if not verify(proposal.members[part.owner], message, bytes.fromhex(result.signature)):
                 raise BadMessage("a commit with a result that its reducer did not sign")
-        if opening.rules.signs_work:
+        if proposal.rules.signs_work:
             self._check_signatures()
-        message = commit_message(opening.id, self.contributors, self.results)
-        if not verify(opening.opener, message, bytes.fromhex(self.signature)):
+        message = commit_message(proposal.id, self.contributors, self.results)
+        if not verify(proposal.opener, message, bytes.fromhex(self.signature)):
             raise BadMessage("a commit that its opener did not sign")
 
     def _check_signatures(self) -> None:
@@ -345,48 +345,48 @@ def canonical_bytes(message: Hashed) -> bytes:
     return json.dumps(message.document, sort_keys=True, separators=(",", ":")).encode()
 
 
-def member_message(opening_id: str, tokens: int, endorsed: int = 0) -> bytes:
-    """What a member signs when it takes part in an opening."""
-    return _signed("member", opening_id, tokens, *([endorsed] if endorsed else []))
+def member_message(proposal_id: str, tokens: int, endorsed: int = 0) -> bytes:
+    """What a member signs when it takes part in a proposal."""
+    return _signed("member", proposal_id, tokens, *([endorsed] if endorsed else []))
 
 
-def push_message(opening_id: str, part: int, tokens: int, peers: int, data_hash: str) -> bytes:
+def push_message(proposal_id: str, part: int, tokens: int, peers: int, data_hash: str) -> bytes:
     """What a member signs when it sends its contribution to a part. `data_hash`: SHA-256 of its bytes."""
-    return _signed("push", opening_id, part, tokens, peers, data_hash)
+    return _signed("push", proposal_id, part, tokens, peers, data_hash)
 
 
 def is_signed_push(
-    opening_id: str, part: int, peer_id: str, *, tokens: int, peers: int, data_hash: str, signature: object
+    proposal_id: str, part: int, peer_id: str, *, tokens: int, peers: int, data_hash: str, signature: object
 ) -> bool:
     """Whether that member has signed this contribution."""
     if not isinstance(signature, str) or not re.fullmatch("[0-9a-f]{128}", signature):
         return False
-    return verify(peer_id, push_message(opening_id, part, tokens, peers, data_hash), bytes.fromhex(signature))
+    return verify(peer_id, push_message(proposal_id, part, tokens, peers, data_hash), bytes.fromhex(signature))
 
 
 def result_message(
-    opening_id: str, part: int, contributors: Sequence[Contributor], result_hash: str, worksheet: str = "",
+    proposal_id: str, part: int, contributors: Sequence[Contributor], result_hash: str, worksheet: str = "",
     kept: Sequence[int] = (),
 ) -> bytes:
     """What the reducer of a part signs. It knows the members of the round, but not their subgroups."""
     made_from: list[object] = [worksheet, list(kept)] if kept else [worksheet] if worksheet else []
-    return _signed("result", opening_id, part, [(c.member, c.tokens) for c in contributors], result_hash, *made_from)
+    return _signed("result", proposal_id, part, [(c.member, c.tokens) for c in contributors], result_hash, *made_from)
 
 
-def commit_message(opening_id: str, contributors: Sequence[Contributor], results: Sequence[PartResult]) -> bytes:
+def commit_message(proposal_id: str, contributors: Sequence[Contributor], results: Sequence[PartResult]) -> bytes:
     return _signed(
-        "commit", opening_id, [one.document for one in contributors], [result.document for result in results]
+        "commit", proposal_id, [one.document for one in contributors], [result.document for result in results]
     )
 
 
 def make_commit(
-    keypair: Keypair, opening: Opening, contributors: list[Contributor], results: list[PartResult],
+    keypair: Keypair, proposal: RoundProposal, contributors: list[Contributor], results: list[PartResult],
     signatures: list[str] | None = None, endorsements: Sequence[int] = (),
 ) -> Commit:
     """`signatures`, `endorsements`: see `Commit`."""
-    signature = keypair.sign(commit_message(opening.id, contributors, results)).hex()
+    signature = keypair.sign(commit_message(proposal.id, contributors, results)).hex()
     return Commit(
-        opening=opening, contributors=contributors, results=results, signature=signature, signatures=signatures or [],
+        opening=proposal, contributors=contributors, results=results, signature=signature, signatures=signatures or [],
         endorsements=list(endorsements) if any(endorsements) else [],
     )
 

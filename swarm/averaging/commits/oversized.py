@@ -24,10 +24,10 @@ class OversizedResult(BadMessage):
 
 def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, average: torch.Tensor) -> None:
     """Raises OversizedResult. `average`: the commit's results, fp32 [numel]."""
-    opening, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
+    proposal, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
     limit = result_size.TOLERATED * result_size.size_limit(run, base, tokens)
     if limit < math.inf and (reducers := {
-        opening.reducer_of(part) for part in opening.parts
+        proposal.reducer_of(part) for part in proposal.parts
         if result_size.size_of(average[part.start * BLOCK_VALUES:part.end * BLOCK_VALUES]) > limit
     }):
         raise OversizedResult(reducers)

@@ -16,11 +16,11 @@ def sources_of_part(commit: Commit, part: int, *, me: str, source: str = "") -> 
     (averaging/round/subgroup.py) each part is fetched from the leader by one peer, and by the others from that one.
     Otherwise the leader would send the whole fragment to each of six peers.
     """
-    opening = commit.opening
-    if not opening.crowded or me in opening.members:
-        everybody = [opening.reducer_of(opening.parts[part]), *opening.members, *([source] if source else [])]
+    proposal = commit.opening
+    if not proposal.crowded or me in proposal.members:
+        everybody = [proposal.reducer_of(proposal.parts[part]), *proposal.members, *([source] if source else [])]
         return everybody, ""
-    others = sorted(opening.members, key=lambda peer_id: hashlib.sha256(f"{part}/{me}/{peer_id}".encode()).digest())
+    others = sorted(proposal.members, key=lambda peer_id: hashlib.sha256(f"{part}/{me}/{peer_id}".encode()).digest())
     found = commit.subgroup_with(me)
     if found is None:
         return [*([source] if source else []), *others], ""

@@ -31,7 +31,7 @@ from swarm.averaging.state import policy, standing
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.averaging.state.global_state import GlobalState, outranks
 from swarm.averaging.state.rules import rules_of
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 ABSTAIN_S = 30.0
 ASLEEP_S = 3.0
@@ -55,7 +55,7 @@ class Voters:
         self._away_until = -math.inf
         """until then it may have missed versions: because it was asleep, or alone, or in another history"""
         self.is_newcomer = True
-        """this peer has not taken part yet: it follows those that it has joined (averaging/sync/heads.py)"""
+        """this peer has not taken part yet: it follows those that it has joined (averaging/sync/tips.py)"""
         self.sees_committee = True
         """this peer would have heard of each member of its roster's committee that is alive"""
         self.newest_committee: Collection[str] = ()
@@ -63,7 +63,7 @@ class Voters:
         self._confirmed: deque[str] = deque(maxlen=KEPT_CONFIRMED)
         """digests at which most of the newest committee has stood. They move on while such a state is downloaded"""
 
-    def look(self, now: float) -> None:
+    def poll(self, now: float) -> None:
         """Called several times a second while this peer takes part and is awake."""
         is_first = self._looked_at == -math.inf
         was_asleep = self._asleep_until == math.inf if is_first else now - self._looked_at > ASLEEP_S
@@ -73,14 +73,14 @@ class Voters:
         if not any(map(self._follows_rounds, self._context.directory.alive().values())):
             self._away_until = now + ABSTAIN_S
 
-    def on_moved_over(self) -> None:
+    def on_history_switched(self) -> None:
         """This peer has just come from another history."""
         self._away_until = self._looked_at + ABSTAIN_S
 
     def abstains(self) -> bool:
         return self._looked_at < max(self._asleep_until, self._away_until)
 
-    def goes_by_tokens(self) -> bool:
+    def decides_by_tokens(self) -> bool:
         """Whether tokens alone decide, as in the first release. All must decide alike, so votes count only in runs that
         admit no such peer."""
         return not rules_of(self._context.run).is_protected
@@ -132,7 +132,7 @@ class Voters:
         """Of two commits that both lead on from `before`, whether the `other` one counts. Without its digest, which
         takes its results to compute: whether it may count."""
         weights = self._weights(recent_contributors(before.contributor_history, before.version))
-        if self.goes_by_tokens():
+        if self.decides_by_tokens():
             weights, mine, other = {}, replace(mine, signers=()), replace(other, signers=())
         if weights and not weigh(weights, other.signers):
             return False
@@ -142,28 +142,28 @@ class Voters:
 
     # -- two histories ----------------------------------------------------------------------------------------------
 
-    def prefers_history(self, own: CommitHistory, state: GlobalState, head: Head, found: Reconciliation) -> bool:
-        """Whether this peer moves from `state` to the history that leads to `head`. `found`: how they are related."""
-        if self.is_newcomer or state.digest == head.digest or self.goes_by_tokens():
-            return outranks(head.tokens, head.digest, state)
-        there = set(self._standing_at({head.digest}))
+    def prefers_history(self, own: CommitHistory, state: GlobalState, tip: Tip, found: Reconciliation) -> bool:
+        """Whether this peer moves from `state` to the history that leads to `tip`. `found`: how they are related."""
+        if self.is_newcomer or state.digest == tip.digest or self.decides_by_tokens():
+            return outranks(tip.tokens, tip.digest, state)
+        there = set(self._standing_at({tip.digest}))
         if 2 * len(there.intersection(self.newest_committee)) > len(self.newest_committee):
-            self._confirmed.append(head.digest)
-        if head.digest in self._confirmed and outranks(head.tokens, head.digest, state):
+            self._confirmed.append(tip.digest)
+        if tip.digest in self._confirmed and outranks(tip.tokens, tip.digest, state):
             return True  # while this peer stood by, all whom it knew may have been replaced
         if found.common is None:
             if not state.tokens:
                 return self._follows_from_start(state, there)
             if not state.contributor_history:  # made anew a moment ago (averaging/spares/rebuild.py)
-                return outranks(head.tokens, head.digest, state)
-            return self._prefers_after_long_fork(own, state, head, found)
+                return outranks(tip.tokens, tip.digest, state)
+            return self._prefers_after_long_fork(own, state, tip, found)
         theirs = there.union(*(commit.signers for commit in found.commits))
         if found.common == state.version:
             return self.accept(state, theirs, is_half_enough=True)  # they have gone on, so this half yields
         voters = own.contributors_at(found.common)
-        is_long = max(state.version, head.version) - found.common > long_forks.SHORT_FORK_VERSIONS
+        is_long = max(state.version, tip.version) - found.common > long_forks.SHORT_FORK_VERSIONS
         if is_long or (found.common and not voters):
-            return self._prefers_after_long_fork(own, state, head, found)
+            return self._prefers_after_long_fork(own, state, tip, found)
         commits = [commit for number in range(found.common + 1, state.version + 1) if (commit := own.commit(number))]
         ours = set(self._standing_at({state.digest})).union({self._me}, *(commit.signers for commit in commits))
         weights = self._weights(voters)
@@ -171,7 +171,7 @@ class Voters:
             if weigh(weights, ours):
                 return False
             weights = {}  # all who counted are gone, and the survivors must find together
-        return _rank(weights, Candidate(theirs, head.tokens, head.digest)) > _rank(
+        return _rank(weights, Candidate(theirs, tip.tokens, tip.digest)) > _rank(
             weights, Candidate(ours, state.tokens, state.digest)
         )
 
@@ -184,13 +184,13 @@ class Voters:
         return weigh(weights, there) > weigh(weights, here if self.abstains() else [*here, self._me])
 
     def _prefers_after_long_fork(
-        self, own: CommitHistory, state: GlobalState, head: Head, found: Reconciliation
+        self, own: CommitHistory, state: GlobalState, tip: Tip, found: Reconciliation
     ) -> bool:
         holders, common = self._holders(), found.common or 0
-        there = self.standing_at({head.digest, *(commit.opening.base for commit in found.commits[1:])})
+        there = self.standing_at({tip.digest, *(commit.opening.base for commit in found.commits[1:])})
         here = {
             peer_id for peer_id, status in holders.items()
-            if (at := status.head(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
+            if (at := status.tip(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
         }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
         run, access = self._context.run, self._context.run.access
@@ -202,7 +202,7 @@ class Voters:
             abstaining=abstaining | ({self._me} if self.abstains() else set()),
         )
         idle = long_forks.idle_keys(run, state, found.commits, {*sides.here, *sides.worked_here, *there} - {self._me})
-        return long_forks.yields(sides.without(idle), is_shorter=outranks(head.tokens, head.digest, state))
+        return long_forks.yields(sides.without(idle), is_shorter=outranks(tip.tokens, tip.digest, state))
 
     # -- who is where -----------------------------------------------------------------------------------------------
 
@@ -213,7 +213,7 @@ class Voters:
     def _standing_at(self, digests: Collection[str]) -> dict[str, Status]:
         return {
             peer_id: status for peer_id, status in self._holders().items()
-            if (head := status.head(self._fragment)) is not None and head.digest in digests
+            if (tip := status.tip(self._fragment)) is not None and tip.digest in digests
         }
 
     def _holders(self) -> dict[str, Status]:
@@ -221,7 +221,7 @@ class Voters:
         return {peer_id: status for peer_id, status in alive.items() if self._follows_rounds(status)}
 
     def _follows_rounds(self, status: Status) -> bool:
-        return status.head(self._fragment) is not None and not status.is_dormant
+        return status.tip(self._fragment) is not None and not status.is_dormant
 
 
 @dataclass(frozen=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Opening, Seating
+from swarm.averaging.commits.messages import RoundProposal, Seating
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import Roster, guest_places, is_owner, lot, reserve_places
@@ -48,11 +48,11 @@ def seating_for(context: Context, state: GlobalState) -> Seating | None:
     return Seating(roster=roster.hash, tokens=state.tokens, applicants=applicants[:places])
 
 
-def endorsement(context: Context, state: GlobalState, opening: Opening) -> int:
-    """The applicants of an opening that this member endorses: bit i stands for the i-th one."""
-    if opening.seating is None:
+def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -> int:
+    """The applicants of a proposal that this member endorses: bit i stands for the i-th one."""
+    if proposal.seating is None:
         return 0
-    named, roster = opening.seating.applicants, state.course.roster
+    named, roster = proposal.seating.applicants, state.course.roster
     places = context.run.averaging.seats if roster is None else roster.open_places(context.run)
     best = ranked_applicants(context, state)[:places + reserve_places(context.run.averaging.seats)]
     return sum(1 << index for index, peer_id in enumerate(named) if peer_id in best)
@@ -68,7 +68,7 @@ def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
     ranks: dict[str, tuple[int, float]] = {}
     for peer_id, status in context.directory.alive().items():
         if (
-            peer_id in listed or status.head(fragment) is None or status.duty == "waiting" or status.leaving
+            peer_id in listed or status.tip(fragment) is None or status.duty == "waiting" or status.leaving
             or context.reputation.is_caught(peer_id)
         ):
             continue
@@ -92,7 +92,7 @@ def invitees(context: Context, state: GlobalState, holders: Sequence[str], statu
     assert roster is not None
     current = [
         peer_id for peer_id in holders if not statuses[peer_id].stands_by or (
-            (head := statuses[peer_id].head(fragment)) and head.version >= state.version - MAX_VERSIONS_BEHIND
+            (tip := statuses[peer_id].tip(fragment)) and tip.version >= state.version - MAX_VERSIONS_BEHIND
         )
     ]
     listed = set(roster.peers)
@@ -105,20 +105,21 @@ def invitees(context: Context, state: GlobalState, holders: Sequence[str], statu
     return invited.union(guests)
 
 
-def has_too_many_guests(context: Context, state: GlobalState, opening: Opening) -> bool:
+def has_too_many_guests(context: Context, state: GlobalState, proposal: RoundProposal) -> bool:
     """Whether the opener has filled the round with peers that are not on the roster. A round that is opened from
     outside the committee is one of survivors, which all may join."""
     roster = state.course.roster
-    if roster is None or not roster.rounds or opening.opener not in roster.committee:
+    if roster is None or not roster.rounds or proposal.opener not in roster.committee:
         return False
-    return opening.crowded or len(set(opening.members) - set(roster.peers)) > guest_places(context.run.averaging.seats)
+    guests = set(proposal.members) - set(roster.peers)
+    return proposal.crowded or len(guests) > guest_places(context.run.averaging.seats)
 
 
-def opening_order(state: GlobalState, peers: Sequence[str]) -> list[str]:
+def opener_order(state: GlobalState, peers: Sequence[str]) -> list[str]:
     """The order in which these peers may open the round that follows `state`."""
     if state.course.roster is None:
         return policy.rendezvous_order(peers, fragment=state.fragment, version=state.version + 1)
-    return state.course.roster.opening_order(peers, version=state.version + 1)
+    return state.course.roster.opener_order(peers, version=state.version + 1)
 
 
 def awake(peers: Collection[str], statuses: Mapping[str, Status]) -> list[str]:

@@ -2,8 +2,8 @@
 
 A fixed timeout would be a guess (hivemind issue 676), so deadlines follow from recent rounds (`policy.deadline_s`).
 
-A slow peer must not be treated as dead: a laptop whose AdamW takes ten seconds for a large fragment cannot answer an
-opening in two, and would be left out of every round among quick peers. But waiting longer for every silent peer would
+A slow peer must not be treated as dead: a laptop whose AdamW takes ten seconds for a large fragment cannot answer a
+proposal in two, and would be left out of every round among quick peers. But waiting longer for every silent peer would
 let the dead delay all others. So a peer that needs longer sends `coming` (averaging/handlers.py). The opener extends
 the timeout for those peers only, and further each time that it was too short. It ignores `coming` from a peer that
 repeatedly fails to answer (I4).
@@ -19,7 +19,7 @@ MIN_REPLY_S = 2.0
 """the opener waits at least this long for an answer, which comes as soon as the drift is copied. The drift of a peer
 that is left out goes into the next round"""
 OPENING_S = 2.0
-"""allowance for delivering the opening, until response times have been measured"""
+"""allowance for delivering the proposal, until response times have been measured"""
 BELIEVED = 5
 """consecutive times that a peer may send `coming` without answering"""
 LONGER, SHORTER = 2.0, 0.95
@@ -43,7 +43,7 @@ class RoundDeadlines:
         return min(policy.MAX_WAIT_S, self._times * usual_s)
 
     def max_silence_s(self, push_s: float) -> float:
-        """Seconds that a member of an opening with this `push_s` may be silent."""
+        """Seconds that a member of a proposal with this `push_s` may be silent."""
         if len(self._answer_s) < policy.MIN_TIMED_ROUNDS:
             return push_s + OPENING_S
         return policy.deadline_s(list(self._answer_s), bytes_each=0, floor_s=MIN_REPLY_S)

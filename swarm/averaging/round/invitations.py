@@ -1,4 +1,4 @@
-"""Asks the members of an opening to take part, and gathers their answers.
+"""Asks the members of a proposal to take part, and gathers their answers.
 
 It ends early if the round cannot succeed: a reducer has failed, a member is at another version, or a better-ranked
 opener was first. The timeouts are in deadlines.py.
@@ -14,21 +14,21 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import BUSY_REASON, Invitation, Opening, Subgroup, member_message
+from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundProposal, Subgroup, member_message
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.wire import records
 from swarm.network.wire.keys import verify
 
 MADDRS_PER_MEMBER = 2
-"""of each member, sent along with an opening"""
+"""of each member, sent along with a proposal"""
 
 log = logging.getLogger(__name__)
 
 
 @dataclass
 class Replies:
-    """The answers to one opening."""
+    """The answers to one proposal."""
 
     tokens: dict[int, int] = field(default_factory=dict)
     """member -> tokens that it contributes"""
@@ -45,7 +45,7 @@ class Replies:
     busy: bool = False
     """a member is in the round of a better-ranked opener"""
 
-    def may_go_on(self, reducers: set[str]) -> bool:
+    def may_continue(self, reducers: set[str]) -> bool:
         return not (self.busy or self.at_other_version or self.failed & reducers)
 
 
@@ -61,38 +61,40 @@ class Invitations:
         self._context, self._deadlines, self._max_tokens = context, deadlines, max_tokens
         self._is_stranger = is_stranger
         self._coming: tuple[str, set[str]] = "", set()
-        """(id of the newest opening, members that have sent `coming`)"""
+        """(id of the newest proposal, members that have sent `coming`)"""
 
-    def on_coming(self, opening_id: object, peer_id: str) -> None:
+    def on_coming(self, proposal_id: object, peer_id: str) -> None:
         """Handle `coming`: a member will take part, but needs more time."""
-        if opening_id == self._coming[0]:
+        if proposal_id == self._coming[0]:
             self._coming[1].add(peer_id)
 
-    async def send(self, opening: Opening, take_part: Callable[[Opening], Awaitable[dict[str, Any]]]) -> Replies:
+    async def send(
+        self, proposal: RoundProposal, take_part: Callable[[RoundProposal], Awaitable[dict[str, Any]]]
+    ) -> Replies:
         """Invite all members and return their answers. `take_part` is called for this peer itself."""
         clock, me = asyncio.get_running_loop().time, self._context.keypair.peer_id
         began, replies = clock(), Replies()
-        self._coming = opening.id, set()
-        reducers = {opening.reducer_of(part) for part in opening.parts}
-        contacts = self._context.directory.contacts(opening.members, max_maddrs=MADDRS_PER_MEMBER)
-        invitation = Invitation(opening=opening, contacts=contacts).model_dump()
+        self._coming = proposal.id, set()
+        reducers = {proposal.reducer_of(part) for part in proposal.parts}
+        contacts = self._context.directory.contacts(proposal.members, max_maddrs=MADDRS_PER_MEMBER)
+        invitation = Invitation(opening=proposal, contacts=contacts).model_dump()
         tasks = {
             asyncio.ensure_future(
-                take_part(opening) if peer_id == me else self._ask(peer_id, invitation, push_s=opening.push_s)
-            ): member for member, peer_id in enumerate(opening.members)
+                take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, push_s=proposal.push_s)
+            ): member for member, peer_id in enumerate(proposal.members)
         }
         try:
             pending = set(tasks)
-            while pending and replies.may_go_on(reducers):
+            while pending and replies.may_continue(reducers):
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
-                    self._hear(task, opening, tasks[task], replies)
+                    self._hear(task, proposal, tasks[task], replies)
             # the others that have not answered were silent for as long, unless the reducer's link ended at once
             if reducers & replies.silent and clock() - began >= MIN_REPLY_S:
-                late = {opening.members[tasks[task]] for task in pending} - self._coming[1]
+                late = {proposal.members[tasks[task]] for task in pending} - self._coming[1]
                 replies.failed |= late
                 replies.silent |= late
-            if len(replies.tokens) == len(opening.members):
+            if len(replies.tokens) == len(proposal.members):
                 self._deadlines.all_answered(clock() - began)
             return replies
         finally:
@@ -119,14 +121,16 @@ class Invitations:
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
 
-    def _hear(self, answered: asyncio.Future[dict[str, Any]], opening: Opening, member: int, replies: Replies) -> None:
-        peer_id = opening.members[member]
+    def _hear(
+        self, answered: asyncio.Future[dict[str, Any]], proposal: RoundProposal, member: int, replies: Replies
+    ) -> None:
+        peer_id = proposal.members[member]
         # with a roster the committee's majority decides, so that no single seat can hold up the rounds
-        one_can_stop = not opening.party_of and not opening.has_roster
+        one_can_stop = not proposal.party_of and not proposal.has_roster
         try:
             answer = answered.result()
         except NetworkError as error:
-            log.info("round of fragment %d: %s: %s", opening.fragment, peer_id[-6:], error)
+            log.info("round of fragment %d: %s: %s", proposal.fragment, peer_id[-6:], error)
             refused = isinstance(error, PeerRefused)
             replies.busy |= refused and BUSY_REASON in str(error) and one_can_stop
             replies.failed.add(peer_id)
@@ -138,27 +142,29 @@ class Invitations:
         if answer.get("elsewhere") is True and one_can_stop:
             replies.at_other_version.append(peer_id)
         elif type(tokens) is int and 0 <= tokens <= self._max_tokens and self._is_subgroup(  # True is an int
-            answer.get("party"), opening, member, tokens, replies
-        ) and self._is_signed(answer, opening, member, tokens, replies):
+            answer.get("party"), proposal, member, tokens, replies
+        ) and self._is_signed(answer, proposal, member, tokens, replies):
             replies.tokens[member] = tokens
         else:
             replies.failed.add(peer_id)
 
-    def _is_signed(self, answer: dict[str, Any], opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
+    def _is_signed(
+        self, answer: dict[str, Any], proposal: RoundProposal, member: int, tokens: int, replies: Replies
+    ) -> bool:
         """Record a member's signature. Returns False if the commit needs one and it is missing or invalid."""
-        if not opening.rules.signs_work or opening.party_of:
+        if not proposal.rules.signs_work or proposal.party_of:
             return True
         said, endorsed = answer.get("signature", ""), answer.get("endorsed", 0)
-        if not opening.is_endorsement(endorsed):
+        if not proposal.is_endorsement(endorsed):
             return False
         with contextlib.suppress(ValueError, TypeError):
-            message = member_message(opening.id, tokens, endorsed)
-            if len(said) == 128 and verify(opening.members[member], message, bytes.fromhex(said)):
+            message = member_message(proposal.id, tokens, endorsed)
+            if len(said) == 128 and verify(proposal.members[member], message, bytes.fromhex(said)):
                 replies.signatures[member], replies.endorsements[member] = said.lower(), endorsed
                 return True
         return False
 
-    def _is_subgroup(self, said: Any, opening: Opening, member: int, tokens: int, replies: Replies) -> bool:
+    def _is_subgroup(self, said: Any, proposal: RoundProposal, member: int, tokens: int, replies: Replies) -> bool:
         """Record the subgroup that a member leads, if any. Returns False if the subgroup is invalid."""
         if said is None:
             return True
@@ -166,9 +172,9 @@ class Invitations:
             subgroup = records.parse(Subgroup, said)
         except BadMessage:
             return False
-        taken = {*opening.members, *(peer for other in replies.subgroups.values() for peer in other.tokens)}
-        led = set(subgroup.tokens) - {opening.members[member]}
-        if not opening.has_subgroups or sum(subgroup.tokens.values()) != tokens or led & taken:
+        taken = {*proposal.members, *(peer for other in replies.subgroups.values() for peer in other.tokens)}
+        led = set(subgroup.tokens) - {proposal.members[member]}
+        if not proposal.has_subgroups or sum(subgroup.tokens.values()) != tokens or led & taken:
             return False
         replies.subgroups[member] = subgroup
         return True

@@ -22,8 +22,8 @@ from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Commit,
     Contributor,
-    Opening,
     PartResult,
+    RoundProposal,
     member_message,
     push_message,
 )
@@ -47,24 +47,24 @@ KEPT_OVER, MAX_ID = 16, 64
 MAX_SHARE = 2.0
 """a member reduces at most this many times its fair share of a fragment: half of the others may have failed"""
 MAX_TAKEN = 256
-"""the newest openings of one version are remembered. More are not refused, or one peer could stop all rounds"""
+"""the newest proposals of one version are remembered. More are not refused, or one peer could stop all rounds"""
 
 
 @dataclass
 class _Current:
     """The round that this peer is in. Until it ends, this peer leaves it only for a better-ranked opener."""
 
-    opening: Opening
+    proposal: RoundProposal
     began: float
     until: float
-    subgroups: list[Opening] = field(default_factory=list)
+    subgroups: list[RoundProposal] = field(default_factory=list)
     """those that this peer has led in this round, the newest last"""
     pushing: list[asyncio.Task[None]] = field(default_factory=list)
     is_overdue: bool = False
     """its opener has timed out, and that was recorded"""
 
     def ids(self) -> list[str]:
-        return [self.opening.id, *(subgroup.id for subgroup in self.subgroups)]
+        return [self.proposal.id, *(subgroup.id for subgroup in self.subgroups)]
 
 
 class Member:
@@ -72,10 +72,11 @@ class Member:
 
     def __init__(
         self, context: Context, applier: Applier, *, on_joined: Callable[[str], None],
-        on_result: Callable[[Opening, int, ContributorTokens, PartResult], None], usual_push_s: Callable[[], float],
+        on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
+        usual_push_s: Callable[[], float],
     ) -> None:
-        """`usual_push_s()`: the time that this peer would give the members of its own opening. `on_joined(opening id)`
-        is called when this peer has joined an opening, and so has left any other; `on_result` when a reducer, which may
+        """`usual_push_s()`: the time this peer would give the members of its own proposal. `on_joined(proposal id)`
+        is called when this peer has joined a proposal, and so has left any other; `on_result` when a reducer, which may
         be this peer, has made the result of a part."""
         self._context, self._applier = context, applier
         self._fragment, self._me = applier.fragment, context.keypair.peer_id
@@ -87,62 +88,62 @@ class Member:
         self._on_joined, self._on_result, self._usual_push_s = on_joined, on_result, usual_push_s
         self._current: _Current | None = None
         self._joined: dict[str, tuple[int, asyncio.Task[dict[str, Any]]]] = {}
-        """id of an opening of the next version that this peer has joined -> (that version, the peer's answer)"""
+        """id of a proposal of the next version that this peer has joined -> (that version, the peer's answer)"""
         self._patience = OpenerPatience()
         self._over: deque[tuple[str, str]] = deque(maxlen=KEPT_OVER)
-        """(id, opener) of aborted openings, since an abort may arrive before its invitation"""
+        """(id, opener) of aborted proposals, since an abort may arrive before its invitation"""
 
-    def refuse_reason(self, opening: Opening) -> str | None:
+    def refuse_reason(self, proposal: RoundProposal) -> str | None:
         """Why this peer cannot take part, or None where it can. Raises BadMessage for an invalid amendment."""
         state = self._applier.ledger.state
-        if opening.version != state.version + 1 or opening.base != state.digest:
+        if proposal.version != state.version + 1 or proposal.base != state.digest:
             return f"this peer is at version {state.version}"
-        if not opening.has_right_bits(self._applier.run, state.tokens):
+        if not proposal.has_right_bits(self._applier.run, state.tokens):
             return "that round would have other bits a value"
-        if not opening.has_right_seating(self._context.run, state):
+        if not proposal.has_right_seating(self._context.run, state):
             return "that round would have another roster"
-        self._context.amendments.check_opening(opening, state)
+        self._context.amendments.check_proposal(proposal, state)
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
-        if not lowest <= opening.format <= newest:
-            return f"a round of format {opening.format}: this peer takes part in formats {lowest} to {newest}"
-        if opening.opener != self._me:
-            reason = self._distrusts(opening)
+        if not lowest <= proposal.format <= newest:
+            return f"a round of format {proposal.format}: this peer takes part in formats {lowest} to {newest}"
+        if proposal.opener != self._me:
+            reason = self._distrusts(proposal)
             if reason is not None:
                 return reason
-        if opening.party_of and not self._knows_a_crowd():
+        if proposal.party_of and not self._knows_a_crowd():
             return "there is room for all in a round"  # else any peer could keep others from a round with a subgroup
         is_busy = self._current is not None and self.in_round()
-        current = self._current.opening.round_opener if self._current and is_busy else opening.round_opener
-        if opening.opener != self._me and not self._context.has_room_for(self._fragment):
+        current = self._current.proposal.round_opener if self._current and is_busy else proposal.round_opener
+        if proposal.opener != self._me and not self._context.has_room_for(self._fragment):
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
-        order = admission.opening_order(state, [current, opening.round_opener])
-        return None if order[0] == opening.round_opener else f"{BUSY_REASON} with the round of {current[-6:]}"
+        order = admission.opener_order(state, [current, proposal.round_opener])
+        return None if order[0] == proposal.round_opener else f"{BUSY_REASON} with the round of {current[-6:]}"
 
-    def _distrusts(self, opening: Opening) -> str | None:
-        """Why this peer does not take part in another's opening, whatever its rank."""
+    def _distrusts(self, proposal: RoundProposal) -> str | None:
+        """Why this peer does not take part in another's proposal, whatever its rank."""
         statuses, now = self._context.directory.alive(), asyncio.get_running_loop().time()
-        status = statuses.get(opening.opener)
-        if status is None or status.head(self._fragment) is None:
+        status = statuses.get(proposal.opener)
+        if status is None or status.tip(self._fragment) is None:
             return "only holders of the fragment open its rounds"
-        if self._context.reputation.is_caught(opening.opener):
+        if self._context.reputation.is_caught(proposal.opener):
             return "its work was wrong"
-        if not self._applier.may_lead(opening.opener) and not opening.party_of and self._has_known_leaders(statuses):
+        if not self._applier.may_lead(proposal.opener) and not proposal.party_of and self._has_known_leaders(statuses):
             return "somebody who has trained will open it"
-        if admission.has_too_many_guests(self._context, self._applier.ledger.state, opening):
+        if admission.has_too_many_guests(self._context, self._applier.ledger.state, proposal):
             return "too many of its members have no seat"
         if self._patience.refuses(
-            opening.opener, version=opening.version, limit_s=self._patience_s(opening), now=now
+            proposal.opener, version=proposal.version, limit_s=self._patience_s(proposal), now=now
         ):
             return "its last round had no end"
-        allowed = opening.members if opening.party_of else [opening.opener, *self._applier.proven(opening.members)]
+        allowed = proposal.members if proposal.party_of else [proposal.opener, *self._applier.proven(proposal.members)]
         blocks: Counter[str] = Counter()
-        for part in opening.parts:
-            blocks[opening.reducer_of(part)] += part.end - part.start
+        for part in proposal.parts:
+            blocks[proposal.reducer_of(part)] += part.end - part.start
         if blocks.keys() - allowed:
             return "a peer that has not contributed would reduce"
-        reaches = {p: statuses[p].reach if p in statuses else "" for p in opening.members}
+        reaches = {p: statuses[p].reach if p in statuses else "" for p in proposal.members}
         able = [p for p in policy.reachable_by_all(reaches) if p in allowed and (p in statuses or p == self._me)]
-        reducers = min(len(able), policy.most_reducers(self._layout.num_blocks))
+        reducers = min(len(able), policy.max_reducers(self._layout.num_blocks))
         if reducers > MAX_SHARE and max(blocks.values()) * reducers > MAX_SHARE * self._layout.num_blocks + reducers:
             return "one member would reduce too much of it"
         return None
@@ -152,19 +153,19 @@ class Member:
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {
             p: status.reach for p, status in statuses.items()
-            if status.head(self._fragment) is not None and not status.leaving and not status.is_dormant
+            if status.tip(self._fragment) is not None and not status.leaving and not status.is_dormant
         }
         leaders = policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
         return any(self._applier.may_lead(p) and not self._context.reputation.is_caught(p) for p in leaders)
 
-    def _patience_s(self, opening: Opening) -> float:
+    def _patience_s(self, proposal: RoundProposal) -> float:
         """How long this peer stays in one opener's rounds of a version, including retries. It uses this peer's own
         timeout for contributions if that is shorter than the opener's."""
-        return 2 * min(opening.push_s, self._usual_push_s()) + 4.0
+        return 2 * min(proposal.push_s, self._usual_push_s()) + 4.0
 
     def _knows_a_crowd(self) -> bool:
         others = self._context.directory.alive().values()
-        return sum(status.head(self._fragment) is not None for status in others) >= policy.MAX_MEMBERS
+        return sum(status.tip(self._fragment) is not None for status in others) >= policy.MAX_MEMBERS
 
     def in_round(self) -> bool:
         """Whether this peer is in a round whose opener is alive."""
@@ -174,45 +175,46 @@ class Member:
         if now >= self._current.until:
             if not self._current.is_overdue:
                 self._current.is_overdue = True
-                if self._current.opening.opener != self._me:
-                    self._patience.pause(self._current.opening.opener, now)
+                if self._current.proposal.opener != self._me:
+                    self._patience.pause(self._current.proposal.opener, now)
             return False
-        opener = self._current.opening.opener
+        opener = self._current.proposal.opener
         return opener == self._me or self._context.endpoint.is_responsive(opener)
 
-    def seconds_in(self, opening_id: str) -> float | None:
-        """How long this peer has been in that opening; None if it is not in it."""
-        if self._current is None or self._current.opening.id != opening_id:
+    def seconds_in(self, proposal_id: str) -> float | None:
+        """How long this peer has been in that proposal; None if it is not in it."""
+        if self._current is None or self._current.proposal.id != proposal_id:
             return None
         return asyncio.get_running_loop().time() - self._current.began
 
-    def gets_results_pushed(self, opening_id: str) -> bool:
-        """Whether this peer expects the reducers of that opening to push their results to it."""
-        return self.reducer.opening(opening_id) is not None
+    def gets_results_pushed(self, proposal_id: str) -> bool:
+        """Whether this peer expects the reducers of that proposal to push their results to it."""
+        return self.reducer.proposal(proposal_id) is not None
 
-    def _is_current(self, opening_id: str) -> bool:
-        return self._current is not None and opening_id in self._current.ids()
+    def _is_current(self, proposal_id: str) -> bool:
+        return self._current is not None and proposal_id in self._current.ids()
 
-    def abort(self, opening_id: object, *, by: str) -> None:
+    def abort(self, proposal_id: object, *, by: str) -> None:
         """Handle an abort by the opener. Nothing was committed, so the drift is unchanged."""
-        if isinstance(opening_id, str) and len(opening_id) <= MAX_ID:
-            self._over.append((opening_id, by))
-        if self._current is not None and self._current.opening.id == opening_id and self._current.opening.opener == by:
+        if isinstance(proposal_id, str) and len(proposal_id) <= MAX_ID:
+            self._over.append((proposal_id, by))
+        current = self._current
+        if current is not None and current.proposal.id == proposal_id and current.proposal.opener == by:
             self._give_up_current()
 
     def _give_up_current(self) -> None:
         """Leave the current round, which has failed. A commit may be on its way all the same, so what was sent is kept.
         Everything else is dropped, or repeated failures would fill the memory."""
         if self._current is not None:
-            opening_ids = self._current.ids()
+            proposal_ids = self._current.ids()
             self._leave_current()
             self.subgroup_leader.give_up()
-            for opening_id in opening_ids:
-                self.reducer.drop_contributions(opening_id)
-                self._context.spawn(self._set_aside(opening_id))
+            for proposal_id in proposal_ids:
+                self.reducer.drop_contributions(proposal_id)
+                self._context.spawn(self._set_aside(proposal_id))
 
-    async def _set_aside(self, opening_id: str) -> None:
-        set_aside = partial(self._applier.ledger.set_aside, opening_id)
+    async def _set_aside(self, proposal_id: str) -> None:
+        set_aside = partial(self._applier.ledger.set_aside, proposal_id)
         await self._context.compute(set_aside, num_values=self._layout.numel)
 
     def _leave_current(self) -> None:
@@ -220,54 +222,54 @@ class Member:
             return
         for pushing in self._current.pushing:
             pushing.cancel()  # else it would delay the next round
-        opening, after_s = self._current.opening, asyncio.get_running_loop().time() - self._current.began
-        self._patience.left(opening.opener, version=opening.version, after_s=after_s)
+        proposal, after_s = self._current.proposal, asyncio.get_running_loop().time() - self._current.began
+        self._patience.left(proposal.opener, version=proposal.version, after_s=after_s)
         self._current = None
 
-    async def take_part(self, opening: Opening) -> dict[str, Any]:
-        """Contribute to an opening. Returns the number of tokens as soon as the drift is copied; its bytes follow.
+    async def take_part(self, proposal: RoundProposal) -> dict[str, Any]:
+        """Contribute to a proposal. Returns the number of tokens as soon as the drift is copied; its bytes follow.
 
         A peer contributes once, however often it is asked: a second contribution would differ from the one that the
-        reducers have, and the commit would take more off the drift than is in it. Raises PeerRefused if the opening was
-        aborted."""
-        if opening.id not in self._joined:
-            if (opening.id, opening.opener) in self._over:
+        reducers have, and the commit would take more off the drift than is in it. Raises PeerRefused if the proposal
+        was aborted."""
+        if proposal.id not in self._joined:
+            if (proposal.id, proposal.opener) in self._over:
                 raise PeerRefused(OVER)
-            self._on_joined(opening.id)
+            self._on_joined(proposal.id)
             self._give_up_current()
             now = asyncio.get_running_loop().time()
-            current = _Current(opening, now, now + self._patience_s(opening))
+            current = _Current(proposal, now, now + self._patience_s(proposal))
             self._current = current
             contributing = self._context.spawn(self._contribute(current))
             contributing.add_done_callback(ignore_exception)
-            self._joined[opening.id] = opening.version, contributing
+            self._joined[proposal.id] = proposal.version, contributing
             if len(self._joined) > MAX_TAKEN:
                 del self._joined[next(iter(self._joined))]
-        return await asyncio.shield(self._joined[opening.id][1])
+        return await asyncio.shield(self._joined[proposal.id][1])
 
     async def _contribute(self, current: _Current) -> dict[str, Any]:
         """Contribute this peer's drift or, if a round has no room for all holders, its subgroup's average."""
-        opening = current.opening
-        await self.reducer.expect(opening)
+        proposal = current.proposal
+        await self.reducer.expect(proposal)
         average = None
-        if opening.has_subgroups:
+        if proposal.has_subgroups:
             average = await self.subgroup_leader.average_subgroup(
-                opening, partial(self._contribute_to_subgroup, current)
+                proposal, partial(self._contribute_to_subgroup, current)
             )
         if average is None:
-            return self._signed(opening, {"tokens": await self._contribute_to(opening, current)})
-        self._push_all(current, opening, average.tokens, average.encoded, peers=len(average.subgroup.tokens))
-        return self._signed(opening, {"tokens": average.tokens, "party": average.subgroup.document})
+            return self._signed(proposal, {"tokens": await self._contribute_to(proposal, current)})
+        self._push_all(current, proposal, average.tokens, average.encoded, peers=len(average.subgroup.tokens))
+        return self._signed(proposal, {"tokens": average.tokens, "party": average.subgroup.document})
 
-    def _signed(self, opening: Opening, answer: dict[str, Any]) -> dict[str, Any]:
+    def _signed(self, proposal: RoundProposal, answer: dict[str, Any]) -> dict[str, Any]:
         """The answer to an opener, with this peer's signature for the commit."""
-        if not opening.rules.signs_work:
+        if not proposal.rules.signs_work:
             return answer
-        endorsed = admission.endorsement(self._context, self._applier.ledger.state, opening)
-        signature = self._context.keypair.sign(member_message(opening.id, answer["tokens"], endorsed)).hex()
+        endorsed = admission.endorsement(self._context, self._applier.ledger.state, proposal)
+        signature = self._context.keypair.sign(member_message(proposal.id, answer["tokens"], endorsed)).hex()
         return {**answer, "signature": signature, **({"endorsed": endorsed} if endorsed else {})}
 
-    async def _contribute_to_subgroup(self, current: _Current, subgroup: Opening) -> dict[str, Any]:
+    async def _contribute_to_subgroup(self, current: _Current, subgroup: RoundProposal) -> dict[str, Any]:
         current.subgroups.append(subgroup)
         await self.reducer.expect(subgroup)
         # a task of its own: the caller may give up waiting, and the contribution is still sent in full
@@ -275,102 +277,105 @@ class Member:
         contributing.add_done_callback(ignore_exception)
         return {"tokens": await asyncio.shield(contributing)}
 
-    async def _contribute_to(self, opening: Opening, current: _Current) -> int:
-        """Send this peer's drift to the reducers and return its tokens. `opening` is that of the current round or of a
+    async def _contribute_to(self, proposal: RoundProposal, current: _Current) -> int:
+        """Send this peer's drift to the reducers and return its tokens. `proposal` is that of the current round or of a
         subgroup in it."""
         ledger = self._applier.ledger
-        if ledger.state.course.is_rolled_back_by(opening.amendment):
+        if ledger.state.course.is_rolled_back_by(proposal.amendment):
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
             self._context.schedule_at_boundary(ledger.write_pending_updates)
-            ledger.trained(int(opening.opener == self._me))  # a commit needs a contributor
+            ledger.trained(int(proposal.opener == self._me))  # a commit needs a contributor
         if ledger.pending_tokens == 0:
-            self._push_all(current, opening, 0, dict.fromkeys(range(len(opening.parts)), b""))
+            self._push_all(current, proposal, 0, dict.fromkeys(range(len(proposal.parts)), b""))
             return 0
-        take = partial(self._copy_drift, opening, current)
+        take = partial(self._copy_drift, proposal, current)
         if ledger.contributes_at_boundary:
             contribution = await self._context.at_boundary(take)
         else:
             contribution = await self._context.compute(take, num_values=self._layout.numel)
         try:
-            await self._encode_and_push(opening, current, contribution)
+            await self._encode_and_push(proposal, current, contribution)
         except BaseException:
-            ledger.withdraw(opening.id)
+            ledger.withdraw(proposal.id)
             raise
         if self._current is not current:
-            await self._set_aside(opening.id)
+            await self._set_aside(proposal.id)
         return contribution.tokens
 
-    async def _encode_and_push(self, opening: Opening, current: _Current, contribution: OfferedContribution) -> None:
-        """Encode some parts while those before them are on their way. Raises PeerRefused where the opening ends
+    async def _encode_and_push(
+        self, proposal: RoundProposal, current: _Current, contribution: OfferedContribution
+    ) -> None:
+        """Encode some parts while those before them are on their way. Raises PeerRefused where the proposal ends
         before all of them are encoded."""
         prepare = partial(contribution.to_encode, self._applier.run, self._layout)
         offered = await self._context.compute(prepare, num_values=self._layout.numel)
         encoded: dict[int, bytes] = {}
-        waves = policy.waves([part.owner for part in opening.parts])
+        waves = policy.waves([part.owner for part in proposal.parts])
         for wave in waves:
             if self._current is not current:
                 raise PeerRefused(OVER)
-            size = sum(opening.parts[index].end - opening.parts[index].start for index in wave) * BLOCK_VALUES
-            done = await self._context.compute(partial(self._encode, opening, wave, offered), num_values=size)
+            size = sum(proposal.parts[index].end - proposal.parts[index].start for index in wave) * BLOCK_VALUES
+            done = await self._context.compute(partial(self._encode, proposal, wave, offered), num_values=size)
             encoded.update(done)
             if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
-                error = None if opening.bits >= 32 else await self._context.compute(
+                error = None if proposal.bits >= 32 else await self._context.compute(
                     partial(QuantisedVector.of, offered), num_values=self._layout.numel
                 )
-                self._applier.ledger.mark_sent(opening.id, partial(self._decode, opening, encoded), error)
+                self._applier.ledger.mark_sent(proposal.id, partial(self._decode, proposal, encoded), error)
             if self._current is current:  # another round may have come first
-                self._push_all(current, opening, contribution.tokens, done)
+                self._push_all(current, proposal, contribution.tokens, done)
 
-    def _copy_drift(self, opening: Opening, current: _Current) -> OfferedContribution:
-        """Copy the drift from the ledger. Raises PeerRefused if the opening has ended, or if this peer has moved to
+    def _copy_drift(self, proposal: RoundProposal, current: _Current) -> OfferedContribution:
+        """Copy the drift from the ledger. Raises PeerRefused if the proposal has ended, or if this peer has moved to
         another version, whose error feedback does not belong to this round."""
         ledger = self._applier.ledger
 
         def check() -> None:
-            if self._current is not current or ledger.state.digest != opening.base:
+            if self._current is not current or ledger.state.digest != proposal.base:
                 raise PeerRefused(OVER)
 
-        return ledger.contribute(opening.id, opening.version, max_tokens=self._applier.max_claimed_tokens, check=check)
+        limit = self._applier.max_claimed_tokens
+        return ledger.contribute(proposal.id, proposal.version, max_tokens=limit, check=check)
 
-    def _encode(self, opening: Opening, wave: list[int], offered: torch.Tensor) -> dict[int, bytes]:
+    def _encode(self, proposal: RoundProposal, wave: list[int], offered: torch.Tensor) -> dict[int, bytes]:
         """Encode these parts of `offered`, fp32 [numel], and replace them by their quantisation error."""
         encoded = {}
         for index in wave:
-            part = opening.parts[index]
+            part = proposal.parts[index]
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             fine = self._layout.fine_in(part.start, part.end)
-            encoded[index], said = compress.compress_and_dequantise(offered[span], fine, opening.bits)
+            encoded[index], said = compress.compress_and_dequantise(offered[span], fine, proposal.bits)
             offered[span].sub_(said)
         return encoded
 
-    def _decode(self, opening: Opening, encoded: dict[int, bytes]) -> torch.Tensor:
+    def _decode(self, proposal: RoundProposal, encoded: dict[int, bytes]) -> torch.Tensor:
         return torch.cat([
             compress.decompress_values(
-                encoded[index], part.end - part.start, self._layout.fine_in(part.start, part.end), opening.bits
-            ) for index, part in enumerate(opening.parts)
+                encoded[index], part.end - part.start, self._layout.fine_in(part.start, part.end), proposal.bits
+            ) for index, part in enumerate(proposal.parts)
         ])
 
     def _push_all(
-        self, current: _Current, opening: Opening, tokens: int, encoded: dict[int, bytes], *, peers: int = 1
+        self, current: _Current, proposal: RoundProposal, tokens: int, encoded: dict[int, bytes], *, peers: int = 1
     ) -> None:
         for index, data in encoded.items():
-            header = {"fragment": self._fragment, "id": opening.id, "part": index, "tokens": tokens}
+            header = {"fragment": self._fragment, "id": proposal.id, "part": index, "tokens": tokens}
             if peers > 1:
                 header["peers"] = peers
-            if opening.rules.signs_work:
-                message = push_message(opening.id, index, tokens, peers, hashlib.sha256(data).hexdigest())
+            if proposal.rules.signs_work:
+                message = push_message(proposal.id, index, tokens, peers, hashlib.sha256(data).hexdigest())
                 header["signature"] = self._context.keypair.sign(message).hex()
-            current.pushing.append(self._context.spawn(self._push(current, opening, header, data)))
+            current.pushing.append(self._context.spawn(self._push(current, proposal, header, data)))
 
-    async def _push(self, current: _Current, opening: Opening, header: dict[str, Any], data: bytes) -> None:
-        reducer = opening.reducer_of(opening.parts[header["part"]])
+    async def _push(self, current: _Current, proposal: RoundProposal, header: dict[str, Any], data: bytes) -> None:
+        reducer = proposal.reducer_of(proposal.parts[header["part"]])
         clock = asyncio.get_running_loop().time
         while clock() < current.until:
             try:
                 if reducer == self._me:
                     await self.reducer.receive_contribution(header, data, sender=reducer)
                 else:
-                    await self._context.tell(reducer, "push", header, data, 2 * opening.push_s)
+                    await self._context.tell(reducer, "push", header, data, 2 * proposal.push_s)
                 return
             except PeerGone:  # the round can still succeed over a new link
                 await asyncio.sleep(PUSH_RETRY_S)
@@ -379,37 +384,39 @@ class Member:
 
     def receive_result(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
         """Keep the result of a reducer until the commit that names it. Raises BadMessage where it does not fit the
-        opening."""
-        opening, index, raw = self.reducer.opening(header.get("id")), header.get("part"), header.get("contributors")
-        if opening is None:
+        proposal."""
+        proposal, index, raw = self.reducer.proposal(header.get("id")), header.get("part"), header.get("contributors")
+        if proposal is None:
             return  # the round is over, or this peer came too late for it
-        if type(index) is not int or not 0 <= index < len(opening.parts) or not isinstance(raw, list):
+        if type(index) is not int or not 0 <= index < len(proposal.parts) or not isinstance(raw, list):
             raise BadMessage("a result of no part")
-        part = opening.parts[index]
-        if opening.reducer_of(part) != sender or len(data) > self._applier.part_bytes(opening, part):
+        part = proposal.parts[index]
+        if proposal.reducer_of(part) != sender or len(data) > self._applier.part_bytes(proposal, part):
             raise BadMessage("a result of somebody else's part, or one that is too long")
-        if len(raw) > len(opening.members):
+        if len(raw) > len(proposal.members):
             raise BadMessage("a result of too many contributors")
         result = records.parse(PartResult, {key: header[key] for key in PartResult.model_fields if key in header})
         if self._context.results.put(data) != result.hash:
             raise BadMessage("a result that does not match its hash")
         parsed = [records.parse(Contributor, item) for item in raw]
-        self._has_result(opening, index, contributors_of({c.member: c.tokens for c in parsed}), result)
+        self._has_result(proposal, index, contributors_of({c.member: c.tokens for c in parsed}), result)
 
-    def _has_result(self, opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> None:
-        if opening.party_of:
-            self.subgroup_leader.result_collector.on_result(opening, part, contributors, result)
+    def _has_result(
+        self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
+    ) -> None:
+        if proposal.party_of:
+            self.subgroup_leader.result_collector.on_result(proposal, part, contributors, result)
             return
         data = self._context.results.get(result.hash)
-        if data is not None and self._is_current(opening.id):
-            self._applier.prepare(opening, part, data, result.hash)
-        self._on_result(opening, part, contributors, result)
+        if data is not None and self._is_current(proposal.id):
+            self._applier.prepare(proposal, part, data, result.hash)
+        self._on_result(proposal, part, contributors, result)
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the round of its version."""
         self.reducer.on_commit(commit)
         self._joined = {key: taken for key, taken in self._joined.items() if taken[0] > commit.opening.version}
-        if self._current is not None and self._current.opening.version <= commit.opening.version:
+        if self._current is not None and self._current.proposal.version <= commit.opening.version:
             self._leave_current()
             self.subgroup_leader.on_commit(commit)
         self._patience.on_commit(commit.opening.opener, version=commit.opening.version)

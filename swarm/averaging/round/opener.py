@@ -12,7 +12,7 @@ import logging
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit, Contributor, Opening, Part, make_commit
+from swarm.averaging.commits.messages import Commit, Contributor, Part, RoundProposal, make_commit
 from swarm.averaging.commits.oversized import OversizedResult
 from swarm.averaging.round.admission import seating_for
 from swarm.averaging.round.deadlines import RoundDeadlines
@@ -42,7 +42,7 @@ class Opener:
         """invited peers that are at another version: this peer follows them before it opens again"""
         self._at_least, self._crowded = 0, False
         self._announced = ""
-        """id of the newest opening whose commit this peer has sent out"""
+        """id of the newest proposal whose commit this peer has sent out"""
         fine = self._layout.num_fine_blocks
         self.deadlines = RoundDeadlines(
             compress.usual_bytes(fine, self._layout.num_blocks - fine, context.run.averaging.bits)
@@ -62,9 +62,9 @@ class Opener:
         self._at_least, self._crowded = at_least, crowded
         self.at_other_version = []
         for _ in range(OPENING_ATTEMPTS):
-            opening = self._make_opening(members, reducers)
-            self.result_collector.begin(opening)
-            self._attempting = opening.id, asyncio.ensure_future(self._attempt(opening))
+            proposal = self._make_proposal(members, reducers)
+            self.result_collector.begin(proposal)
+            self._attempting = proposal.id, asyncio.ensure_future(self._attempt(proposal))
             try:
                 commit, failed = await self._attempting[1]
             except asyncio.CancelledError:
@@ -76,11 +76,11 @@ class Opener:
                 self._attempting = None
             if commit is not None:
                 return commit
-            for peer_id in opening.members[1:]:
-                self._spawn_tell(peer_id, "abort", {"fragment": self._fragment, "id": opening.id})
-            self._member.abort(opening.id, by=opening.opener)
-            if self._announced != opening.id:  # nobody can commit it, so it must not displace contributions that count
-                self._applier.ledger.withdraw(opening.id)
+            for peer_id in proposal.members[1:]:
+                self._spawn_tell(peer_id, "abort", {"fragment": self._fragment, "id": proposal.id})
+            self._member.abort(proposal.id, by=proposal.opener)
+            if self._announced != proposal.id:  # nobody can commit it, so it must not displace contributions that count
+                self._applier.ledger.withdraw(proposal.id)
             if not failed or self.at_other_version:
                 return None
             names = ", ".join(peer_id[-6:] for peer_id in failed)
@@ -91,18 +91,18 @@ class Opener:
             reducers = [peer_id for peer_id in reducers if peer_id not in failed]
         return None
 
-    def give_way(self, opening_id: str) -> None:
-        """Abort this peer's own opening unless it is the given one."""
-        if self._attempting is not None and self._attempting[0] != opening_id:
+    def yield_to(self, proposal_id: str) -> None:
+        """Abort this peer's own proposal unless it is the given one."""
+        if self._attempting is not None and self._attempting[0] != proposal_id:
             self._attempting[1].cancel()
 
-    def _make_opening(self, members: list[str], reducers: list[str]) -> Opening:
+    def _make_proposal(self, members: list[str], reducers: list[str]) -> RoundProposal:
         run, state = self._applier.run, self._applier.ledger.state
         everyone = [self._me, *members]
         # one that leaves without a contribution takes no part in this round, nor in a later one
         formats = [
             status.formats for peer_id, status in self._context.directory.alive().items()
-            if status.head(self._fragment) is not None and (peer_id in members or not status.leaving)
+            if status.tip(self._fragment) is not None and (peer_id in members or not status.leaving)
         ]
         parts = [
             Part(start=start, end=end, owner=everyone.index(reducer))
@@ -110,7 +110,7 @@ class Opener:
                 self._layout.num_blocks, reducers or [self._me], fragment=self._fragment
             )
         ]
-        return Opening(
+        return RoundProposal(
             fragment=self._fragment, version=state.version + 1, base=state.digest, members=everyone, parts=parts,
             nonce=self._context.nonce(), push_s=self.deadlines.push_s(),
             bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
@@ -118,24 +118,24 @@ class Opener:
             amendment=self._context.amendments.next_for(state), seating=seating_for(self._context, state),
         )
 
-    async def _attempt(self, opening: Opening) -> tuple[Commit | None, set[str]]:
+    async def _attempt(self, proposal: RoundProposal) -> tuple[Commit | None, set[str]]:
         """Returns (commit, peers that failed). If both are empty, another opener was first or there is nothing to
         average."""
         clock = asyncio.get_running_loop().time
         began = clock()
-        reducers = {opening.reducer_of(part) for part in opening.parts}
-        replies = await self.invitations.send(opening, self._member.take_part)
+        reducers = {proposal.reducer_of(part) for part in proposal.parts}
+        replies = await self.invitations.send(proposal, self._member.take_part)
         self.at_other_version, failed = replies.at_other_version, replies.failed
         silent = replies.silent & set(self._context.directory.alive())
-        is_half_silent = len(silent) >= len(set(opening.members) - silent)
-        if replies.busy or (is_half_silent and self._applier.voters.goes_by_tokens()):
+        is_half_silent = len(silent) >= len(set(proposal.members) - silent)
+        if replies.busy or (is_half_silent and self._applier.voters.decides_by_tokens()):
             return None, set()  # half of the live peers do not answer: they may be in a round of their own
         contributors = contributors_of(replies.tokens)
         if _tokens(contributors) < self._at_least:
             return None, set()  # it went into a commit after they had told of it
         if not contributors or self.at_other_version or reducers & failed:
             return None, failed  # the parts of a reducer that is gone go to another
-        results, contributors, lost = await self.result_collector.collect(opening, contributors, all_spoke=not failed)
+        results, contributors, lost = await self.result_collector.collect(proposal, contributors, all_spoke=not failed)
         failed |= lost
         if results is None or _tokens(contributors) < self._at_least:
             return None, failed
@@ -147,14 +147,14 @@ class Opener:
         tokens_in = dict(contributors)
         signatures = [
             replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
-            for member in range(len(opening.members))
-        ] if opening.rules.signs_work else []
+            for member in range(len(proposal.members))
+        ] if proposal.rules.signs_work else []
         endorsements = [replies.endorsements[member] if said else 0 for member, said in enumerate(signatures)]
-        commit = make_commit(self._context.keypair, opening, named, results, signatures, endorsements)
+        commit = make_commit(self._context.keypair, proposal, named, results, signatures, endorsements)
         if not self._applier.has_majority(commit):
             return None, set()  # nobody would follow it: those who are missing may be in a round of their own
-        self._announced = opening.id
-        for peer_id in opening.members[1:]:
+        self._announced = proposal.id
+        for peer_id in proposal.members[1:]:
             self._spawn_tell(peer_id, "commit", {"commit": commit.document})
         try:
             await self._applier.try_apply(commit, began_at=began)
@@ -164,7 +164,7 @@ class Opener:
 
     def _spawn_tell(self, peer_id: str, method: str, header: dict[str, object]) -> None:
         async def tell() -> None:
-            with contextlib.suppress(NetworkError):  # a peer that misses it sees the new head in a status
+            with contextlib.suppress(NetworkError):  # a peer that misses it sees the new tip in a status
                 await self._context.tell(peer_id, method, header, b"", ANNOUNCE_S)
 
         self._context.spawn(tell())

@@ -23,7 +23,7 @@ import torch
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit, Opening, Part, is_signed_push
+from swarm.averaging.commits.messages import Commit, Part, RoundProposal, is_signed_push
 from swarm.averaging.reduce.reduce import combine, limit_size
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round.reducer import contributors_of
@@ -80,31 +80,31 @@ class PartChecker:
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied. Call this before `trust` hears of it."""
-        before, opening = self._applier.ledger.previous, commit.opening
+        before, proposal = self._applier.ledger.previous, commit.opening
         is_busy = self._checking is not None and not self._checking.done()
-        if is_busy or before is None or self._context.run.averaging.mode == "sync" or not opening.rules.signs_work:
+        if is_busy or before is None or self._context.run.averaging.mode == "sync" or not proposal.rules.signs_work:
             return
-        part = self._choose(opening)
-        if part is not None and before.digest == opening.base:
-            claimed = {opening.members[one.member]: one.tokens for one in commit.contributors}
+        part = self._choose(proposal)
+        if part is not None and before.digest == proposal.base:
+            claimed = {proposal.members[one.member]: one.tokens for one in commit.contributors}
             seen = _Before(
-                before.contributor_history, self._trust.believed(claimed, version=opening.version),
+                before.contributor_history, self._trust.believed(claimed, version=proposal.version),
                 result_size.size_limit(self._applier.run_at(before), before, claimed.values()),
                 result_size.empty_below(before),
             )
             self._checking = self._context.spawn(self._check(commit, part, seen))
 
-    def _choose(self, opening: Opening) -> int | None:
+    def _choose(self, proposal: RoundProposal) -> int | None:
         """The part to recompute, preferably a suspect's, or None if this peer checks nothing in this round."""
-        if self._me not in opening.members:
+        if self._me not in proposal.members:
             return None
-        usual, reputation = CHECKED / max(1, len(opening.members) - 1), self._context.reputation
+        usual, reputation = CHECKED / max(1, len(proposal.members) - 1), self._context.reputation
         roster = self._applier.roster_before
         if roster is not None and self._me in (reserve := roster.with_role("reserve")):
             usual = CHECKED_BY_RESERVE / len(reserve)
         chance, chosen = self._context.chance, []
-        for index, part in enumerate(opening.parts):
-            reducer = opening.reducer_of(part)
+        for index, part in enumerate(proposal.parts):
+            reducer = proposal.reducer_of(part)
             rate = reputation.check_rate(reducer, usual)
             if reducer != self._me and not reputation.is_caught(reducer) and chance.random() < rate:
                 chosen.append((rate, chance.random(), index))
@@ -126,7 +126,7 @@ class PartChecker:
     async def _is_made_again(self, commit: Commit, index: int, before: _Before) -> bool:
         """Returns True if the recomputed result matches, and False if it cannot be checked. Raises WrongWork if it
         differs, and NetworkError if the reducer does not provide all inputs."""
-        opening, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
+        proposal, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
         data = self._context.results.get(result.hash)
         work = await self._fetch(commit, index) if data is not None else None
         if data is None or work is None:
@@ -136,12 +136,12 @@ class PartChecker:
         num_blocks, fine = part.end - part.start, self._applier.layout.fine_in(part.start, part.end)
         known = before.contributor_history
         in_order = contributors_of({one.member: one.tokens for one in commit.contributors})
-        claimed = {opening.members[member]: tokens for member, tokens in in_order}
-        warm = {} if opening.crowded else contributor_history.warmth(known, work.believed, self._context.run)
+        claimed = {proposal.members[member]: tokens for member, tokens in in_order}
+        warm = {} if proposal.crowded else contributor_history.warmth(known, work.believed, self._context.run)
 
         def is_same() -> bool:
             values = {
-                peer_id: compress.decompress_values(sent, num_blocks, fine, opening.bits)
+                peer_id: compress.decompress_values(sent, num_blocks, fine, proposal.bits)
                 for peer_id, sent in work.contributions.items()
             }
             weighting = self._trust.judge(values, work.believed, warm, work.peers, claimed, before.empty_below)
@@ -152,8 +152,8 @@ class PartChecker:
             if work.feedback is not None:
                 wanted.add_(work.feedback.read())
             size = float(wanted.norm())
-            again = compress.compress_and_dequantise(wanted, fine, opening.bits)[1]
-            said = compress.decompress_values(data, num_blocks, fine, opening.bits)
+            again = compress.compress_and_dequantise(wanted, fine, proposal.bits)[1]
+            said = compress.decompress_values(data, num_blocks, fine, proposal.bits)
             if not _is_close(again, said, size):
                 return False
             return work.left is None or _is_close(wanted.sub_(said), work.left.read(), size)
@@ -164,12 +164,12 @@ class PartChecker:
 
     async def _fetch(self, commit: Commit, index: int) -> _Work | None:
         """All that a result was made from. None: this peer does not know where the feedback comes from."""
-        opening, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
-        reducer, num_blocks = opening.reducer_of(part), part.end - part.start
+        proposal, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
+        reducer, num_blocks = proposal.reducer_of(part), part.end - part.start
 
         async def ask(item: str | int, *, size: int = 0, data_hash: str = "") -> Answer:
             header, data = await self._context.endpoint.call(
-                reducer, "work", {"fragment": opening.fragment, "worksheet": result.worksheet, "item": item},
+                reducer, "work", {"fragment": proposal.fragment, "worksheet": result.worksheet, "item": item},
                 deadline_s=ANSWER_S + size / SLOWEST_BYTES_PER_S, max_answer=size,
                 maddrs=self._context.directory.maddrs(reducer),
             )
@@ -186,21 +186,21 @@ class PartChecker:
         header, _ = await ask("worksheet")
         worksheet = records.parse(Worksheet, header.get("worksheet"))
         contributors = contributors_of({one.member: one.tokens for one in commit.contributors})
-        if worksheet.hash != result.worksheet or (worksheet.opening, worksheet.part) != (opening.id, index):
+        if worksheet.hash != result.worksheet or (worksheet.opening, worksheet.part) != (proposal.id, index):
             raise WrongWork("it shows another worksheet than it signed")
         if not len(worksheet.contributions) == len(worksheet.believed) == len(contributors):
             raise WrongWork("it lists other contributors than the commit")
-        if bool(worksheet.left) != (opening.bits < 32):
+        if bool(worksheet.left) != (proposal.bits < 32):
             raise WrongWork("it does not say what quantising has left")
-        if worksheet.feedback and not self._knows_feedback(opening, part, worksheet, header.get("earlier")):
+        if worksheet.feedback and not self._knows_feedback(proposal, part, worksheet, header.get("earlier")):
             return None
         work = _Work({}, {}, {}, None, None)
         for number, (member, tokens) in enumerate(contributors):
-            peer_id, data_hash = opening.members[member], worksheet.contributions[number]
-            header, data = await ask(number, size=self._applier.part_bytes(opening, part), data_hash=data_hash)
+            peer_id, data_hash = proposal.members[member], worksheet.contributions[number]
+            header, data = await ask(number, size=self._applier.part_bytes(proposal, part), data_hash=data_hash)
             peers, signature = header.get("peers"), header.get("signature")
             if type(peers) is not int or not is_signed_push(
-                opening.id, index, peer_id, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
+                proposal.id, index, peer_id, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
             ):
                 raise WrongWork("it shows a contribution that its member did not sign")
             work.believed[peer_id], work.peers[peer_id] = worksheet.believed[number], peers
@@ -209,16 +209,16 @@ class PartChecker:
             work, feedback=await quantised("feedback", worksheet.feedback), left=await quantised("left", worksheet.left)
         )
 
-    def _knows_feedback(self, opening: Opening, part: Part, worksheet: Worksheet, earlier: object) -> bool:
+    def _knows_feedback(self, proposal: RoundProposal, part: Part, worksheet: Worksheet, earlier: object) -> bool:
         """Whether the feedback is what an earlier result has left. False: this peer has not seen that commit. Raises
         WrongWork where it is something else."""
         version, history = worksheet.feedback_version, self._applier.history
-        if not opening.version - MAX_FEEDBACK_VERSIONS <= version < opening.version:
+        if not proposal.version - MAX_FEEDBACK_VERSIONS <= version < proposal.version:
             raise WrongWork("its feedback is too old")
         if history.commit(version) is None:
             return False
         sheet = records.parse(Worksheet, earlier)
-        made = committed_result(history, version, part, opening.reducer_of(part), sheet)
+        made = committed_result(history, version, part, proposal.reducer_of(part), sheet)
         if made is None or sheet.left != worksheet.feedback:
             raise WrongWork("its feedback is not what its last result has left")
         return True

@@ -1,6 +1,6 @@
 """Limits how long an opener can keep a peer in its rounds, since rounds that never end would block all others.
 
-An opener has a time budget for each version, including retries. After that its openings are refused, with exponential
+An opener has a time budget for each version, including retries. After that its proposals are refused, with exponential
 backoff, until one of its commits is applied.
 """
 
@@ -15,7 +15,7 @@ class OpenerPatience:
 
     def __init__(self) -> None:
         self._spent: dict[str, tuple[int, float]] = {}
-        """opener -> (version, seconds that this peer has been in its openings of that version)"""
+        """opener -> (version, seconds that this peer has been in its proposals of that version)"""
         self._pauses: dict[str, tuple[int, float]] = {}
         """opener -> (number of timeouts, end of the backoff)"""
 

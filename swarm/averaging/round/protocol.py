@@ -22,7 +22,7 @@ from collections import deque
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit, Opening, PartResult
+from swarm.averaging.commits.messages import Commit, PartResult, RoundProposal
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
@@ -45,29 +45,31 @@ class FragmentRounds:
         self._recent_s: deque[float] = deque(maxlen=MEASURED_ROUNDS)
 
     def rest_s(self) -> float:
-        """The least time from a commit to the next opening, if the fragment has a roster. It is as long as a round
-        takes on the members' lines, which leaves half of these to downloads and to their owners."""
+        """The least time from a commit to the next proposal, if the fragment has a roster. It is as long as a round
+        takes on the members' lines, which leaves half of these to downloads and to their users."""
         round_s = statistics.median(self._recent_s or [0.0])
         return max(round_s, self._min_round_s - round_s)
 
-    def _on_joined(self, opening_id: str) -> None:
-        self.opener.give_way(opening_id)
+    def _on_joined(self, proposal_id: str) -> None:
+        self.opener.yield_to(proposal_id)
 
-    def _on_result(self, opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> None:
-        self.opener.result_collector.on_result(opening, part, contributors, result)
+    def _on_result(
+        self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
+    ) -> None:
+        self.opener.result_collector.on_result(proposal, part, contributors, result)
 
-    def on_coming(self, opening_id: object, peer_id: str) -> None:
-        """Handle `coming`: a member of this peer's opening will take part, but needs more time."""
+    def on_coming(self, proposal_id: object, peer_id: str) -> None:
+        """Handle `coming`: a member of this peer's proposal will take part, but needs more time."""
         for invitations in (self.opener.invitations, self.member.subgroup_leader.invitations):
-            invitations.on_coming(opening_id, peer_id)
+            invitations.on_coming(proposal_id, peer_id)
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the rounds of its version."""
-        opening = commit.opening
-        if (seconds := self.member.seconds_in(opening.id)) is not None:
+        proposal = commit.opening
+        if (seconds := self.member.seconds_in(proposal.id)) is not None:
             self._recent_s.append(seconds)
-            if opening.has_roster and opening.opener != self._me:  # a seat opens too few rounds to learn from its own
+            if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own
                 self.opener.deadlines.committed(seconds)
-        self.opener.give_way(opening.id)
+        self.opener.yield_to(proposal.id)
         self._checker.on_commit(commit)
         self.member.on_commit(commit)

@@ -1,6 +1,6 @@
 """The reducer of a part gathers the contributions to it, averages them, quantises once, and sends the result to all.
 
-It does so as soon as all members of an opening have sent their values of a part, or have reported that they have none.
+It does so as soon as all members of a proposal have sent their values of a part, or have reported that they have none.
 So the result is there before the commit that names it, which saves two trips over the network, and contributions to the
 next part arrive meanwhile. If a member stays silent, the opener asks for a result without it (`reduce`).
 averaging/reduce/trust.py weights the contributors. The results of a subgroup go to its leader alone (subgroup.py).
@@ -23,9 +23,9 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
-    Opening,
     Part,
     PartResult,
+    RoundProposal,
     is_signed_push,
     result_message,
 )
@@ -41,9 +41,9 @@ from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire import records
 
-OPENING_KNOWN_S = 10.0
-"""how long a contribution waits for its opening, since the reducer may have to catch up first"""
-KEPT_OPENINGS = 8
+PROPOSAL_KNOWN_S = 10.0
+"""how long a contribution waits for its proposal, since the reducer may have to catch up first"""
+KEPT_PROPOSALS = 8
 IN_OTHER_ROUND = "busy with another round"
 
 ContributorTokens = tuple[tuple[int, int], ...]
@@ -81,9 +81,9 @@ class _Reduced:
 
 @dataclass
 class _Gathered:
-    """What one member has of one opening: the contributions to the parts that it reduces, if any."""
+    """What one member has of one proposal: the contributions to the parts that it reduces, if any."""
 
-    opening: Opening
+    proposal: RoundProposal
     received: dict[int, dict[int, Received]] = field(default_factory=dict)
     """part -> member -> what it has sent"""
     results: dict[tuple[int, ContributorTokens], _Reduced] = field(default_factory=dict)
@@ -92,14 +92,14 @@ class _Gathered:
 
 
 class PartReducer:
-    """Of one fragment at one peer, for all parts that it reduces in any opening."""
+    """Of one fragment at one peer, for all parts that it reduces in any proposal."""
 
     def __init__(
         self, context: Context, applier: Applier, *, is_current: Callable[[str], bool],
-        on_result: Callable[[Opening, int, ContributorTokens, PartResult], None],
+        on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
         send: Callable[[str, str, dict[str, Any], bytes, float], Awaitable[None]],
     ) -> None:
-        """`is_current(opening id)` says whether this peer takes part in that opening. `on_result` is called with each
+        """`is_current(proposal id)` says whether this peer takes part in that proposal. `on_result` is called with each
         result made here. `send(peer_id, method, header, body, deadline_s)` sends a one-way message."""
         self._context, self._applier, self._layout = context, applier, applier.layout
         self._is_current, self._on_result, self._send = is_current, on_result, send
@@ -113,70 +113,70 @@ class PartReducer:
             requires_standing=rules_of(context.run).requires_standing,
         )
 
-    async def expect(self, opening: Opening) -> None:
-        """Take contributions to `opening` from now on: this peer takes part in it."""
-        if opening.id not in self._gathered:
-            while len(self._gathered) >= KEPT_OPENINGS:
+    async def expect(self, proposal: RoundProposal) -> None:
+        """Take contributions to `proposal` from now on: this peer takes part in it."""
+        if proposal.id not in self._gathered:
+            while len(self._gathered) >= KEPT_PROPOSALS:
                 del self._gathered[next(iter(self._gathered))]
-            self._gathered[opening.id] = _Gathered(opening)
+            self._gathered[proposal.id] = _Gathered(proposal)
         async with self._changed:
             self._changed.notify_all()
 
-    def drop_contributions(self, opening_id: str) -> None:
-        """Free the contributions to an opening that failed. Its results are kept."""
-        if opening_id in self._gathered:
-            self._gathered[opening_id].received.clear()
-            self.archive.drop(opening_id)
+    def drop_contributions(self, proposal_id: str) -> None:
+        """Free the contributions to a proposal that failed. Its results are kept."""
+        if proposal_id in self._gathered:
+            self._gathered[proposal_id].received.clear()
+            self.archive.drop(proposal_id)
 
-    def opening(self, opening_id: object) -> Opening | None:
-        gathered = self._gathered.get(str(opening_id))
-        return gathered.opening if gathered is not None else None
+    def proposal(self, proposal_id: object) -> RoundProposal | None:
+        gathered = self._gathered.get(str(proposal_id))
+        return gathered.proposal if gathered is not None else None
 
     # -- contributions ----------------------------------------------------------------------------------------------
 
     async def receive_contribution(self, header: dict[str, Any], data: bytes, *, sender: str) -> None:
         """Accept a member's contribution to a part that this peer reduces. Raises NetworkError if it is invalid; the
         sender gets no answer, but the opener sees that it is missing."""
-        opening_id, tokens, peers = header.get("id"), header.get("tokens"), header.get("peers", 1)
+        proposal_id, tokens, peers = header.get("id"), header.get("tokens"), header.get("peers", 1)
         if not isinstance(
-            opening_id, str
+            proposal_id, str
         ) or type(tokens) is not int or not 0 <= tokens <= self._applier.max_claimed_tokens:
             raise BadMessage("a push without id, or with an impossible number of tokens")
         if type(peers) is not int or not 1 <= peers <= MAX_SUBGROUP_PEERS:
             raise BadMessage("a push of an impossible number of peers")
-        if not await self._comes_to(lambda: opening_id in self._gathered, OPENING_KNOWN_S):
+        if not await self._comes_to(lambda: proposal_id in self._gathered, PROPOSAL_KNOWN_S):
             raise PeerRefused("this peer does not know that opening")
         await self._keep(
-            opening_id, header.get("part"), sender, tokens, data, peers=peers, signature=header.get("signature")
+            proposal_id, header.get("part"), sender, tokens, data, peers=peers, signature=header.get("signature")
         )
 
     async def _keep(
-        self, opening_id: str, index: object, sender: str, tokens: int, data: bytes, *, peers: int, signature: object
+        self, proposal_id: str, index: object, sender: str, tokens: int, data: bytes, *, peers: int, signature: object
     ) -> None:
-        gathered = self._gathered.get(opening_id)
+        gathered = self._gathered.get(proposal_id)
         if gathered is None:
             raise PeerRefused("that opening is over")
-        if not self._is_current(opening_id):
+        if not self._is_current(proposal_id):
             raise PeerRefused(IN_OTHER_ROUND)
-        opening = gathered.opening
-        part_index, part = self._my_part(opening, index)
+        proposal = gathered.proposal
+        part_index, part = self._my_part(proposal, index)
         received = gathered.received.setdefault(part_index, {})
-        if sender not in opening.members or opening.members.index(sender) in received:
+        if sender not in proposal.members or proposal.members.index(sender) in received:
             raise PeerRefused("not a member of that opening, or a second push")
         signed = None
-        if opening.rules.signs_work:
-            signed = _check_signature(opening, part_index, sender, tokens, peers, data, signature)
+        if proposal.rules.signs_work:
+            signed = _check_signature(proposal, part_index, sender, tokens, peers, data, signature)
         values = torch.zeros(0)
         if tokens:
             num_blocks, fine = part.end - part.start, self._layout.fine_in(part.start, part.end)
             values = await self._context.compute(
-                lambda: compress.decompress_values(data, num_blocks, fine, opening.bits),
+                lambda: compress.decompress_values(data, num_blocks, fine, proposal.bits),
                 num_values=num_blocks * BLOCK_VALUES
             )
-        received[opening.members.index(sender)] = Received(tokens, values, peers, signed)
+        received[proposal.members.index(sender)] = Received(tokens, values, peers, signed)
         async with self._changed:
             self._changed.notify_all()
-        if len(received) == len(opening.members):
+        if len(received) == len(proposal.members):
             contributors = contributors_of({member: one.tokens for member, one in received.items()})
             if contributors:
                 await self._reduce(gathered, part_index, contributors)
@@ -185,24 +185,24 @@ class PartReducer:
 
     async def reduce(self, header: dict[str, Any], *, asker: str) -> dict[str, Any]:
         """Answer an opener that asks for the result of a part, with these contributors alone: {"hash", "signature"}, or
-        {"missing": members} whose contribution has not come within the opening's `push_s`."""
+        {"missing": members} whose contribution has not come within the proposal's `push_s`."""
         gathered = self._gathered.get(str(header.get("id")))
-        if gathered is None or asker != gathered.opening.opener:
+        if gathered is None or asker != gathered.proposal.opener:
             raise PeerRefused("this peer does not know that opening, or the asker did not open it")
-        if not self._is_current(gathered.opening.id):
+        if not self._is_current(gathered.proposal.id):
             raise PeerRefused(IN_OTHER_ROUND)
-        opening, raw = gathered.opening, header.get("contributors")
-        index, _ = self._my_part(opening, header.get("part"))
-        if not isinstance(raw, list) or not 0 < len(raw) <= len(opening.members):
+        proposal, raw = gathered.proposal, header.get("contributors")
+        index, _ = self._my_part(proposal, header.get("part"))
+        if not isinstance(raw, list) or not 0 < len(raw) <= len(proposal.members):
             raise BadMessage("a reduction without contributors")
         parsed = [records.parse(Contributor, item) for item in raw]
-        wanted = contributors_of({c.member: c.tokens for c in parsed if c.member < len(opening.members)})
+        wanted = contributors_of({c.member: c.tokens for c in parsed if c.member < len(proposal.members)})
 
         def missing() -> list[int]:
             received = gathered.received.get(index, {})
             return [member for member, tokens in wanted if member not in received or received[member].tokens != tokens]
 
-        if not await self._comes_to(lambda: not missing(), opening.push_s):
+        if not await self._comes_to(lambda: not missing(), proposal.push_s):
             return {"missing": missing()}
         return (await self._reduce(gathered, index, wanted)).model_dump()
 
@@ -210,20 +210,20 @@ class PartReducer:
         async with gathered.reducing:
             if (index, contributors) in gathered.results:
                 return gathered.results[index, contributors].result
-            opening = gathered.opening
-            if not self._is_current(opening.id):
+            proposal = gathered.proposal
+            if not self._is_current(proposal.id):
                 raise PeerRefused(IN_OTHER_ROUND)
-            _, part = self._my_part(opening, index)
+            _, part = self._my_part(proposal, index)
             span, num_values = (part.start, part.end), (part.end - part.start) * BLOCK_VALUES
-            before = self._feedback_for(opening, part)
-            heard = {opening.members[member]: gathered.received[index][member] for member, _ in contributors}
+            before = self._feedback_for(proposal, part)
+            heard = {proposal.members[member]: gathered.received[index][member] for member, _ in contributors}
             values, peers = ({p: getattr(one, key) for p, one in heard.items()} for key in ("values", "peers"))
-            claimed = {opening.members[member]: count for member, count in contributors}
-            tokens = self.trust.believed(claimed, version=opening.version)
+            claimed = {proposal.members[member]: count for member, count in contributors}
+            tokens = self.trust.believed(claimed, version=proposal.version)
             state, run = self._applier.ledger.state, self._applier.run
-            limit = math.inf if opening.party_of else result_size.size_limit(run, state, claimed.values())
+            limit = math.inf if proposal.party_of else result_size.size_limit(run, state, claimed.values())
             # the history does not know all peers of a crowded round
-            warm = {} if opening.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
+            warm = {} if proposal.crowded else contributor_history.warmth(state.contributor_history, tokens, run)
 
             def compute() -> tuple[bytes, QuantisedVector | None, RobustWeighting]:
                 nonlocal before
@@ -234,51 +234,51 @@ class PartReducer:
                 verdict = self.trust.judge(values, tokens, warm, peers, claimed, result_size.empty_below(state))
                 average = combine(values, tokens, verdict)
                 verdict = limit_size(average, verdict, limit)
-                data, left = encode_result(average.add_(feedback), num_fine=fine, bits=opening.bits)
-                return data, QuantisedVector.of(left) if opening.bits < 32 else None, verdict
+                data, left = encode_result(average.add_(feedback), num_fine=fine, bits=proposal.bits)
+                return data, QuantisedVector.of(left) if proposal.bits < 32 else None, verdict
 
             data, left, verdict = await self._context.compute(compute, num_values=num_values * len(values))
-            self.trust.say(verdict, version=opening.version)
-            worksheet = self._show(opening, index, heard, tokens, before, left)
+            self.trust.say(verdict, version=proposal.version)
+            worksheet = self._show(proposal, index, heard, tokens, before, left)
             result_hash = self._context.results.put(data)
             named = [Contributor(member=member, tokens=count) for member, count in contributors]
             listed = worksheet.hash if worksheet is not None else ""
             kept = verdict.kept_percent(claimed) if rules_of(run).holds_back else []
-            message = result_message(opening.id, index, named, result_hash, listed, kept)
+            message = result_message(proposal.id, index, named, result_hash, listed, kept)
             signature = self._context.keypair.sign(message).hex()
             result = PartResult(hash=result_hash, signature=signature, worksheet=listed, kept=kept)
             gathered.results[index, contributors] = _Reduced(result, left, worksheet)
-        self._on_result(opening, index, contributors, result)
+        self._on_result(proposal, index, contributors, result)
         header = {
-            "fragment": self._applier.fragment, "id": opening.id, "part": index,
+            "fragment": self._applier.fragment, "id": proposal.id, "part": index,
             "contributors": [{"member": member, "tokens": count} for member, count in contributors],
             **result.model_dump(),
         }
-        for peer_id in [opening.opener] if opening.party_of else opening.members:
+        for peer_id in [proposal.opener] if proposal.party_of else proposal.members:
             if peer_id != self._context.keypair.peer_id:
-                self._context.spawn(self._hand_over(peer_id, header, data, opening.push_s))
+                self._context.spawn(self._hand_over(peer_id, header, data, proposal.push_s))
         return result
 
-    def _feedback_for(self, opening: Opening, part: Part) -> Feedback | None:
+    def _feedback_for(self, proposal: RoundProposal, part: Part) -> Feedback | None:
         """The quantisation error of this part's last result, if it may be added to the next one."""
         feedback, history = self._feedback.get((part.start, part.end)), self._applier.history
-        if feedback is None or opening.party_of:
+        if feedback is None or proposal.party_of:
             return None
-        if opening.rules.signs_work and not feedback.fits(part, opening.reducer_of(part), opening.version, history):
+        if proposal.rules.signs_work and not feedback.fits(part, proposal.reducer_of(part), proposal.version, history):
             return None
         return feedback
 
     def _show(
-        self, opening: Opening, index: int, heard: Mapping[str, Received], believed: Mapping[str, int],
+        self, proposal: RoundProposal, index: int, heard: Mapping[str, Received], believed: Mapping[str, int],
         before: Feedback | None, left: QuantisedVector | None,
     ) -> Worksheet | None:
         """Archive the inputs of a result for checks by other peers, and return their worksheet. `heard`, `believed`: by
         contributor."""
         contributions = [received.signed for received in heard.values() if received.signed is not None]
-        if not opening.rules.signs_work or opening.party_of or len(contributions) < len(heard):
+        if not proposal.rules.signs_work or proposal.party_of or len(contributions) < len(heard):
             return None
         worksheet = Worksheet(
-            opening=opening.id, part=index, contributions=[one.hash for one in contributions],
+            opening=proposal.id, part=index, contributions=[one.hash for one in contributions],
             believed=[believed[peer_id] for peer_id in heard],
             feedback=before.worksheet.left if before is not None and before.worksheet is not None else "",
             feedback_version=before.version if before is not None else 0,
@@ -294,7 +294,7 @@ class PartReducer:
             return  # it fetches the bytes by their hash once it hears of the commit
 
     def on_commit(self, commit: Commit) -> None:
-        """A commit was applied: keep the feedback of this peer's parts in it, and drop all openings of its version."""
+        """A commit was applied: keep the feedback of this peer's parts in it, and drop all proposals of its version."""
         self.trust.on_commit(commit)
         gathered = self._gathered.get(commit.opening.id)
         if gathered is not None:
@@ -309,7 +309,7 @@ class PartReducer:
                     for span, reduced in made.items() if reduced.left is not None
                 }
             self.archive.on_commit(commit.opening.id)
-        for key in [key for key, other in self._gathered.items() if other.opening.version <= commit.opening.version]:
+        for key in [key for key, other in self._gathered.items() if other.proposal.version <= commit.opening.version]:
             del self._gathered[key]
             if key != commit.opening.id:
                 self.archive.drop(key)
@@ -326,21 +326,21 @@ class PartReducer:
             return False
         return True
 
-    def _my_part(self, opening: Opening, index: object) -> tuple[int, Part]:
-        if type(index) is int and 0 <= index < len(opening.parts):  # True is an int
-            part = opening.parts[index]
-            if opening.reducer_of(part) == self._context.keypair.peer_id:
+    def _my_part(self, proposal: RoundProposal, index: object) -> tuple[int, Part]:
+        if type(index) is int and 0 <= index < len(proposal.parts):  # True is an int
+            part = proposal.parts[index]
+            if proposal.reducer_of(part) == self._context.keypair.peer_id:
                 return index, part
         raise PeerRefused("this peer does not own that part of that opening")
 
 
 def _check_signature(
-    opening: Opening, part: int, sender: str, tokens: int, peers: int, data: bytes, signature: object
+    proposal: RoundProposal, part: int, sender: str, tokens: int, peers: int, data: bytes, signature: object
 ) -> SignedContribution:
     """Raises BadMessage where the sender has not signed this contribution."""
     data_hash = hashlib.sha256(data).hexdigest()
     if not is_signed_push(
-        opening.id, part, sender, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
+        proposal.id, part, sender, tokens=tokens, peers=peers, data_hash=data_hash, signature=signature
     ):
         raise BadMessage("a contribution that its member did not sign")
     return SignedContribution(data, data_hash, str(signature), peers)

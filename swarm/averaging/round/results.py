@@ -1,4 +1,4 @@
-"""Collects a result for each part of an opening, all of the same contributors.
+"""Collects a result for each part of a proposal, all of the same contributors.
 
 The opener of a round does so once its members have answered, and so does the leader of a subgroup (subgroup.py).
 """
@@ -11,7 +11,7 @@ import logging
 from collections.abc import Sequence
 
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Contributor, Opening, PartResult
+from swarm.averaging.commits.messages import Contributor, PartResult, RoundProposal
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.wire import records
@@ -26,46 +26,48 @@ log = logging.getLogger(__name__)
 
 
 class ResultCollector:
-    """Of one fragment at one peer, for one opening at a time. `reducer` reduces the parts assigned to this peer."""
+    """Of one fragment at one peer, for one proposal at a time. `reducer` reduces the parts assigned to this peer."""
 
     def __init__(self, context: Context, reducer: PartReducer) -> None:
         self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id
-        self._opening_id = ""
+        self._proposal_id = ""
         self._results: dict[int, dict[ContributorTokens, PartResult]] = {}
         """part -> contributors -> the result that its reducer has made of their contributions"""
         self._result_came = asyncio.Event()
 
-    def begin(self, opening: Opening) -> None:
-        """Accept only results of this opening from now on."""
-        self._opening_id = opening.id
+    def begin(self, proposal: RoundProposal) -> None:
+        """Accept only results of this proposal from now on."""
+        self._proposal_id = proposal.id
         self._results.clear()
 
-    def on_result(self, opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> None:
+    def on_result(
+        self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
+    ) -> None:
         """Record a reducer's result. It is ignored without the reducer's signature, which the commit needs."""
-        if opening.id == self._opening_id and is_signed(opening, part, contributors, result):
+        if proposal.id == self._proposal_id and is_signed(proposal, part, contributors, result):
             self._results.setdefault(part, {})[contributors] = result
             self._result_came.set()
 
     async def collect(
-        self, opening: Opening, contributors: ContributorTokens, *, all_spoke: bool
+        self, proposal: RoundProposal, contributors: ContributorTokens, *, all_spoke: bool
     ) -> tuple[list[PartResult] | None, ContributorTokens, set[str]]:
         """(results, their contributors, reducers that failed). There are no results if a reducer failed or no
         contributor is left. `all_spoke` means that every member has answered, so the reducers need not be asked."""
-        made = await self._made(opening, contributors) if all_spoke else None
+        made = await self._made(proposal, contributors) if all_spoke else None
         if made is not None:
             return made, contributors, set()
-        return await self._without_the_missing(opening, contributors)
+        return await self._without_the_missing(proposal, contributors)
 
-    async def _made(self, opening: Opening, contributors: ContributorTokens) -> list[PartResult] | None:
+    async def _made(self, proposal: RoundProposal, contributors: ContributorTokens) -> list[PartResult] | None:
         """The results that the reducers send without being asked. Returns None if a reducer or a contributor is gone or
         times out."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + opening.push_s
-        reducers = {opening.reducer_of(part) for part in opening.parts}
-        others = (reducers | {opening.members[member] for member, _ in contributors}) - {self._me}
+        deadline = loop.time() + proposal.push_s
+        reducers = {proposal.reducer_of(part) for part in proposal.parts}
+        others = (reducers | {proposal.members[member] for member, _ in contributors}) - {self._me}
         while loop.time() < deadline:
             self._result_came.clear()
-            made = [self._results.get(index, {}).get(contributors) for index in range(len(opening.parts))]
+            made = [self._results.get(index, {}).get(contributors) for index in range(len(proposal.parts))]
             results = [result for result in made if result is not None]
             if len(results) == len(made):
                 return results
@@ -76,51 +78,53 @@ class ResultCollector:
         return None
 
     async def _without_the_missing(
-        self, opening: Opening, contributors: ContributorTokens
+        self, proposal: RoundProposal, contributors: ContributorTokens
     ) -> tuple[list[PartResult] | None, ContributorTokens, set[str]]:
         failed: set[str] = set()
         for _ in range(REDUCTIONS):
             answers = await asyncio.gather(
-                *(self._reduce_at(opening, index, contributors) for index in range(len(opening.parts))),
+                *(self._reduce_at(proposal, index, contributors) for index in range(len(proposal.parts))),
                 return_exceptions=True,
             )
             missing: set[int] = set()
             results: list[PartResult] = []
-            for part, answer in zip(opening.parts, answers, strict=True):
+            for part, answer in zip(proposal.parts, answers, strict=True):
                 if isinstance(answer, PartResult):
                     results.append(answer)
                 elif isinstance(answer, NetworkError):
                     log.info(
-                        "fragment %d: %s cannot reduce: %s", opening.fragment, opening.reducer_of(part)[-6:], answer
+                        "fragment %d: %s cannot reduce: %s", proposal.fragment, proposal.reducer_of(part)[-6:], answer
                     )
-                    failed.add(opening.reducer_of(part))
+                    failed.add(proposal.reducer_of(part))
                 elif isinstance(answer, BaseException):
                     raise answer
                 else:
                     missing |= answer
-            if len(results) == len(opening.parts):
+            if len(results) == len(proposal.parts):
                 return results, contributors, failed
-            self._context.unlinked.note(_missing_by_reducer(opening, answers), asyncio.get_running_loop().time())
+            self._context.unlinked.note(_missing_by_reducer(proposal, answers), asyncio.get_running_loop().time())
             contributors = tuple(c for c in contributors if c[0] not in missing)
             if failed or not missing or not contributors:
                 break
         return None, contributors, failed
 
-    async def _reduce_at(self, opening: Opening, part: int, contributors: ContributorTokens) -> PartResult | set[int]:
+    async def _reduce_at(
+        self, proposal: RoundProposal, part: int, contributors: ContributorTokens
+    ) -> PartResult | set[int]:
         """The reducer's result, or the members whose contribution it lacks."""
-        reducer = opening.reducer_of(opening.parts[part])
+        reducer = proposal.reducer_of(proposal.parts[part])
         header = {
-            "fragment": opening.fragment, "id": opening.id, "part": part,
+            "fragment": proposal.fragment, "id": proposal.id, "part": part,
             "contributors": [{"member": member, "tokens": tokens} for member, tokens in contributors],
         }
         if reducer == self._me:
             answer = await self._reducer.reduce(header, asker=reducer)
         else:
-            answer = await self._context.ask(reducer, "reduce", header, deadline_s=opening.push_s + 5.0)
+            answer = await self._context.ask(reducer, "reduce", header, deadline_s=proposal.push_s + 5.0)
         missing = answer.get("missing")
         if missing is None:
             result = records.parse(PartResult, answer)
-            if not is_signed(opening, part, contributors, result):
+            if not is_signed(proposal, part, contributors, result):
                 raise BadMessage("a result that its reducer did not sign")
             return result
         if not isinstance(missing, list) or not all(type(member) is int for member in missing):
@@ -129,20 +133,20 @@ class ResultCollector:
 
 
 def _missing_by_reducer(
-    opening: Opening, answers: Sequence[PartResult | set[int] | BaseException]
+    proposal: RoundProposal, answers: Sequence[PartResult | set[int] | BaseException]
 ) -> dict[str, set[str]]:
     """For each reducer that answered, the members whose contributions it lacks. `answers` has one item per part."""
     missing: dict[str, set[str]] = {}
-    for part, answer in zip(opening.parts, answers, strict=True):
+    for part, answer in zip(proposal.parts, answers, strict=True):
         if not isinstance(answer, BaseException):
-            lacks = missing.setdefault(opening.reducer_of(part), set())
+            lacks = missing.setdefault(proposal.reducer_of(part), set())
             if isinstance(answer, set):
-                lacks.update(peer_id for member, peer_id in enumerate(opening.members) if member in answer)
+                lacks.update(peer_id for member, peer_id in enumerate(proposal.members) if member in answer)
     return missing
 
 
-def is_signed(opening: Opening, part: int, contributors: ContributorTokens, result: PartResult) -> bool:
+def is_signed(proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult) -> bool:
     """Whether the reducer of this part has signed this result for these contributors."""
     named = [Contributor(member=member, tokens=tokens) for member, tokens in contributors]
-    reducer, message = opening.reducer_of(opening.parts[part]), result.message(opening.id, part, named)
-    return result.fits(opening, len(named)) and verify(reducer, message, bytes.fromhex(result.signature))
+    reducer, message = proposal.reducer_of(proposal.parts[part]), result.message(proposal.id, part, named)
+    return result.fits(proposal, len(named)) and verify(reducer, message, bytes.fromhex(result.signature))

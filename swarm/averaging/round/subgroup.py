@@ -1,7 +1,7 @@
 """All-reduce in two levels, for a fragment with more holders than a round has room for.
 
 Every member of a round sends to every reducer, so a round has 64 members at most. Where there are more holders, each
-member leads a subgroup: it first averages with up to six holders that are not members. A subgroup has an opening of its
+member leads a subgroup: it first averages with up to six holders that are not members. A subgroup has a proposal of its
 own, with the parts of the round, but its average is not committed. The leader contributes it to the round, with the
 tokens of all.
 
@@ -31,7 +31,7 @@ from typing import Any
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit, Opening, Part, Subgroup
+from swarm.averaging.commits.messages import Commit, Part, RoundProposal, Subgroup
 from swarm.averaging.round.deadlines import RoundDeadlines
 from swarm.averaging.round.invitations import Invitations
 from swarm.averaging.round.reducer import PartReducer, contributors_of
@@ -74,20 +74,20 @@ class SubgroupLeader:
             context, deadlines, max_tokens=applier.max_claimed_tokens, is_stranger=applier.is_stranger
         )
         self.result_collector = ResultCollector(context, reducer)
-        self._subgroup: Opening | None = None
-        """the opening of its subgroup in the current round"""
+        self._subgroup: RoundProposal | None = None
+        """the proposal of its subgroup in the current round"""
 
     async def average_subgroup(
-        self, opening: Opening, join: Callable[[Opening], Awaitable[dict[str, Any]]]
+        self, proposal: RoundProposal, join: Callable[[RoundProposal], Awaitable[dict[str, Any]]]
     ) -> SubgroupContribution | None:
-        """Average with holders that are not members of `opening`. Returns None if there are none or if it fails. `join`
-        takes this peer's own part in the subgroup."""
+        """Average with holders that are not members of `proposal`. Returns None if there are none or if it fails.
+        `join` takes this peer's own part in the subgroup."""
         loop = asyncio.get_running_loop()
-        deadline, others = loop.time() + opening.push_s, self._others(opening)
+        deadline, others = loop.time() + proposal.push_s, self._others(proposal)
         for _ in range(SUBGROUP_ATTEMPTS):
             if not others:
                 break
-            subgroup, failed = self._opening(opening, others), set[str]()
+            subgroup, failed = self._proposal(proposal, others), set[str]()
             self._subgroup = subgroup
             self.result_collector.begin(subgroup)
             with contextlib.suppress(asyncio.TimeoutError):
@@ -98,55 +98,55 @@ class SubgroupLeader:
             others = [peer_id for peer_id in others if peer_id not in failed]
         return None
 
-    def _others(self, opening: Opening) -> list[str]:
+    def _others(self, proposal: RoundProposal) -> list[str]:
         """The holders without a place in the round that are assigned to this member."""
         if self._context.retention.max_rounds < 2:
             return []  # a subgroup takes the memory of a second round
         waiting = []
         for peer_id, status in self._context.directory.alive().items():
-            head = status.head(self._fragment)
-            level = head is not None and 0 < opening.version - head.version <= OLDEST
-            if level and peer_id not in opening.members and not status.is_dormant:
+            tip = status.tip(self._fragment)
+            level = tip is not None and 0 < proposal.version - tip.version <= OLDEST
+            if level and peer_id not in proposal.members and not status.is_dormant:
                 waiting.append(peer_id)
         return policy.select_subgroup(
-            waiting, opening.members, self._me, fragment=self._fragment, version=opening.version
+            waiting, proposal.members, self._me, fragment=self._fragment, version=proposal.version
         )
 
-    def _opening(self, opening: Opening, others: list[str]) -> Opening:
+    def _proposal(self, proposal: RoundProposal, others: list[str]) -> RoundProposal:
         statuses = self._context.directory.alive()
         reaches = {self._me: self._context.directory.reach} | {p: statuses[p].reach for p in others if p in statuses}
         members = [self._me, *others]
         reducers = [members.index(peer_id) for peer_id in policy.reachable_by_all(reaches)]
         parts = [
             Part(start=part.start, end=part.end, owner=reducers[index % len(reducers)])
-            for index, part in enumerate(opening.parts)
+            for index, part in enumerate(proposal.parts)
         ]
-        return Opening(
-            fragment=opening.fragment, version=opening.version, base=opening.base, members=members, parts=parts,
-            nonce=self._context.nonce(), push_s=opening.push_s / STEPS, bits=opening.bits, crowded=True,
-            party_of=opening.opener, format=opening.format,
+        return RoundProposal(
+            fragment=proposal.fragment, version=proposal.version, base=proposal.base, members=members, parts=parts,
+            nonce=self._context.nonce(), push_s=proposal.push_s / STEPS, bits=proposal.bits, crowded=True,
+            party_of=proposal.opener, format=proposal.format,
         )
 
     async def _attempt(
-        self, opening: Opening, join: Callable[[Opening], Awaitable[dict[str, Any]]], failed: set[str]
+        self, proposal: RoundProposal, join: Callable[[RoundProposal], Awaitable[dict[str, Any]]], failed: set[str]
     ) -> SubgroupContribution | None:
         """Adds to `failed` the peers that the next attempt should do without."""
-        replies = await self.invitations.send(opening, join)
+        replies = await self.invitations.send(proposal, join)
         failed |= replies.failed
         contributors = contributors_of(replies.tokens)
-        if not contributors or failed & {opening.reducer_of(part) for part in opening.parts}:
+        if not contributors or failed & {proposal.reducer_of(part) for part in proposal.parts}:
             return None
-        results, contributors, lost = await self.result_collector.collect(opening, contributors, all_spoke=not failed)
+        results, contributors, lost = await self.result_collector.collect(proposal, contributors, all_spoke=not failed)
         failed |= lost
         encoded = {}
         for index, result in enumerate(results or []):
-            await self._context.results.arrival(result.hash, timeout_s=opening.push_s)
+            await self._context.results.arrival(result.hash, timeout_s=proposal.push_s)
             data = self._context.results.get(result.hash)
             if data is None:
                 return None
             encoded[index] = data
-        tokens = {opening.members[member]: count for member, count in contributors}
-        return SubgroupContribution(Subgroup(opening=opening.id, tokens=tokens), encoded) if encoded else None
+        tokens = {proposal.members[member]: count for member, count in contributors}
+        return SubgroupContribution(Subgroup(opening=proposal.id, tokens=tokens), encoded) if encoded else None
 
     def give_up(self) -> None:
         """End the subgroup without a result. Its members are released and keep their drift."""

@@ -119,34 +119,34 @@ class ShownWork:
 
 
 class WorkArchive:
-    """What one reducer can show: results of openings in progress, and those of the last commits for a while."""
+    """What one reducer can show: results of proposals in progress, and those of the last commits for a while."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._works: dict[str, ShownWork] = {}
         """by the hash of its worksheet"""
         self._ends_at: dict[str, tuple[float, float]] = {}
-        """id of a committed opening -> when its works are dropped, and when at the latest"""
+        """id of a committed proposal -> when its works are dropped, and when at the latest"""
 
     def add(self, work: ShownWork) -> None:
         self._works[work.worksheet.hash] = work
 
-    def drop(self, opening_id: str) -> None:
-        """Drop the work of an opening that has failed or expired."""
-        self._works = {key: work for key, work in self._works.items() if work.worksheet.opening != opening_id}
+    def drop(self, proposal_id: str) -> None:
+        """Drop the work of a proposal that has failed or expired."""
+        self._works = {key: work for key, work in self._works.items() if work.worksheet.opening != proposal_id}
 
-    def on_commit(self, opening_id: str) -> None:
-        if any(work.worksheet.opening == opening_id for work in self._works.values()):
+    def on_commit(self, proposal_id: str) -> None:
+        if any(work.worksheet.opening == proposal_id for work in self._works.values()):
             now = asyncio.get_running_loop().time()
-            self._ends_at[opening_id] = now + KEPT_S, now + LONGEST_KEPT_S
-            self._context.spawn(self._drop_later(opening_id))
+            self._ends_at[proposal_id] = now + KEPT_S, now + LONGEST_KEPT_S
+            self._context.spawn(self._drop_later(proposal_id))
 
-    async def _drop_later(self, opening_id: str) -> None:
+    async def _drop_later(self, proposal_id: str) -> None:
         clock = asyncio.get_running_loop().time
-        while (left_s := min(self._ends_at[opening_id]) - clock()) > 0:
+        while (left_s := min(self._ends_at[proposal_id]) - clock()) > 0:
             await asyncio.sleep(left_s)
-        del self._ends_at[opening_id]
-        self.drop(opening_id)
+        del self._ends_at[proposal_id]
+        self.drop(proposal_id)
 
     def answer(self, header: Mapping[str, Any]) -> Answer:
         """Answer a request for an item of the work with this worksheet. Raises NetworkError."""

@@ -22,7 +22,7 @@ from swarm.averaging.seats.view import RosterNotice, RosterView, patience_s, vie
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire import frames, records
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 MAX_ROSTER_NOTICE_BYTES = 192 * 1024
 NOTICE_S = 10.0
@@ -68,24 +68,24 @@ class RosterWatch:
         """`is_behind` while rounds go on. After a silence, nobody may have the newer version any more."""
         return self.view is not None and self.is_behind(by=by) and not self.view.silences(now)
 
-    def is_worth_following(self, status: Status, head: Head, now: float) -> bool:
-        """Of the `head` of a peer with this `status`. Peers that stand by have old states, which are worth neither a
+    def is_worth_following(self, status: Status, tip: Tip, now: float) -> bool:
+        """Of the `tip` of a peer with this `status`. Peers that stand by have old states, which are worth neither a
         comparison nor a download."""
-        if status.stands_by and head.tokens <= self.applier.ledger.state.tokens:
+        if status.stands_by and tip.tokens <= self.applier.ledger.state.tokens:
             return False
         view = self.view
-        return view is None or view.is_own or head.version >= view.version - MAX_VERSIONS_BEHIND or bool(
+        return view is None or view.is_own or tip.version >= view.version - MAX_VERSIONS_BEHIND or bool(
             view.silences(now)
         )
 
     def introduce(self) -> None:
         """Give the directory the addresses of the committee."""
         if self.notice is not None and self._source:
-            self._context.directory.hear_of(self.notice.contacts, source=self._source)
+            self._context.directory.add_gossip(self.notice.contacts, source=self._source)
 
     # -- this peer's own state --------------------------------------------------------------------------------------
 
-    def look_at_state(self, now: float, commit: Commit | None = None) -> None:
+    def update_from_state(self, now: float, commit: Commit | None = None) -> None:
         """`commit`: that was just applied."""
         state, view = self.applier.ledger.state, self.view
         is_first, is_news, self._digest = not self._digest, state.digest != self._digest, state.digest
@@ -109,7 +109,7 @@ class RosterWatch:
 
     # -- notices of others ------------------------------------------------------------------------------------------
 
-    def look_at_others(self, statuses: Mapping[str, Status], now: float, *, follows: bool) -> None:
+    def fetch_newer_notice(self, statuses: Mapping[str, Status], now: float, *, follows: bool) -> None:
         """Fetch a newer notice if a neighbour has one. `follows`: this peer applies the next commit by itself."""
         if now < self._ask_at:
             return
@@ -121,7 +121,7 @@ class RosterWatch:
         if not sources:
             return
         chance, self._ask_at = self._context.chance, math.inf
-        holders = [peer_id for peer_id, status in statuses.items() if status.head(self.fragment) is not None]
+        holders = [peer_id for peer_id, status in statuses.items() if status.tip(self.fragment) is not None]
         is_poll = 2 * len(newer) > len(holders) and self._is_lost(statuses, now)
         # drawn from all holders: liars are always among those with a newer notice
         polled = chance.sample(holders, min(len(holders), POLLED_PEERS)) if is_poll else []

@@ -62,23 +62,23 @@ class Standby:
         """Called several times a second."""
         if now - self._looked_at >= STANDBY_LOOK_S:
             try:
-                self.look()
+                self.poll()
             except Exception:  # a bug here must not end the rounds
                 log.exception("cannot tell whether this peer has a seat")
 
     def on_commit(self, watch: RosterWatch, commit: Commit) -> None:
-        watch.look_at_state(asyncio.get_running_loop().time(), commit)
+        watch.update_from_state(asyncio.get_running_loop().time(), commit)
         if watch.view is not None:
-            self.look()
+            self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         self._looked_at = now = asyncio.get_running_loop().time()
         if not rules_of(self._context.run).has_seats:
             return
         statuses, watches = self._context.directory.alive(), self._watches()
         for watch in watches:
-            watch.look_at_state(now)
-            watch.look_at_others(statuses, now, follows=not self.is_dormant())
+            watch.update_from_state(now)
+            watch.fetch_newer_notice(statuses, now, follows=not self.is_dormant())
         views = {watch: watch.view for watch in watches if watch.view is not None}
         rosters = {watch.fragment: view.roster for watch, view in views.items() if not view.is_dissolved}
         self._context.rosters = {watch.fragment: rosters.get(watch.fragment) for watch in watches}

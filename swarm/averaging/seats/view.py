@@ -37,10 +37,10 @@ class RosterNotice(Strict):
 
     def check(self, run: RunConfig, fragment: int) -> None:
         """Check form and signatures, but not who the signers are. Raises BadMessage."""
-        opening = self.commit.opening
-        if opening.fragment != fragment or opening.seating is None or opening.seating.roster != self.roster.hash:
+        proposal = self.commit.opening
+        if proposal.fragment != fragment or proposal.seating is None or proposal.seating.roster != self.roster.hash:
             raise BadMessage("a notice whose commit was made for another fragment or under another roster")
-        self.commit.check(opening.parts[-1].end, max_claim=max_claimed_tokens(run))
+        self.commit.check(proposal.parts[-1].end, max_claim=max_claimed_tokens(run))
 
     def is_signed_by(self, committee: Collection[str], *, share: float = 0.5) -> bool:
         """Whether more than this share of `committee` has signed it."""
@@ -83,17 +83,17 @@ class RosterView:
 
 
 def patience_s(run: RunConfig, push_s: float = 0.0) -> float:
-    """Time for two rounds. `push_s`: of the newest opening, which is about twice what a round takes."""
+    """Time for two rounds. `push_s`: of the newest proposal, which is about twice what a round takes."""
     return 2 * (max(run.averaging.max_round_s, run.averaging.min_round_s) + push_s)
 
 
 def view_of_notice(run: RunConfig, notice: RosterNotice, now: float) -> RosterView:
-    commit, opening = notice.commit, notice.commit.opening
-    assert opening.seating is not None
+    commit, proposal = notice.commit, notice.commit.opening
+    assert proposal.seating is not None
     after = commit.roster_after(run, notice.roster)
     claims = {peer_id: commit.contributions[peer_id].tokens for peer_id in commit.used}
     return RosterView(
-        opening.version, after or notice.roster, is_dissolved=after is None, signed_tokens=opening.seating.tokens,
-        claimed_tokens=opening.seating.tokens + sum(outer_step.progress_of_commit(run, claims).values()),
-        heard_at=now, patience_s=patience_s(run, opening.push_s), is_own=False,
+        proposal.version, after or notice.roster, is_dissolved=after is None, signed_tokens=proposal.seating.tokens,
+        claimed_tokens=proposal.seating.tokens + sum(outer_step.progress_of_commit(run, claims).values()),
+        heard_at=now, patience_s=patience_s(run, proposal.push_s), is_own=False,
     )

@@ -36,7 +36,7 @@ from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
 from swarm.host.write_budget import WriteBudget
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 SPARES_CHECK_S = 5.0
 RENEW_S = 10.0
@@ -81,15 +81,15 @@ class SpareKeeper:
         self._assigned: tuple[dict[str, SpareCandidate], list[int]] = {}, []
         """the last input of `assign`, and the fragments that it gave to this peer"""
 
-    async def look_forever(self) -> None:
+    async def poll_forever(self) -> None:
         while True:
             await asyncio.sleep(SPARES_CHECK_S)
             try:
-                await self.look()
+                await self.poll()
             except Exception:  # copies are a precaution, whose failure must not stop the peer
                 log.exception("spare copies could not be renewed")
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         """Renew the copies that this peer should keep, one at a time, and delete those that other peers have by now."""
         now = asyncio.get_running_loop().time()
         self._budget = self._budget or WriteBudget.for_spares(now)
@@ -98,9 +98,9 @@ class SpareKeeper:
         for index in sorted(wanted, key=lambda index: (len(self._copies(index)), index)):
             if self._is_due(index, now) and await self._make_room(index, wanted):
                 await self._renew(index, self._budget, sum(map(self._store.size_bytes, wanted)))
-        mine = self._store.heads()
+        mine = self._store.tips()
         for index in sorted(set(mine) - set(wanted)):
-            as_new = [head for head in self._spares_of(index).values() if head.tokens >= mine[index].tokens]
+            as_new = [tip for tip in self._spares_of(index).values() if tip.tokens >= mine[index].tokens]
             if len(as_new) >= SPARES:
                 await self.copies.drop(index)
 
@@ -120,18 +120,18 @@ class SpareKeeper:
 
     def _is_due(self, index: int, now: float) -> bool:
         """Whether another peer has a newer version, and it is time to renew the copy or no holder will remain."""
-        mine = self._store.heads().get(index)
-        newest = max((head.tokens for head in self._copies(index).values()), default=-1)
+        mine = self._store.tips().get(index)
+        newest = max((tip.tokens for tip in self._copies(index).values()), default=-1)
         if now < self._full_until or newest <= (-1 if mine is None else mine.tokens):
             return False
-        staying = any(s.head(index) is not None and not s.leaving for s in self._alive().values())
+        staying = any(s.tip(index) is not None and not s.leaving for s in self._alive().values())
         return now >= self._not_before.get(index, now) or not staying
 
     async def _make_room(self, index: int, wanted: Collection[int]) -> bool:
         """Delete copies that other peers should keep by now, if they exist more often than the fragment that needs the
         room. False: that was not enough."""
         while not self._store.has_room_for(index):
-            others = [other for other in self._store.heads() if other not in wanted]
+            others = [other for other in self._store.tips() if other not in wanted]
             most = max(others, key=lambda other: (len(self._copies(other)), other), default=None)
             if most is None or len(self._copies(most)) <= min(SPARES, len(self._copies(index))):
                 return False
@@ -156,9 +156,9 @@ class SpareKeeper:
 
     async def _follow(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
         """Apply the commits since this copy's version. None: a download is cheaper, or no peer has these commits."""
-        mine = self._store.heads().get(index)
+        mine = self._store.tips().get(index)
         copies = self._copies(index)
-        ahead = [peer_id for peer_id, head in copies.items() if mine is not None and head.tokens > mine.tokens]
+        ahead = [peer_id for peer_id, tip in copies.items() if mine is not None and tip.tokens > mine.tokens]
         if mine is None or not ahead:
             return None
         behind = max(copies[peer_id].version for peer_id in ahead) - mine.version
@@ -181,7 +181,7 @@ class SpareKeeper:
         return (ledger.state, applier.history) if ledger.state is not state else None
 
     async def _download(self, index: int) -> tuple[GlobalState, CommitHistory] | None:
-        mine = self._store.heads().get(index)
+        mine = self._store.tips().get(index)
         shape = StateShape(index, self._layouts[index].numel, self._num_buffers)
         found = await self._synchroniser.fetch(shape, better_than=mine)
         if found is None:
@@ -194,15 +194,15 @@ class SpareKeeper:
     def _alive(self) -> dict[str, Status]:
         return self._context.directory.alive()
 
-    def _copies(self, index: int) -> dict[str, Head]:
+    def _copies(self, index: int) -> dict[str, Tip]:
         """Peer id -> version of a fragment that another living peer has, as its holder or as a spare copy."""
-        found = {p: status.head(index) or status.spare(index) for p, status in self._alive().items()}
-        return {peer_id: head for peer_id, head in found.items() if head is not None}
+        found = {p: status.tip(index) or status.spare(index) for p, status in self._alive().items()}
+        return {peer_id: tip for peer_id, tip in found.items() if tip is not None}
 
-    def _spares_of(self, index: int) -> dict[str, Head]:
+    def _spares_of(self, index: int) -> dict[str, Tip]:
         """The same, of spare copies only."""
-        found = {p: status.spare(index) for p, status in self._alive().items() if status.head(index) is None}
-        return {peer_id: head for peer_id, head in found.items() if head is not None}
+        found = {p: status.spare(index) for p, status in self._alive().items() if status.tip(index) is None}
+        return {peer_id: tip for peer_id, tip in found.items() if tip is not None}
 
     def _ranked(self, index: int, peers: Collection[str]) -> list[str]:
         """These peers in an order that differs from peer to peer, so that not all ask the same one."""

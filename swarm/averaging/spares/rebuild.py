@@ -9,7 +9,7 @@ is its base.
 
 The new history begins with half of the tokens of the neighbour that has fewer. So the learning rate goes back too, and
 if a peer with the old state returns soon, that state has more tokens and wins. Peers that rebuild a fragment at the
-same moment do it from the same heads, because nothing is trained while a fragment is missing. If their results differ
+same moment do it from the same tips, because nothing is trained while a fragment is missing. If their results differ
 all the same, the state with more tokens wins, then the one with the lower digest (follow.py).
 """
 
@@ -27,8 +27,8 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.sync.download import StateShape
-from swarm.averaging.sync.heads import attested_tokens
 from swarm.averaging.sync.state_sync import Synchroniser
+from swarm.averaging.sync.tips import attested_tokens
 from swarm.events import Warning
 from swarm.model.fragments import FragmentSpec
 
@@ -56,7 +56,7 @@ class Rebuilder:
         """Whether the other fragments have been trained, while neither this peer nor any other has a state of this
         one."""
         index = applier.fragment
-        if applier.ledger.state.tokens or self._synchroniser.heads(index):
+        if applier.ledger.state.tokens or self._synchroniser.tips(index):
             return False
         return min((tokens for other, tokens in self._others_tokens().items() if other != index), default=0) > 0
 
@@ -89,9 +89,9 @@ class Rebuilder:
         return True
 
     async def _from_neighbours(self, index: int, start: GlobalState) -> GlobalState:
-        heads = self._tokens()
-        before = max((other for other in heads if other < index), default=None)
-        after = min((other for other in heads if other > index), default=None)
+        tips = self._tokens()
+        before = max((other for other in tips if other < index), default=None)
+        after = min((other for other in tips if other > index), default=None)
         states = [await self._state(other) for other in (before, after) if other is not None]
         spec, layout = self._fragments[index], self._layouts[index]
         blocks: dict[int, dict[str, torch.Tensor]] = {}
@@ -112,7 +112,7 @@ class Rebuilder:
             return own
         shape = StateShape(index, self._layouts[index].numel, outer_step.num_buffers(self._context.run))
         found = await self._synchroniser.fetch(shape, better_than=None)
-        assert found is not None, "without `better_than` any head is good enough"
+        assert found is not None, "without `better_than` any tip is good enough"
         return found[0]
 
     def _others_tokens(self) -> dict[int, int]:

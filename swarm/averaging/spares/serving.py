@@ -2,7 +2,7 @@
 
 A copy is opened when a peer requests it, and closed `CLOSED_S` after the last request. It is read through the page
 cache, so an open copy takes no memory of its own. With a copy a peer can attest its version, as a holder attests its
-head, and pass on the commits that the copy has followed.
+tip, and pass on the commits that the copy has followed.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.sync.download import Donor
 from swarm.errors import PeerRefused
-from swarm.network.wire.records import MAX_SPARES, Head, Spare
+from swarm.network.wire.records import MAX_SPARES, Spare, Tip
 
 MAX_ROOM_BYTES = 2**50
 """the most that a status can name"""
@@ -25,12 +25,12 @@ CLOSED_S = 60.0
 
 
 class Store(Protocol):
-    """Where copies are stored (train/storage/spare_disk.py). All methods but `heads` may take long."""
+    """Where copies are stored (train/storage/spare_disk.py). All methods but `tips` may take long."""
 
     room_bytes: int
     """space for all copies together"""
 
-    def heads(self) -> dict[int, Head]: ...
+    def tips(self) -> dict[int, Tip]: ...
 
     def size_bytes(self, fragment: int) -> int: ...
 
@@ -67,27 +67,27 @@ class SpareCopies:
     def announced(self) -> list[Spare]:
         """The copies that this peer's status names."""
         held = set(self._held())
-        heads = sorted(self._store.heads().items())
-        return [Spare(fragment=index, head=head) for index, head in heads if index not in held][:MAX_SPARES]
+        tips = sorted(self._store.tips().items())
+        return [Spare(fragment=index, head=tip) for index, tip in tips if index not in held][:MAX_SPARES]
 
     def has(self, fragment: int) -> bool:
-        return fragment in self._store.heads()
+        return fragment in self._store.tips()
 
     def history(self, fragment: int) -> CommitHistory:
         """The versions that this peer's copy attests, and the commits that it can pass on. Raises PeerRefused if there
         is no copy."""
-        head = self._store.heads().get(fragment)
-        if head is None:
+        tip = self._store.tips().get(fragment)
+        if tip is None:
             raise PeerRefused(f"this peer has no spare copy of fragment {fragment}")
         history = self._histories.setdefault(fragment, CommitHistory())
-        history.saw(head.version, head.digest)
+        history.saw(tip.version, tip.digest)
         return history
 
     async def donor(self, fragment: int) -> Donor:
         """Serves the copy, which stays open while there are requests. Raises PeerRefused if there is none."""
         async with self._opening:
-            head, opened = self._store.heads().get(fragment), self._open.get(fragment)
-            if head is not None and (opened is None or opened.state.digest != head.digest):
+            tip, opened = self._store.tips().get(fragment), self._open.get(fragment)
+            if tip is not None and (opened is None or opened.state.digest != tip.digest):
                 state = await self.read(fragment)
                 if state is not None and opened is not None:
                     opened.state = state
@@ -100,8 +100,8 @@ class SpareCopies:
 
     async def load(self, fragment: int, more_than: int) -> GlobalState | None:
         """This peer's own copy, if it has more tokens than `more_than`."""
-        head = self._store.heads().get(fragment)
-        return await self.read(fragment) if head is not None and head.tokens > more_than else None
+        tip = self._store.tips().get(fragment)
+        return await self.read(fragment) if tip is not None and tip.tokens > more_than else None
 
     async def read(self, fragment: int) -> GlobalState | None:
         """None: there is no copy, or it was damaged and is deleted."""

@@ -1,4 +1,4 @@
-"""What a peer contributes to one opening. It is sent to the reducers of the parts, and a commit may absorb it.
+"""What a peer contributes to one proposal. It is sent to the reducers of the parts, and a commit may absorb it.
 
     OfferedContribution     it is being encoded and sent, and cannot be committed yet
     SentContribution        all of it was sent: a commit may absorb it at any moment
@@ -40,7 +40,7 @@ def mean_share(kept: KeptShares) -> float:
 class Contribution:
     """Each contribution is of one of the three classes below."""
 
-    opening_id: str
+    proposal_id: str
     version: int
     """the version that its round makes"""
     tokens: int
@@ -113,7 +113,7 @@ class SentContribution(Contribution):
         return self.values
 
     def set_aside(self) -> SetAsideContribution:
-        return SetAsideContribution(self.opening_id, self.version, self.tokens, self.decode_sent, kept=self.kept)
+        return SetAsideContribution(self.proposal_id, self.version, self.tokens, self.decode_sent, kept=self.kept)
 
 
 @dataclass(frozen=True, eq=False)

@@ -65,7 +65,7 @@ class GlobalState:
 
 
 class Ranked(Protocol):
-    """A state or a head."""
+    """A state or a tip."""
 
     @property
     def tokens(self) -> int: ...
@@ -75,7 +75,7 @@ class Ranked(Protocol):
 
 
 def outranks(tokens: int, digest: str, state: Ranked) -> bool:
-    """Whether a head with these tokens and this digest is preferred to `state`, if neither follows from the other. More
+    """Whether a tip with these tokens and this digest is preferred to `state`, if neither follows from the other. More
     tokens win, then the lower digest, since two halves of a split swarm can have trained exactly the same number."""
     return (-tokens, digest) < (-state.tokens, state.digest)
 
@@ -89,9 +89,9 @@ def digest_of(
     fragment: int, version: int, tokens: int, chunk_hashes: bytes, history: ContributorHistory = (),
     course: Course = NO_COURSE,
 ) -> str:
-    head = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)
+    tip = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)
     contributors = canonical_history(history) if history else b""
-    return hashlib.sha256(head + chunk_hashes + contributors + course.canonical()).hexdigest()
+    return hashlib.sha256(tip + chunk_hashes + contributors + course.canonical()).hexdigest()
 
 
 def num_chunks(numel: int, num_buffers: int) -> int:

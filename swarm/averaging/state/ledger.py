@@ -2,7 +2,7 @@
 
 With G the global weights, w the working weights, s the working weights when the peer contributed and d = G - s:
 
-    contribute    offer d + feedback, remember (d, what quantising lost, tokens) under the opening's id
+    contribute    offer d + feedback, remember (d, what quantising lost, tokens) under the proposal's id
     commit        w += (G' - G) + (d if this peer is among the contributors, else 0)
 
 So what a commit did not absorb stays in w - G, the drift, and nothing has to be restored. A commit can be replaced by a
@@ -44,14 +44,14 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 MIN_SET_ASIDE = 8
-"""contributions to failed openings of one version that are kept at least; there are more where fragments are small"""
+"""contributions to failed proposals of one version that are kept at least; there are more where fragments are small"""
 
 
 @dataclass(frozen=True)
 class _Applied:
     """What it takes to undo the newest commit."""
 
-    opening_id: str
+    proposal_id: str
     before: GlobalState
     contribution: Contribution | None
     feedback_before: QuantisedVector | None = field(repr=False)
@@ -99,8 +99,8 @@ class Ledger:
         self._absorbed: deque[SetAsideContribution] = deque(maxlen=kept)
         """contributions in commits of this history"""
         self._passed_over: deque[SetAsideContribution] = deque(maxlen=kept)
-        """contributions to openings that failed in this history. Others may have committed them after this peer was cut
-        off from them"""
+        """contributions to proposals that failed in this history. Others may have committed them after this peer was
+        cut off from them"""
 
     @property
     def previous(self) -> GlobalState | None:
@@ -131,7 +131,7 @@ class Ledger:
             self._work.write_pending_updates()
 
     def contribute(
-        self, opening_id: str, version: int, *, max_tokens: int = 2**40, check: Callable[[], None] = lambda: None
+        self, proposal_id: str, version: int, *, max_tokens: int = 2**40, check: Callable[[], None] = lambda: None
     ) -> OfferedContribution:
         """Copy what is pending. It stays pending until a commit absorbs it. One contribution claims at most
         `max_tokens`; the next one claims the rest. `check` is called while weights and ledger are locked, and may
@@ -146,36 +146,36 @@ class Ledger:
                 self._work.snapshot(snapshot)
             values = self._work.pseudo_gradient(self.state.weights, snapshot)
             contribution = OfferedContribution(
-                opening_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback,
+                proposal_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback,
                 self.state.contributor_history,
             )
-            self._contributions[opening_id] = contribution
+            self._contributions[proposal_id] = contribution
             return contribution
 
     @_alone
     def mark_sent(
-        self, opening_id: str, decode_sent: Callable[[], torch.Tensor], quantisation_error: QuantisedVector | None
+        self, proposal_id: str, decode_sent: Callable[[], torch.Tensor], quantisation_error: QuantisedVector | None
     ) -> None:
         """From now on a commit may absorb the contribution. Does nothing where it was dropped with its version."""
-        offered = self._contributions.get(opening_id)
+        offered = self._contributions.get(proposal_id)
         if isinstance(offered, OfferedContribution):
-            self._contributions[opening_id] = SentContribution(
-                opening_id, offered.version, offered.tokens, offered.values, decode_sent, quantisation_error,
+            self._contributions[proposal_id] = SentContribution(
+                proposal_id, offered.version, offered.tokens, offered.values, decode_sent, quantisation_error,
                 feedback=offered.feedback,
             )
 
     @_alone
-    def withdraw(self, opening_id: str) -> None:
+    def withdraw(self, proposal_id: str) -> None:
         """Forget a contribution that was not sent in full, and so cannot be committed."""
-        self._contributions.pop(opening_id, None)
+        self._contributions.pop(proposal_id, None)
 
     @_alone
-    def set_aside(self, opening_id: str) -> None:
-        """The opening has failed, as far as this peer knows: keep only what was sent of the contribution."""
-        contribution = self._contributions.get(opening_id)
+    def set_aside(self, proposal_id: str) -> None:
+        """The proposal has failed, as far as this peer knows: keep only what was sent of the contribution."""
+        contribution = self._contributions.get(proposal_id)
         applied = self._applied.contribution if self._applied is not None else None
         if isinstance(contribution, SentContribution) and contribution is not applied:
-            self._contributions[opening_id] = contribution.set_aside()
+            self._contributions[proposal_id] = contribution.set_aside()
             aside = [
                 key for key, other in self._contributions.items()
                 if isinstance(other, SetAsideContribution) and other is not applied
@@ -184,21 +184,21 @@ class Ledger:
                 del self._contributions[key]
 
     @_alone
-    def apply(self, state: GlobalState, opening_id: str, *, included: bool, kept: KeptShares = ()) -> None:
-        """Move on to `state`, which the commit of `opening_id` made. `included` says that it has this peer's
+    def apply(self, state: GlobalState, proposal_id: str, *, included: bool, kept: KeptShares = ()) -> None:
+        """Move on to `state`, which the commit of `proposal_id` made. `included` says that it has this peer's
         contribution, and `kept` how much of it: the rest stays in the drift."""
-        contribution = self._contribution_to(opening_id) if included else None
+        contribution = self._contribution_to(proposal_id) if included else None
         if contribution is not None and kept != contribution.kept:
-            contribution = self._contributions[opening_id] = replace(contribution, kept=kept)
-        applied = _Applied(opening_id, self.state, contribution, self._feedback)
+            contribution = self._contributions[proposal_id] = replace(contribution, kept=kept)
+        applied = _Applied(proposal_id, self.state, contribution, self._feedback)
         self._work.move(self.state.weights, state.weights)
         if contribution is not None:
             self._absorb(contribution)
             self._absorbed.extend(all_set_aside([contribution]))
         self.state, self._applied = state, applied if self._retention.keeps_previous else None
-        # an opening of this version may still replace the applied commit; older ones can only be in another history
+        # a proposal of this version may still replace the applied commit; older ones can only be in another history
         oldest = state.version if self._retention.keeps_previous else state.version + 1
-        absorbed = {old.opening_id for old in self._absorbed}
+        absorbed = {old.proposal_id for old in self._absorbed}
         for key, other in list(self._contributions.items()):
             if other.version < oldest:
                 del self._contributions[key]
@@ -223,20 +223,20 @@ class Ledger:
             self._applied = replace(self._applied, contribution=None, feedback_before=None)
         self.num_discards += 1
 
-    def _contribution_to(self, opening_id: str) -> Contribution | None:
-        """The contribution to an opening. It may have been passed over: a peer can come back to a history that it
+    def _contribution_to(self, proposal_id: str) -> Contribution | None:
+        """The contribution to a proposal. It may have been passed over: a peer can come back to a history that it
         left."""
-        for old in [old for old in self._passed_over if old.opening_id == opening_id]:
+        for old in [old for old in self._passed_over if old.proposal_id == proposal_id]:
             self._passed_over.remove(old)
-            self._contributions[opening_id] = old
-        return self._absorbable(opening_id)
+            self._contributions[proposal_id] = old
+        return self._absorbable(proposal_id)
 
-    def _absorbable(self, opening_id: str) -> Contribution | None:
-        """The contribution to an opening, set aside if it contains the feedback of a commit that was undone since. That
+    def _absorbable(self, proposal_id: str) -> Contribution | None:
+        """The contribution to a proposal, set aside if it contains the feedback of a commit that was undone since. That
         error is in the drift again, so the commit must take off the drift all that was sent."""
-        contribution = self._contributions.get(opening_id)
+        contribution = self._contributions.get(proposal_id)
         if isinstance(contribution, SentContribution) and contribution.feedback is not self._feedback:
-            contribution = self._contributions[opening_id] = contribution.set_aside()
+            contribution = self._contributions[proposal_id] = contribution.set_aside()
         return contribution
 
     def _absorb(self, contribution: Contribution) -> None:
@@ -256,7 +256,7 @@ class Ledger:
         assert applied is not None, "there is one commit to undo, once"
         if applied.contribution is not None:
             self._release(applied.contribution)
-            if self._absorbed and self._absorbed[-1].opening_id == applied.opening_id:
+            if self._absorbed and self._absorbed[-1].proposal_id == applied.proposal_id:
                 self._absorbed.pop()
         self._work.move(self.state.weights, applied.before.weights)
         self._feedback = applied.feedback_before
@@ -267,33 +267,33 @@ class Ledger:
         self, state: GlobalState, *, absorbed: Sequence[str], lost: Sequence[str] = (),
         kept: Mapping[str, KeptShares] | None = None,
     ) -> None:
-        """Move to a downloaded state, and keep the drift. `absorbed` and `lost` name openings to which this peer has
+        """Move to a downloaded state, and keep the drift. `absorbed` and `lost` name proposals to which this peer has
         contributed: `absorbed` are in the history of that state and not in this one; `lost` are in this one and not in
         that one, since the swarm was partitioned and the other side has trained more. What is lost goes back into the
-        drift, and so into the next round. `kept`: as in `apply`, by opening."""
+        drift, and so into the next round. `kept`: as in `apply`, by proposal."""
         kept = kept or {}
-        if self._applied is not None and self._applied.opening_id in lost:
+        if self._applied is not None and self._applied.proposal_id in lost:
             self.undo_commit()  # the newest commit can be undone exactly, with its feedback
         already = self._applied.contribution if self._applied else None
         self._work.move(self.state.weights, state.weights)
-        newly, again = [], [old for old in self._absorbed if old.opening_id in lost]
-        for opening_id in absorbed:
-            is_new = self._contributions.get(opening_id) is not already
-            if is_new and (contribution := self._absorbable(opening_id)) is not None:
-                contribution = replace(contribution, kept=kept.get(opening_id, ()))
+        newly, again = [], [old for old in self._absorbed if old.proposal_id in lost]
+        for proposal_id in absorbed:
+            is_new = self._contributions.get(proposal_id) is not already
+            if is_new and (contribution := self._absorbable(proposal_id)) is not None:
+                contribution = replace(contribution, kept=kept.get(proposal_id, ()))
                 self._absorb(contribution)
                 newly += all_set_aside([contribution])
         for old in self._passed_over:
-            if old.opening_id in absorbed:
-                newly.append(replace(old, kept=kept.get(old.opening_id, ())))
+            if old.proposal_id in absorbed:
+                newly.append(replace(old, kept=kept.get(old.proposal_id, ())))
                 self._absorb(newly[-1])
         for old in again:
             self._release(old)
         # the swarm may still go on in a third history, or in the one that this peer leaves
         settled = [*(old for old in self._absorbed if old not in again), *newly]
-        names = {old.opening_id for old in settled}
+        names = {old.proposal_id for old in settled}
         open_still = [*again, *all_set_aside(self._contributions.values())]
-        passed_over = {old.opening_id: old for old in [*self._passed_over, *open_still] if old.opening_id not in names}
+        passed_over = {c.proposal_id: c for c in [*self._passed_over, *open_still] if c.proposal_id not in names}
         self._contributions.clear()
         self._absorbed.clear()
         self._passed_over.clear()
@@ -317,19 +317,19 @@ class Ledger:
         self._work.release(work.drift, work.tokens)
         self._count(work.tokens)
         self._feedback = work.feedback
-        self._contributions = {contribution.opening_id: contribution for contribution in work.contributions()}
+        self._contributions = {contribution.proposal_id: contribution for contribution in work.contributions()}
         self.write_pending_updates()
 
     @_alone
     def recent(self) -> dict[str, int]:
-        """The newest commits with a contribution of this peer: id of the opening -> version."""
-        recent = {old.opening_id: old.version for old in self._absorbed}
+        """The newest commits with a contribution of this peer: id of the proposal -> version."""
+        recent = {old.proposal_id: old.version for old in self._absorbed}
         if self._applied is not None and self._applied.contribution is not None:
-            recent[self._applied.opening_id] = self.state.version
+            recent[self._applied.proposal_id] = self.state.version
         return recent
 
     @_alone
     def outstanding(self) -> dict[str, int]:
         """Openings with a contribution of this peer that may be in another history than its own: id -> version."""
-        passed_over = {old.opening_id: old.version for old in self._passed_over}
+        passed_over = {old.proposal_id: old.version for old in self._passed_over}
         return passed_over | {key: contribution.version for key, contribution in self._contributions.items()}

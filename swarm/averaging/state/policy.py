@@ -147,12 +147,12 @@ def round_format(run: RunConfig, formats: Iterable[Sequence[int]]) -> int:
     return min([run.newest_format, *(newest for _, newest in formats if newest >= run.lowest_format)])
 
 
-def most_bits(run: RunConfig) -> int:
+def max_bits(run: RunConfig) -> int:
     """The most bits of a value in any round of the run."""
     return max(round_bits(run, 0, crowded=True), round_bits(run, 0, alone=True))
 
 
-def most_reducers(num_blocks: int) -> int:
+def max_reducers(num_blocks: int) -> int:
     """The number of members that get parts of a fragment with `num_blocks` blocks, if enough are available."""
     return min(num_blocks, MAX_PARTS, max(FEW_REDUCERS, num_blocks // MIN_BLOCKS_PER_REDUCER))
 
@@ -164,7 +164,7 @@ def split_into_parts(num_blocks: int, reducers: Sequence[str], *, fragment: int 
     If there are too many reducers for the blocks, some get none. Which ones differs between fragments, but not between
     rounds, because a reducer's error feedback belongs to the parts that it had before.
     """
-    reducers = sorted(rendezvous_order(reducers, fragment=fragment, version=0)[:most_reducers(num_blocks)])
+    reducers = sorted(rendezvous_order(reducers, fragment=fragment, version=0)[:max_reducers(num_blocks)])
     blocks_each = num_blocks // len(reducers)
     parts_each = min(
         max(PARTS_PER_REDUCER, -(-blocks_each // MAX_PART_BLOCKS)), MAX_PARTS // len(reducers),

@@ -92,7 +92,7 @@ class Roster(Strict):
         committee = self.committee
         return 2 * sum(peer_id in peers for peer_id in committee) > len(committee)
 
-    def opening_order(self, peers: Sequence[str], *, version: int) -> list[str]:
+    def opener_order(self, peers: Sequence[str], *, version: int) -> list[str]:
         """`peers` in the order in which they may open the round to `version`. Those outside the committee are last."""
         committee = self.committee
         place = {peer_id: (index - version) % len(committee) for index, peer_id in enumerate(committee)}

@@ -16,7 +16,7 @@ from swarm.codec.quantise import QuantisedVector
 class OpenContribution(NamedTuple):
     """A part of the drift that was sent to a round. The swarm may commit it while this peer is away."""
 
-    opening_id: str
+    proposal_id: str
     version: int
     tokens: int
 
@@ -44,6 +44,6 @@ def open_contributions(
     """Those of the `unsettled` contributions whose tokens are still pending, because no later one was `absorbed`."""
     newest = max((one.version for one in absorbed), default=0)
     return tuple(
-        OpenContribution(one.opening_id, one.version, one.tokens) for one in unsettled
+        OpenContribution(one.proposal_id, one.version, one.tokens) for one in unsettled
         if one.version > newest and 0 < one.tokens <= pending_tokens
     )

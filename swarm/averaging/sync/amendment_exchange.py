@@ -57,9 +57,9 @@ class AmendmentExchange:
     def take(self, amendment: Amendment) -> None:
         """Raises BadMessage."""
         if self._known.take(amendment):
-            self.look()
+            self.poll()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Tell the peers that have not heard of the newest amendment, and get or free the states of its rollback."""
         if self._known.newest is None:
             return

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from swarm.averaging.state import credit
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.sync.heads import ASK_S
+from swarm.averaging.sync.tips import ASK_S
 from swarm.errors import NetworkError
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.transport.endpoint import Endpoint
@@ -56,8 +56,8 @@ class SwarmCredit:
         await asyncio.gather(*(self._ask(index) for index in range(self._num_fragments) if index not in own))
 
     async def _ask(self, fragment: int) -> None:
-        heads = {peer_id: status.head(fragment) for peer_id, status in self._directory.alive().items()}
-        tokens = {peer_id: head.tokens for peer_id, head in heads.items() if head is not None}
+        tips = {peer_id: status.tip(fragment) for peer_id, status in self._directory.alive().items()}
+        tokens = {peer_id: tip.tokens for peer_id, tip in tips.items() if tip is not None}
         newest_first = sorted(tokens, key=lambda peer_id: -tokens[peer_id])
         tables = await ask_credit(self._endpoint, fragment, newest_first, self._directory.maddrs)
         if tables:

@@ -15,7 +15,7 @@ from swarm.averaging.state.credit import OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError
 from swarm.events import Warning
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 
 APART_S = 60.0
 """a longer history is reported once it has been refused for this long; shorter disagreements resolve themselves"""
@@ -89,9 +89,9 @@ class Departures:
         version, digest = self._kept.get(applier.fragment, (0, ""))
         return applier.ledger.state.version - version <= 2 and applier.history.includes(version, digest)
 
-    def on_refused(self, applier: Applier, head: Head, found: Reconciliation) -> None:
-        """This peer stays in its history although others have the one that leads to `head`."""
-        if self._has_reported_refusal or head.tokens <= applier.ledger.state.tokens or not found.commits:
+    def on_refused(self, applier: Applier, tip: Tip, found: Reconciliation) -> None:
+        """This peer stays in its history although others have the one that leads to `tip`."""
+        if self._has_reported_refusal or tip.tokens <= applier.ledger.state.tokens or not found.commits:
             return
         now = asyncio.get_running_loop().time()
         first, last = self._refused_since.get(applier.fragment, (now, now))
@@ -100,7 +100,7 @@ class Departures:
         if now - first >= APART_S:
             self._has_reported_refusal = True
             self._context.emit(Warning(
-                f"other peers train a different history of this run, with {head.tokens} tokens against"
+                f"other peers train a different history of this run, with {tip.tokens} tokens against"
                 f" {applier.ledger.state.tokens} here. This peer does not follow them, because too few of them have"
                 " trained with it. If you trust them, start again with their join line; this model is then kept on disk"
             ))

@@ -27,7 +27,7 @@ from swarm.averaging.sync.ask_credit import ask_credit
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire import records
-from swarm.network.wire.records import MAX_TOKENS, Head
+from swarm.network.wire.records import MAX_TOKENS, Tip
 
 LEASE_S = 30.0
 """a donor keeps an old version this long after the last request for it"""
@@ -166,11 +166,11 @@ async def download(
     return state
 
 
-async def newest_head(
+async def newest_tip(
     endpoint: Endpoint, fragment: int, donor: str, *, numel: int, num_buffers: int,
     maddrs: Callable[[str], list[str]] = lambda peer_id: [],
-) -> Head:
-    """The head that a donor has now, and keeps for this peer. In a fast swarm, the head in its last status may be
+) -> Tip:
+    """The tip that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
     replaced already."""
     total = num_chunks(numel, num_buffers)
     header, hashes = await endpoint.call(
@@ -178,7 +178,7 @@ async def newest_head(
     )
     version, tokens, contributors, course = _check_manifest(header, hashes, total)
     digest = digest_of(fragment, version, tokens, hashes, contributors, course)
-    return Head(version=version, digest=digest, tokens=tokens)
+    return Tip(version=version, digest=digest, tokens=tokens)
 
 
 async def _manifest(

@@ -1,7 +1,7 @@
 """Finds out which of a peer's own contributions are in another history, before it switches to that one (I2).
 
 Two histories of a fragment arise when the swarm was split, or when this peer missed some commits that nobody has any
-more. The peer has the head of the new history and walks back from there, commit by commit, until it finds a digest of
+more. The peer has the tip of the new history and walks back from there, commit by commit, until it finds a digest of
 its own past: up to that version both are the same. On the way it sees which of its contributions are in the new
 history. Those that are only in its own commits are lost with them, and must go back into the drift.
 
@@ -22,37 +22,37 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.sync.heads import peers_with_head
+from swarm.averaging.sync.tips import peers_with_tip
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 UNANSWERED_RETRY_S, ABSENT_RETRY_S = 120.0, 45.0
 """how long to ask again: living peers that do not answer, and peers that are silent altogether, which may be dead"""
 
 
 async def reconcile_with(
-    context: Context, applier: Applier, head: Head, *, donors: Sequence[str], waited_s: float = 0.0
+    context: Context, applier: Applier, tip: Tip, *, donors: Sequence[str], waited_s: float = 0.0
 ) -> Reconciliation:
-    """Compare this peer's history with the one that leads to `head`, which `donors` know. Raises StateError if they do
+    """Compare this peer's history with the one that leads to `tip`, which `donors` know. Raises StateError if they do
     not know it any more, or if a peer that may know more did not answer. `waited_s`: time since that happened first;
     after a while, silence is taken for an answer."""
     outstanding, recent = applier.ledger.outstanding(), applier.ledger.recent()
-    needed = [version for version in {*outstanding.values(), *recent.values()} if version <= head.version]
-    oldest = min(needed, default=head.version + 1)
-    if not applier.voters.goes_by_tokens():  # who counts is decided at the newest common version
-        oldest = min(oldest, head.version - history.KEPT_COMMITS)
+    needed = [version for version in {*outstanding.values(), *recent.values()} if version <= tip.version]
+    oldest = min(needed, default=tip.version + 1)
+    if not applier.voters.decides_by_tokens():  # who counts is decided at the newest common version
+        oldest = min(oldest, tip.version - history.KEPT_COMMITS)
     commits: dict[int, Commit] = {}
     may_retry = waited_s < UNANSWERED_RETRY_S
-    version, digest, can_tell = head.version, head.digest, True
+    version, digest, can_tell = tip.version, tip.digest, True
     while can_tell and version >= max(oldest, 0) and not applier.history.includes(version, digest):
         if version not in commits:
-            here = Head(version=version, digest=digest, tokens=head.tokens)
+            here = Tip(version=version, digest=digest, tokens=tip.tokens)
             found = await _leading_to(context, applier, here, donors=donors, waited_s=waited_s)
-            if not found and here == head and may_retry and not await _is_known(
-                context, applier.fragment, head, donors
+            if not found and here == tip and may_retry and not await _is_known(
+                context, applier.fragment, tip, donors
             ):
                 raise StateError(
-                    f"fragment {applier.fragment}: version {head.version} was given up while it was downloaded",
+                    f"fragment {applier.fragment}: version {tip.version} was given up while it was downloaded",
                     do="the version that replaced it is downloaded",
                 )
             commits |= {commit.opening.version: commit for commit in found}
@@ -61,15 +61,15 @@ async def reconcile_with(
             version, digest = version - 1, commits[version].opening.base
     me = context.keypair.peer_id
 
-    def has(opening_id: str, version: int) -> bool:
+    def has(proposal_id: str, version: int) -> bool:
         commit = commits.get(version)
-        return commit is not None and me in commit.contributions and commit.contributions[me].opening == opening_id
+        return commit is not None and me in commit.contributions and commit.contributions[me].opening == proposal_id
 
     absorbed = [key for key, made in outstanding.items() if made > version and has(key, made)]
     kept = {key: commits[outstanding[key]].kept_of(me) for key in absorbed}
     is_related = applier.history.includes(version, digest)
     following = applier.ledger.state.version + 1
-    if not is_related and following <= min(version, head.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)):
+    if not is_related and following <= min(version, tip.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)):
         # this peer left in the middle of a round, too long ago for anybody to remember whether that round had it
         absorbed += [key for key, made in outstanding.items() if made == following][-1:]
     return Reconciliation(
@@ -80,22 +80,22 @@ async def reconcile_with(
     )
 
 
-async def _is_known(context: Context, fragment: int, head: Head, donors: Sequence[str]) -> bool:
-    """Whether the head is still in the history of one of the peers that named it."""
-    return bool(await peers_with_head(context.endpoint, context.directory, donors, fragment=fragment, head=head))
+async def _is_known(context: Context, fragment: int, tip: Tip, donors: Sequence[str]) -> bool:
+    """Whether the tip is still in the history of one of the peers that named it."""
+    return bool(await peers_with_tip(context.endpoint, context.directory, donors, fragment=fragment, tip=tip))
 
 
 async def _leading_to(
-    context: Context, applier: Applier, head: Head, *, donors: Sequence[str], waited_s: float
+    context: Context, applier: Applier, tip: Tip, *, donors: Sequence[str], waited_s: float
 ) -> list[Commit]:
-    """Commits that led to `head`, oldest first, from any peer's history; empty: no peer has them any more. Raises
+    """Commits that led to `tip`, oldest first, from any peer's history; empty: no peer has them any more. Raises
     StateError if a peer that may have them did not answer."""
     statuses = context.directory.alive()
-    others = [peer_id for peer_id, status in statuses.items() if status.head(applier.fragment) is not None]
+    others = [peer_id for peer_id, status in statuses.items() if status.tip(applier.fragment) is not None]
     silent: list[str] = []
     for peer_id in dict.fromkeys([*donors, *others]):
         try:
-            found = await applier.fetch_commits_leading_to(head, peer_id)
+            found = await applier.fetch_commits_leading_to(tip, peer_id)
             if found:
                 return found
         except (PeerRefused, BadMessage):
@@ -109,7 +109,7 @@ async def _leading_to(
     if silent:
         names = ", ".join(peer_id[-6:] for peer_id in silent)
         raise StateError(
-            f"fragment {applier.fragment}: cannot tell yet what version {head.version} includes of this peer's work",
+            f"fragment {applier.fragment}: cannot tell yet what version {tip.version} includes of this peer's work",
             why=f"{names} did not answer", do="it is tried again",
         )
     return []
@@ -117,4 +117,4 @@ async def _leading_to(
 
 def _may_hold(status: Status, fragment: int) -> bool:
     """Whether a silent peer with this last status may hold the fragment. One that was joining may have it by now."""
-    return not status.leaving and (not status.heads or status.head(fragment) is not None)
+    return not status.leaving and (not status.heads or status.tip(fragment) is not None)

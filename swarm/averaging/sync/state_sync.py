@@ -1,7 +1,7 @@
-"""Takes over the swarm's state of a fragment: chooses the version (heads.py), downloads it (download.py), and finds out
+"""Takes over the swarm's state of a fragment: chooses the version (tips.py), downloads it (download.py), and finds out
 what it includes of this peer's own work (reconcile.py).
 
-The peer with most tokens is asked for its newest head, because the one in its status may be replaced by now.
+The peer with most tokens is asked for its newest tip, because the one in its status may be replaced by now.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Ranked, outranks
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.departure import Departures
-from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_head
-from swarm.averaging.sync.heads import ATTEST_S, HEAD_RETRY_S, choose_head
+from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_tip
 from swarm.averaging.sync.reconcile import UNANSWERED_RETRY_S, reconcile_with
+from swarm.averaging.sync.tips import ATTEST_S, TIP_RETRY_S, choose_tip
 from swarm.errors import NetworkError, StateError
 from swarm.events import Warning
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 
 DOWNLOAD_ATTEMPTS = 5
 SWITCHING_S = 5.0
@@ -36,7 +36,7 @@ async def _no_copy(fragment: int, more_than: int) -> GlobalState | None:
     return None
 
 
-async def _accept(head: Head, donors: list[str]) -> bool:
+async def _accept(tip: Tip, donors: list[str]) -> bool:
     return True
 
 
@@ -76,9 +76,9 @@ class Synchroniser:
         self._rebuild = rebuild
 
     async def sync_all(self) -> int:
-        """Bring every held fragment to the swarm's newest head; returns how many were downloaded.
+        """Bring every held fragment to the swarm's newest tip; returns how many were downloaded.
 
-        Raises StateError if a newer head exists and no peer can give it.
+        Raises StateError if a newer tip exists and no peer can give it.
         """
         return sum(await asyncio.gather(*(self.sync_fragment(applier) for applier in self._appliers())))
 
@@ -93,26 +93,26 @@ class Synchroniser:
             self.rebuilt.append(index)
             return False
         await self._listen(index)
-        newest = max((head.tokens for head in self._usual_heads(index, self.heads(index)).values()), default=-1)
+        newest = max((tip.tokens for tip in self._usual_tips(index, self.tips(index)).values()), default=-1)
         if newest <= applier.ledger.state.tokens and applier.start_is_valid:
             return False
         await self.download(applier)
         return True
 
     async def download(self, applier: Applier, *, source: str | None = None) -> None:
-        """Download the swarm's newest head, or that of the peer `source`, and switch to it, keeping the drift; but only
+        """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
         where its history is preferred to this peer's. Raises StateError."""
-        async def is_preferred(head: Head, donors: list[str]) -> bool:
-            found = await self._reconcile(applier, head, donors)
+        async def is_preferred(tip: Tip, donors: list[str]) -> bool:
+            found = await self._reconcile(applier, tip, donors)
             state = applier.ledger.state
-            if applier.start_is_valid and not applier.voters.prefers_history(applier.history, state, head, found):
-                self.departures.on_refused(applier, head, found)
+            if applier.start_is_valid and not applier.voters.prefers_history(applier.history, state, tip, found):
+                self.departures.on_refused(applier, tip, found)
                 return False
             self._moving.add(applier.fragment)
             return True
 
         shape = StateShape(applier.fragment, applier.layout.numel, len(applier.ledger.state.buffers))
-        tokens_decide = applier.start_is_valid and applier.voters.goes_by_tokens()
+        tokens_decide = applier.start_is_valid and applier.voters.decides_by_tokens()
         better_than = applier.ledger.state if tokens_decide else None
         try:
             found = await self.fetch(shape, better_than=better_than, before=is_preferred, source=source)
@@ -123,22 +123,22 @@ class Synchroniser:
     async def _adopt(self, applier: Applier, found: tuple[GlobalState, list[str]] | None) -> None:
         if found is not None:
             state, donors = found
-            head = Head(version=state.version, digest=state.digest, tokens=state.tokens)
+            tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
             adopted = False
             while not adopted:  # a round may have ended during the comparison
-                compared = await self._reconcile(applier, head, donors)
-                if applier.voters.prefers_history(applier.history, applier.ledger.state, head, compared):
+                compared = await self._reconcile(applier, tip, donors)
+                if applier.voters.prefers_history(applier.history, applier.ledger.state, tip, compared):
                     await self.departures.before_leaving(applier, state, compared)
                 adopted = await applier.adopt(state, compared)
             self._unanswered.pop(applier.fragment, None)
             statuses = self._context.directory.alive().values()
-            if all(status.head(state.fragment) is None for status in statuses):
+            if all(status.tip(state.fragment) is None for status in statuses):
                 self._context.emit(Warning(
                     f"fragment {state.fragment}: no peer holds it; went on from a spare copy of version"
                     f" {state.version}, {state.tokens} tokens"
                 ))
 
-    async def _reconcile(self, applier: Applier, head: Head, donors: list[str]) -> Reconciliation:
+    async def _reconcile(self, applier: Applier, tip: Tip, donors: list[str]) -> Reconciliation:
         """Raises StateError while a peer does not answer, but only for a limited time, so that silence cannot keep this
         peer in a history that the swarm has abandoned."""
         now = asyncio.get_running_loop().time()
@@ -147,12 +147,12 @@ class Synchroniser:
         if base != here or now - last >= UNANSWERED_RETRY_S:
             first = now  # an earlier comparison: the time since then must not count
         try:
-            return await reconcile_with(self._context, applier, head, donors=donors, waited_s=now - first)
+            return await reconcile_with(self._context, applier, tip, donors=donors, waited_s=now - first)
         except StateError:
             now = asyncio.get_running_loop().time()
             self._unanswered[applier.fragment] = here, first, now
             is_stranger = not any(applier.history.has_contributor(peer_id) for peer_id in donors)
-            if not is_stranger or applier.voters.goes_by_tokens():
+            if not is_stranger or applier.voters.decides_by_tokens():
                 self._doubted_at[applier.fragment] = now  # a stranger's claim stops no rounds
             raise
 
@@ -164,21 +164,21 @@ class Synchroniser:
 
     async def fetch(
         self, shape: StateShape, *, better_than: Ranked | None,
-        before: Callable[[Head, list[str]], Awaitable[bool]] = _accept, source: str | None = None,
+        before: Callable[[Tip, list[str]], Awaitable[bool]] = _accept, source: str | None = None,
     ) -> tuple[GlobalState, list[str]] | None:
-        """(state of the newest head, peers that know the head); None: it is no better than `better_than`, or `before`,
-        which is called with the head and these peers before the download, has refused it. `source`: the peer whose head
+        """(state of the newest tip, peers that know the tip); None: it is no better than `better_than`, or `before`,
+        which is called with the tip and these peers before the download, has refused it. `source`: the peer whose tip
         is wanted, from any peer. Raises StateError, and whatever `before` raises.
         """
         problem: StateError | None = None
         failed: Counter[str] = Counter()
         for _ in range(DOWNLOAD_ATTEMPTS):
-            head, donors = await self._choose(shape, failed, source)
-            if better_than is not None and not outranks(head.tokens, head.digest, better_than):
+            tip, donors = await self._choose(shape, failed, source)
+            if better_than is not None and not outranks(tip.tokens, tip.digest, better_than):
                 return None
-            if not await before(head, donors):
+            if not await before(tip, donors):
                 return None
-            wanted = DownloadTarget(shape.fragment, head.digest, shape.numel, shape.num_buffers)
+            wanted = DownloadTarget(shape.fragment, tip.digest, shape.numel, shape.num_buffers)
             try:
                 return await download(
                     self._context.endpoint, wanted, donors, maddrs=self._context.directory.maddrs,
@@ -191,42 +191,42 @@ class Synchroniser:
         assert problem is not None
         raise problem
 
-    def heads(self, index: int) -> dict[str, Head]:
-        """Peer -> head of those that hold the fragment, and of those with a spare copy that is newer than all of them:
+    def tips(self, index: int) -> dict[str, Tip]:
+        """Peer -> tip of those that hold the fragment, and of those with a spare copy that is newer than all of them:
         its earlier holders have died."""
         statuses = self._context.directory.alive()
-        held = {peer_id: head for peer_id, status in statuses.items() if (head := status.head(index)) is not None}
-        newest = max((head.tokens for head in held.values()), default=-1)
-        spares = {peer_id: head for peer_id, status in statuses.items() if (head := status.spare(index)) is not None}
-        return held | {peer_id: head for peer_id, head in spares.items() if head.tokens > newest}
+        held = {peer_id: tip for peer_id, status in statuses.items() if (tip := status.tip(index)) is not None}
+        newest = max((tip.tokens for tip in held.values()), default=-1)
+        spares = {peer_id: tip for peer_id, status in statuses.items() if (tip := status.spare(index)) is not None}
+        return held | {peer_id: tip for peer_id, tip in spares.items() if tip.tokens > newest}
 
-    def _usual_heads(self, index: int, heads: dict[str, Head]) -> dict[str, Head]:
-        """The heads to choose from: those of peers in this one's join line, and of peers that have contributed to what
-        it holds. A newcomer that knows no holder takes a head that half of them have reached: the largest claim may be
+    def _usual_tips(self, index: int, tips: dict[str, Tip]) -> dict[str, Tip]:
+        """The tips to choose from: those of peers in this one's join line, and of peers that have contributed to what
+        it holds. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim may be
         anybody's. With a history of its own, or if it began the run, this peer believes no strangers."""
         if not rules_of(self._context.run).is_protected:
-            return heads
-        if not self._depends_on_strangers(index, heads):
-            return self._known_heads(heads)
+            return tips
+        if not self._depends_on_strangers(index, tips):
+            return self._known_tips(tips)
         alive = self._context.directory.alive()
         trusted = [alive[peer_id] for peer_id in self._context.trusted if peer_id in alive]
         if self._context.trusted and not any(status.heads or status.role == "rendezvous" for status in trusted):
             return {}  # they are gone, or join at this moment as well: only strangers are left
-        middle = statistics.median_high(head.tokens for head in heads.values())
-        return {peer_id: head for peer_id, head in heads.items() if head.tokens <= middle}
+        middle = statistics.median_high(tip.tokens for tip in tips.values())
+        return {peer_id: tip for peer_id, tip in tips.items() if tip.tokens <= middle}
 
-    def _known_heads(self, heads: dict[str, Head]) -> dict[str, Head]:
+    def _known_tips(self, tips: dict[str, Tip]) -> dict[str, Tip]:
         appliers = list(self._appliers())
         return {
-            peer_id: head for peer_id, head in heads.items()
+            peer_id: tip for peer_id, tip in tips.items()
             if peer_id in self._context.trusted or any(applier.knows(peer_id) for applier in appliers)
         }
 
-    def _depends_on_strangers(self, index: int, heads: dict[str, Head]) -> bool:
+    def _depends_on_strangers(self, index: int, tips: dict[str, Tip]) -> bool:
         """Only peers that this one does not know hold the fragment, and it has no history to hold them against."""
         has_history = any(applier.fragment == index and applier.ledger.state.version for applier in self._appliers())
         began_run = self._context.keypair.peer_id in self._context.trusted
-        return bool(heads) and not (has_history or began_run or self._known_heads(heads))
+        return bool(tips) and not (has_history or began_run or self._known_tips(tips))
 
     async def _listen(self, index: int) -> None:
         """Before this peer depends on strangers, it waits for more statuses, since the first one may be false."""
@@ -235,27 +235,27 @@ class Synchroniser:
             self._listens_until = clock() + ATTEST_S
         while (
             rules_of(self._context.run).is_protected and clock() < self._listens_until
-            and self._depends_on_strangers(index, self.heads(index))
+            and self._depends_on_strangers(index, self.tips(index))
         ):
-            await asyncio.sleep(HEAD_RETRY_S)
+            await asyncio.sleep(TIP_RETRY_S)
 
     async def _choose(
         self, shape: StateShape, failed: Counter[str], source_wanted: str | None
-    ) -> tuple[Head, list[str]]:
-        """The newest head of one peer, attested by a second one if there is one, and the peers that know it, that peer
-        first. Of peers with the same head, the one that has `failed` least is asked. Raises StateError."""
+    ) -> tuple[Tip, list[str]]:
+        """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
+        first. Of peers with the same tip, the one that has `failed` least is asked. Raises StateError."""
         index, endpoint, directory = shape.fragment, self._context.endpoint, self._context.directory
         problem = ""
 
-        async def ask_best_holder() -> dict[str, Head | None]:
+        async def ask_best_holder() -> dict[str, Tip | None]:
             nonlocal problem
-            heads = self.heads(index)
-            if not heads:
+            tips = self.tips(index)
+            if not tips:
                 raise StateError(
                     f"nobody here holds fragment {index}, or a spare copy of it",
                     do="wait for another peer to come back",
                 )
-            usual = {source_wanted: heads[source_wanted]} if source_wanted in heads else self._usual_heads(index, heads)
+            usual = {source_wanted: tips[source_wanted]} if source_wanted in tips else self._usual_tips(index, tips)
             if not usual:
                 raise StateError(
                     f"fragment {index}: only strangers hold it, and their history is not this peer's",
@@ -263,23 +263,23 @@ class Synchroniser:
                 )
             source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, failed[peer]))
             try:
-                newest = await newest_head(
+                newest = await newest_tip(
                     endpoint, index, source, numel=shape.numel, num_buffers=shape.num_buffers, maddrs=directory.maddrs
                 )
             except NetworkError as error:
                 failed[source] += 1
                 problem = str(error)
                 return {}
-            return {peer_id: newest if peer_id == source else None for peer_id in heads}
+            return {peer_id: newest if peer_id == source else None for peer_id in tips}
 
-        found = await choose_head(endpoint, directory, ask_best_holder, fragment=index, keep=True)
+        found = await choose_tip(endpoint, directory, ask_best_holder, fragment=index, keep=True)
         if found is None:
             raise StateError(f"fragment {index}: no peer answers with its newest version", why=problem)
         if found.num_holders == 1:
             self.attested_by_one = True
         elif len(found.peers) == 1:
             self._context.emit(Warning(
-                f"fragment {index}: only one peer knows version {found.head.version}; it is used, since no peer has"
+                f"fragment {index}: only one peer knows version {found.tip.version}; it is used, since no peer has"
                 " more tokens"
             ))
-        return found.head, found.peers
+        return found.tip, found.peers

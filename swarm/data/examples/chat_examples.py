@@ -111,8 +111,8 @@ class ChatExamples:
 
     def _divide(self, turns: Turns, tools: Any) -> Iterator[tuple[int, int]]:
         """Ranges of turns that are expected to fit into a row together with the turn before them."""
-        head = turns.excerpt(0, 0)
-        once, twice = (_longest(self._encode(head + _SHORT_TURN * count, tools)) for count in (1, 2))
+        prefix = turns.excerpt(0, 0)
+        once, twice = (_longest(self._encode(prefix + _SHORT_TURN * count, tools)) for count in (1, 2))
         shared = max(0, 2 * once - twice)
         sizes = [max(1, _longest(self._encode(turns.excerpt(n, n + 1), tools)) - shared) for n in range(len(turns))]
         first, used = 0, shared

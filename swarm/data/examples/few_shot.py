@@ -89,11 +89,11 @@ def render_prompt_and_answer(group: SampleGroup, rng: np.random.RandomState) -> 
     between, before = _one_of(BETWEEN_EXAMPLES, rng), _one_of(BEFORE_ANSWER, rng)
     words, given = _one_of(ANSWER_WORDS, rng), _one_of(INPUT_WORDS, rng)
     definition_drawn, labels_drawn = rng.random_sample() < DEFINITIONS, rng.random_sample() < LABELS
-    head = asked.definition if definition_drawn else ""
+    preamble = asked.definition if definition_drawn else ""
     if is_instruction and group.labels and labels_drawn:
         numbered = "".join(f"\n{number}. {label}" for number, label in enumerate(group.labels, 1))
-        head += f"\nPossible labels:{numbered}\n"
-    parts = [head.strip("\n")] if head else []
+        preamble += f"\nPossible labels:{numbered}\n"
+    parts = [preamble.strip("\n")] if preamble else []
     for sample in group.samples:
         question = (given if is_instruction else "") + sample.prompt.rstrip()
         lead = question if question.endswith(":") and not is_instruction else question + before + words

@@ -9,7 +9,7 @@ from itertools import chain, islice
 from pathlib import Path
 
 from swarm.data.files.file_content import ending, not_utf8, open_utf8
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.limits import MAX_ROW_BYTES, too_large
 from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
@@ -24,7 +24,7 @@ MAX_HEADER_CHARS = 2**16
 csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
 
 
-def read_csv(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+def read_csv(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
     """Read the rows, always from the start of the file. Raises ConfigError if the header lacks the columns that `pick`
     selects, and the errors of `open_utf8`."""
     with io.TextIOWrapper(open_utf8(path), "utf-8", errors="surrogateescape", newline="") as text:

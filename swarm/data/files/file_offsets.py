@@ -22,7 +22,7 @@ _ENDING = ".places"
 
 
 @dataclass
-class FilePlace:
+class FilePosition:
     """The position at which a reader starts. A reader that can resume advances it before it yields each row."""
 
     row: int = 0
@@ -39,7 +39,7 @@ class FilePlace:
                 left -= len(block)
 
 
-class KnownPlaces:
+class KnownOffsets:
     """The recorded offsets of one source. Thread-safe."""
 
     def __init__(self, store: TextCache | None) -> None:
@@ -58,29 +58,29 @@ class KnownPlaces:
                 if line.endswith("\n"):
                     insort(self._found[shard], (samples, row, offset))
 
-    def last_before(self, shard: int, samples: int) -> tuple[int, FilePlace]:
+    def last_before(self, shard: int, samples: int) -> tuple[int, FilePosition]:
         """Return the nearest recorded position that is not later, as (number of preceding samples, position)."""
         known = self._found[shard]
         index = bisect_right(known, (samples, 2**62, 0))
         passed, row, offset = known[index - 1] if index else (0, 0, 0)
-        return passed, FilePlace(row, offset)
+        return passed, FilePosition(row, offset)
 
-    def watch(self, shard: int, samples: Iterator[Sample], place: FilePlace, passed: int) -> Iterator[Sample]:
-        """Yield `samples` and record offsets. Their reader must advance `place`."""
+    def watch(self, shard: int, samples: Iterator[Sample], position: FilePosition, passed: int) -> Iterator[Sample]:
+        """Yield `samples` and record offsets. Their reader must advance `position`."""
         if self._path is None:
             yield from samples
             return
-        noted, offset = passed, place.offset
+        noted, offset = passed, position.offset
         for sample in samples:
             passed += 1
-            if passed - noted >= SAMPLES_APART or place.offset - offset >= BYTES_APART:
-                noted, offset = passed, place.offset
-                self._note(shard, passed, place)
+            if passed - noted >= SAMPLES_APART or position.offset - offset >= BYTES_APART:
+                noted, offset = passed, position.offset
+                self._note(shard, passed, position)
             yield sample
 
-    def _note(self, shard: int, passed: int, place: FilePlace) -> None:
-        known, found = self._found[shard], (passed, place.row, place.offset)
-        if not (place.row or place.offset) or self._path is None or (known and found <= known[-1]):
+    def _note(self, shard: int, passed: int, position: FilePosition) -> None:
+        known, found = self._found[shard], (passed, position.row, position.offset)
+        if not (position.row or position.offset) or self._path is None or (known and found <= known[-1]):
             return
         insort(known, found)
         with contextlib.suppress(OSError), self._path.open("a") as file:  # a full disk only makes a restart slower

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.data.files.file_content import PACKED, ending, explain, open_unpacked, read_whole
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO, too_large
 from swarm.data.text.cell_values import without_nulls
 from swarm.errors import ConfigError
@@ -27,17 +27,17 @@ Pick = Callable[[Sequence[str], str], Sequence[str]]
 """Maps (available columns, location) to the columns to read. Raises ConfigError if one is missing."""
 
 
-def read_tables(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+def read_tables(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
     """Raises OSError, and ConfigError if the table is damaged or lacks the columns that `pick` selects."""
     require("pyarrow", path.name)
     from pyarrow import ArrowException
 
-    first = place.row
+    first = position.row
     try:
         for start, batch in _batches(path, pick, first):
             skipped = max(0, first - start)
             for number, row in enumerate(_rows(batch.slice(skipped)), start + skipped):
-                place.row, where = number + 1, f"{path}, row {number}"
+                position.row, where = number + 1, f"{path}, row {number}"
                 found = too_large(where, MAX_ROW_BYTES, do=SPLIT_ROW) if row is None else without_nulls(row)
                 yield where, number, found
     except ArrowException as error:

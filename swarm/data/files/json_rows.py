@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.data.files.file_content import not_utf8, open_utf8
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.limits import MAX_ROW_BYTES, too_large
 from swarm.data.text.row_formats import OtherFormat
@@ -29,7 +29,7 @@ _SPREAD = re.compile(rb'(```\w*\s*)?(\[|\{\s*("[^"]*":\s*[\[{]\s*)?\n)')
 _Values = Iterator[tuple[str, int, Any]]
 
 
-def read_json(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+def read_json(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
     """Empty lines count for the row numbers but are skipped. Raises ConfigError if a list is damaged after some rows,
     and the errors of `open_utf8`."""
     picked: tuple[Sequence[str], Sequence[str]] | None = None
@@ -43,8 +43,8 @@ def read_json(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
 
     with open_utf8(path) as lines:
         start = lines.peek().lstrip()
-        values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, place)
-        for where, number, value in values if place.row else _unwrap(values, path, pick_if_new, place):
+        values = _read_list(path, lines) if _SPREAD.match(start) else _read_lines(path, lines, position)
+        for where, number, value in values if position.row else _unwrap(values, path, pick_if_new, position):
             try:
                 if isinstance(value, ConfigError):
                     raise value
@@ -56,7 +56,7 @@ def read_json(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
                 yield where, number, value
 
 
-def _unwrap(values: _Values, path: Path, pick: Pick, place: FilePlace) -> _Values:
+def _unwrap(values: _Values, path: Path, pick: Pick, position: FilePosition) -> _Values:
     """The values, or the rows inside the first one where that is a whole table."""
     first = list(islice(values, 1))
     rows = _rows_inside(first[0][2], pick) if first and isinstance(first[0][2], dict) else None
@@ -65,7 +65,7 @@ def _unwrap(values: _Values, path: Path, pick: Pick, place: FilePlace) -> _Value
         return
     others = (_rows_inside(value, pick) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
     for number, row in enumerate(chain(rows, chain.from_iterable(others))):
-        place.row = place.offset = 0  # reading cannot resume inside a value
+        position.row = position.offset = 0  # reading cannot resume inside a value
         yield f"{path}, row {number}", number, row
 
 
@@ -94,13 +94,13 @@ def _is_row(value: dict[str, Any], pick: Pick) -> bool:
     return True
 
 
-def _read_lines(path: Path, lines: io.BufferedReader, place: FilePlace) -> _Values:
-    place.skip_to(lines)
+def _read_lines(path: Path, lines: io.BufferedReader, position: FilePosition) -> _Values:
+    position.skip_to(lines)
     while line := lines.readline(MAX_ROW_BYTES + 1):
-        number, size, rest = place.row, len(line), line
+        number, size, rest = position.row, len(line), line
         while size > MAX_ROW_BYTES and not rest.endswith(b"\n") and (rest := lines.readline(CHARS_AT_ONCE)):
             size += len(rest)
-        place.row, place.offset = number + 1, place.offset + size
+        position.row, position.offset = number + 1, position.offset + size
         where = f"{path}, line {number + 1}"
         if size > MAX_ROW_BYTES:
             yield where, number, too_large(where, MAX_ROW_BYTES, do=DO)

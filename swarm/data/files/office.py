@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.data.files.file_content import ending, explain, open_utf8, read_whole
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.limits import MAX_WHOLE_BYTES, too_large
 from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
@@ -31,7 +31,7 @@ MAX_DOCX_XML_BYTES = 2**25
 CACHED_DOCUMENTS = 256
 
 
-def read_workbook(path: Path, pick: Pick, place: FilePlace) -> Iterator[Row]:
+def read_workbook(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
     """The rows of every sheet, always from the beginning. A sheet without the wanted columns is one bad row."""
     require("openpyxl", path.name)
     import openpyxl

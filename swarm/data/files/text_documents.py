@@ -10,7 +10,7 @@ from typing import IO
 
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending, not_utf8, open_utf8
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.text_parts import split_text
 from swarm.errors import ConfigError
 
@@ -30,7 +30,9 @@ CONVERTERS = {
 """Maps an extension to a program that converts such files to text."""
 
 
-def read_documents(path: Path, name: str, place: FilePlace, *, is_streamed: bool) -> Iterator[Sample | ConfigError]:
+def read_documents(
+    path: Path, name: str, position: FilePosition, *, is_streamed: bool
+) -> Iterator[Sample | ConfigError]:
     """The documents of a file, or what is wrong with one. A single one has the file's name; several are numbered.
     The parts of a long one have the same name.
 
@@ -42,33 +44,33 @@ def read_documents(path: Path, name: str, place: FilePlace, *, is_streamed: bool
     with open_utf8(path) as text:
         if b"\0" in text.peek():  # before a large binary file is read into memory
             raise _has_zeros(str(path))
-        place.skip_to(text)
-        held, may_separate, is_numbered = bytearray(), ending(path) == TXT, place.row > 0
+        position.skip_to(text)
+        held, may_separate, is_numbered = bytearray(), ending(path) == TXT, position.row > 0
         longest = limit = LONGEST_PART if is_streamed else LONGEST
         for line in _lines(text, may_separate=may_separate):
             if may_separate and line.strip() == SEPARATOR:
-                place.offset += len(held) + len(line)
-                place.row += 1
-                yield _document(held.rstrip(b"\r\n"), place.row - 1, name, path)
+                position.offset += len(held) + len(line)
+                position.row += 1
+                yield _document(held.rstrip(b"\r\n"), position.row - 1, name, path)
                 held.clear()
                 limit = longest
                 continue
             held += line
             if len(held) > limit:
                 *parts, rest = _split(held)
-                if parts and place.row == 0 and not is_numbered:
+                if parts and position.row == 0 and not is_numbered:
                     is_numbered = may_separate and _has_separator(path)
-                    place.row = 0 if is_numbered else ONLY
+                    position.row = 0 if is_numbered else ONLY
                 held[:], limit = rest, LONGEST_PART
                 for part in parts:
-                    place.offset += len(part)
-                    yield _document(part, place.row, name, path)
-    is_resumed, place.offset = place.offset > 0, place.offset + len(held)
-    if place.row in (0, ONLY):
+                    position.offset += len(part)
+                    yield _document(part, position.row, name, path)
+    is_resumed, position.offset = position.offset > 0, position.offset + len(held)
+    if position.row in (0, ONLY):
         if held or not is_resumed:
             yield _document(held, ONLY, name, path)
     elif held.strip():
-        yield _document(held.rstrip(b"\r\n"), place.row, name, path)
+        yield _document(held.rstrip(b"\r\n"), position.row, name, path)
 
 
 def is_long_document(path: Path) -> bool:

@@ -11,7 +11,7 @@ from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.csv_rows import read_csv
 from swarm.data.files.file_content import begins_with, ending, explain
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row, read_tables
 from swarm.data.files.json_rows import read_json
 from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
@@ -22,7 +22,7 @@ from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
 JSON, JSON_LINES = ".json", ".jsonl"
-ROW_READERS: dict[str, Callable[[Path, Pick, FilePlace], Iterator[Row]]] = {
+ROW_READERS: dict[str, Callable[[Path, Pick, FilePosition], Iterator[Row]]] = {
     JSON_LINES: read_json, ".ndjson": read_json, JSON: read_json, ".csv": read_csv, ".tsv": read_csv,
     ".parquet": read_tables, ".arrow": read_tables, ".xlsx": read_workbook,
 }  # fmt: skip
@@ -30,13 +30,13 @@ ROW_READERS: dict[str, Callable[[Path, Pick, FilePlace], Iterator[Row]]] = {
 
 
 def read_samples(
-    path: Path, name: str, source: SourceConfig, place: FilePlace | None = None, note: Note = ignore_note
+    path: Path, name: str, source: SourceConfig, position: FilePosition | None = None, note: Note = ignore_note
 ) -> Iterator[Sample | ConfigError]:
-    """Yield each sample of a file from `place` on, or an error for a bad one. Samples are named after `name`. `note`
+    """Yield each sample of a file from `position` on, or an error for a bad one. Samples are named after `name`. `note`
     receives a remark for each part of a row that is not learnt.
 
     Raises ConfigError if the file cannot be read to its end."""
-    place = place or FilePlace()
+    position = position or FilePosition()
     try:
         kind = ending(path)
         if not kind and begins_with(path, b'{"'):
@@ -44,11 +44,11 @@ def read_samples(
         if kind == JSON and source.format in JSON_READERS and _is_own_structure(path, source):
             yield from JSON_READERS[source.format](path)
         elif kind in ROW_READERS:
-            yield from _read_rows(ROW_READERS[kind], path, name, source, place, note)
+            yield from _read_rows(ROW_READERS[kind], path, name, source, position, note)
         elif source.format == "text" and kind in EXTRACTORS:
             yield Sample(name, extract_text(path))
         elif source.format == "text":
-            yield from read_documents(path, name, place, is_streamed=source.streaming)
+            yield from read_documents(path, name, position, is_streamed=source.streaming)
         else:
             raise ConfigError(
                 f"{path} has no rows", why=f"the format {source.format} needs them, and {kind or 'this'} is text",
@@ -64,14 +64,14 @@ def _is_own_structure(path: Path, source: SourceConfig) -> bool:
         return False
     if source.format == "cot":
         with contextlib.suppress(ConfigError):
-            rows = _read_rows(read_json, path, path.name, source, FilePlace(), ignore_note)
+            rows = _read_rows(read_json, path, path.name, source, FilePosition(), ignore_note)
             return not isinstance(next(rows, None), Sample)
     return True
 
 
 def _read_rows(
-    read: Callable[[Path, Pick, FilePlace], Iterator[Row]], path: Path, name: str, source: SourceConfig,
-    place: FilePlace, note: Note,
+    read: Callable[[Path, Pick, FilePosition], Iterator[Row]], path: Path, name: str, source: SourceConfig,
+    position: FilePosition, note: Note,
 ) -> Iterator[Sample | ConfigError]:
     columns: Columns | None = None
 
@@ -82,7 +82,7 @@ def _read_rows(
         )
         return columns.names()
 
-    for where, number, row in read(path, pick, place):
+    for where, number, row in read(path, pick, position):
         if isinstance(row, ConfigError):
             yield row
             continue

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
-from swarm.data.files.file_offsets import FilePlace, KnownPlaces
+from swarm.data.files.file_offsets import FilePosition, KnownOffsets
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
@@ -54,7 +54,7 @@ class ShardFile(NamedTuple):
 
     name: str
     stamp: str
-    read: Callable[[FilePlace, Note], Iterator[Sample | ConfigError]]
+    read: Callable[[FilePosition, Note], Iterator[Sample | ConfigError]]
     first_rows: int = FIRST_ROWS
 
 
@@ -90,12 +90,12 @@ def find_shards(
     store = None
     if source.streaming and source.hub is None and cache is not None:
         store = TextCache(cache, settings=[asdict(source)], content=[file.stamp for file in found])
-    places = KnownPlaces(store)
+    offsets = KnownOffsets(store)
 
     def samples_near(index: int, count: int) -> tuple[int, Iterator[Sample]]:
-        passed, place = places.last_before(index, count)
-        samples = left_out.keep_good(index, partial(found[index].read, place), passed=passed)
-        return passed, places.watch(index, samples, place, passed)
+        passed, position = offsets.last_before(index, count)
+        samples = left_out.keep_good(index, partial(found[index].read, position), passed=passed)
+        return passed, offsets.watch(index, samples, position, passed)
 
     def all_samples(index: int) -> Iterator[Sample]:
         return samples_near(index, 0)[1]
@@ -107,7 +107,7 @@ def find_shards(
 
 
 def _from_beginning(
-    read: Callable[[Note], Iterator[Sample | ConfigError]], place: FilePlace, note: Note
+    read: Callable[[Note], Iterator[Sample | ConfigError]], position: FilePosition, note: Note
 ) -> Iterator[Sample | ConfigError]:
     return read(note)
 

@@ -18,36 +18,36 @@ COPY_ENDING = ".samples"
 
 
 class TextCopy(NamedTuple):
-    opening: list[Sample]
+    prefix: list[Sample]
     whole: Future[SampleFile]
 
     @classmethod
-    def start(cls, opening: list[Sample], others: Iterator[Sample], store: TextCache) -> TextCopy:
-        """Copy `opening` and the samples after it, on a thread."""
+    def start(cls, prefix: list[Sample], others: Iterator[Sample], store: TextCache) -> TextCopy:
+        """Copy `prefix` and the samples after it, on a thread."""
         whole: Future[SampleFile] = Future()
 
         def copy() -> None:
             try:
                 with store.write(COPY_ENDING) as file:
-                    write_samples(file, chain(opening, others))
+                    write_samples(file, chain(prefix, others))
                 whole.set_result(SampleFile(store.path(COPY_ENDING)))
             except BaseException as error:
                 whole.set_exception(error)
 
         threading.Thread(target=copy, name="text-copy", daemon=True).start()
-        return cls(opening, whole)
+        return cls(prefix, whole)
 
     def has_failed(self) -> bool:
         return self.whole.done() and self.whole.exception() is not None
 
 
-class OpeningReader:
-    """Cursors of the opening have a `shard` over 0. An empty chunk leads there from the first cursor, and another one
+class PartialTextReader:
+    """Cursors of the prefix have a `shard` over 0. An empty chunk leads there from the first cursor, and another one
     back, so that each chunk follows from its cursor."""
 
     def __init__(self, text: TextCopy, *, key: str, settings: ReadSettings) -> None:
-        self._opening = ShuffledReader(text.opening, key=f"{key}/opening", settings=settings)
-        self._rows = len(text.opening) + 1
+        self._prefix = ShuffledReader(text.prefix, key=f"{key}/opening", settings=settings)
+        self._rows = len(text.prefix) + 1
         self._whole, self._key, self._settings = text.whole, key, settings
         self._reader: ShuffledReader | None = None
 
@@ -57,7 +57,7 @@ class OpeningReader:
             return [], ChunkCursor()
         if cursor.shard:
             number, row = divmod(cursor.shard - 1, self._rows)
-            found, after = self._opening.read(ChunkCursor(number, 0, row))
+            found, after = self._prefix.read(ChunkCursor(number, 0, row))
             return found, ChunkCursor(0, 1 + after.pass_number * self._rows + after.row)
         if cursor == ChunkCursor() and not self._whole.done():
             return [], ChunkCursor(0, 1)

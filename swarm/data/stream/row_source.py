@@ -24,7 +24,7 @@ from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources.held_out_split import split_samples
 from swarm.data.sources.sample_file import SampleFile
 from swarm.data.sources.shards import Shard, find_shards
-from swarm.data.stream.copied_text import COPY_ENDING, OpeningReader, TextCopy
+from swarm.data.stream.copied_text import COPY_ENDING, PartialTextReader, TextCopy
 from swarm.data.stream.sample_reader import (
     ChunkCursor,
     ReadSettings,
@@ -101,7 +101,7 @@ class SampleSource:
             return StreamingReader(self.shards(), key=key, settings=settings)
         text = self.train()
         if isinstance(text, TextCopy):
-            return OpeningReader(text, key=key, settings=settings)
+            return PartialTextReader(text, key=key, settings=settings)
         return ShuffledReader(text, key=key, settings=settings)
 
     def _found(self) -> list[Shard]:

@@ -91,9 +91,9 @@ class SplitReader:
                 raise TextClosed
             self._store.wait_for_any(self._source.chunks, timeout_s=CLOSE_CHECK_S)
         target = self.split.jump_target(None if self._store.is_complete else self._present_slots)
-        may_go_on = slot is not None and self._store.has(self._chunk(slot // CHUNK_SLOTS))
+        may_continue = slot is not None and self._store.has(self._chunk(slot // CHUNK_SLOTS))
         # rows that are left over from an earlier pass come first
-        return slot if slot and may_go_on and slot // self._pass_slots <= target // self._pass_slots else target
+        return slot if slot and may_continue and slot // self._pass_slots <= target // self._pass_slots else target
 
     def _present_slots(self, pass_number: int) -> list[Slots]:
         first, order = pass_number * len(self._source.chunks), self._source.order(pass_number)

@@ -12,10 +12,10 @@ class Turns:
 
     def __init__(self, messages: list[Message]) -> None:
         self._messages = messages
-        head = next((at for at, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES), len(messages))
-        self._starts, self._questions = [head], [slice(0, 0)]
-        question, has_answer = slice(head, head), False
-        for at in range(head, len(messages)):
+        start = next((at for at, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES), len(messages))
+        self._starts, self._questions = [start], [slice(0, 0)]
+        question, has_answer = slice(start, start), False
+        for at in range(start, len(messages)):
             role = messages[at]["role"]
             if has_answer and role != "tool":
                 self._starts.append(at)

@@ -35,12 +35,12 @@ def trained_rows(layer: Any) -> tuple[torch.Tensor, torch.Tensor] | None:
     return torch.tensor(layer.token_ids, device=layer.token_rows.device), layer.token_rows
 
 
-def logit_shift(head: Any, hidden: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-    """For code that reads `head.weight`: (token ids [n], what their trained rows add to its logits [..., n])."""
-    if (trained := trained_rows(head)) is None:
+def logit_shift(lm_head: Any, hidden: torch.Tensor) -> tuple[torch.Tensor | None, torch.Tensor | None]:
+    """For code that reads `lm_head.weight`: (token ids [n], what their trained rows add to its logits [..., n])."""
+    if (trained := trained_rows(lm_head)) is None:
         return None, None
     ids, rows = trained
-    return ids, functional.linear(hidden, (rows - head.weight[ids]).to(hidden.dtype))
+    return ids, functional.linear(hidden, (rows - lm_head.weight[ids]).to(hidden.dtype))
 
 
 def reset_token_rows(layer: Any) -> None:

@@ -43,7 +43,7 @@ def keep_large_tables_compact(model: Any) -> None:
 
 def compact_weights(model: Any) -> set[torch.Tensor]:
     """The weights of the tables that stay in bfloat16."""
-    return {module.weight for module in model.modules() if isinstance(module, (_CompactEmbedding, _CompactHead))}
+    return {module.weight for module in model.modules() if isinstance(module, (_CompactEmbedding, _CompactLmHead))}
 
 
 def activation_dtype(model: Any) -> torch.dtype:
@@ -56,8 +56,8 @@ def activation_dtype(model: Any) -> torch.dtype:
 def table_names(model: Any) -> tuple[str, str] | None:
     """The names of the weights of the embedding and the head of a whole model; None if it has no head."""
     names = {module: name for name, module in model.named_modules()}
-    head = model.get_output_embeddings()
-    return None if head is None else (f"{names[model.get_input_embeddings()]}.weight", f"{names[head]}.weight")
+    lm_head = model.get_output_embeddings()
+    return None if lm_head is None else (f"{names[model.get_input_embeddings()]}.weight", f"{names[lm_head]}.weight")
 
 
 def have_equal_values(one: torch.Tensor, other: torch.Tensor) -> bool:
@@ -71,10 +71,10 @@ def have_equal_values(one: torch.Tensor, other: torch.Tensor) -> bool:
 @functools.cache
 def _compact_class(kind: type) -> type:
     """A subclass, as in `torch.nn.utils.parametrize`, since a family may have its own kind of embedding."""
-    return type(kind.__name__, (_CompactHead if issubclass(kind, nn.Linear) else _CompactEmbedding, kind), {})
+    return type(kind.__name__, (_CompactLmHead if issubclass(kind, nn.Linear) else _CompactEmbedding, kind), {})
 
 
-class _CompactHead(nn.Module):
+class _CompactLmHead(nn.Module):
     weight: torch.Tensor
 
     def forward(self: Any, hidden: torch.Tensor) -> Any:

@@ -32,7 +32,7 @@ def has_fast_bf16(device: torch.device) -> bool:
     return fast_half_dtype(device) == torch.bfloat16
 
 
-def bf16_autocast(device: torch.device, enabled: bool) -> AbstractContextManager[object]:
+def half_autocast(device: torch.device, enabled: bool) -> AbstractContextManager[object]:
     """The context of a forward pass: in bfloat16, or in float16 on a card that has only that."""
     return torch.autocast(device.type, fast_half_dtype(device) or torch.bfloat16) if enabled else nullcontext()
 

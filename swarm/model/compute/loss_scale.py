@@ -12,7 +12,7 @@ from typing import TypeVar
 
 import torch
 
-from swarm.model.compute.autocast import bf16_autocast, fast_half_dtype
+from swarm.model.compute.autocast import fast_half_dtype, half_autocast
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ class MixedPrecision:
         return self.is_enabled and self._is_fp16
 
     def autocast(self) -> AbstractContextManager[object]:
-        return bf16_autocast(self._device, self.is_enabled)
+        return half_autocast(self._device, self.is_enabled)
 
     def unscale(self, gradients: Iterable[torch.Tensor | None]) -> None:
         """Divide these gradients by the scale, in place."""

@@ -20,17 +20,17 @@ SLICE_ROWS = 2000
 """not a power of two, with which the rows of the logits would compete for the same cache lines"""
 
 
-def has_sliced_head(head: nn.Module, hidden: torch.Tensor) -> bool:
+def has_sliced_lm_head(lm_head: nn.Module, hidden: torch.Tensor) -> bool:
     """Whether the head is frozen, has no trained rows, and is computed in fp32 on a CPU. In 16 bits the gradient of a
     confident prediction, a difference of two nearly equal vectors, would be noise."""
-    is_plain = all(name in ("weight", "bias") and not one.requires_grad for name, one in head.named_parameters())
+    is_plain = all(name in ("weight", "bias") and not one.requires_grad for name, one in lm_head.named_parameters())
     return is_plain and hidden.is_cpu and product_dtype(hidden) == torch.float32
 
 
-def sliced_log_probs(head: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
+def sliced_log_probs(lm_head: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
     """The log-probabilities [targets] of `ids`, from the input of the head [targets, width]."""
     learns = torch.is_grad_enabled() and hidden.requires_grad
-    found: torch.Tensor = _LogProbs.apply(hidden, head.weight, head.bias, ids, learns)  # type: ignore[no-untyped-call]
+    found: torch.Tensor = _LogProbs.apply(hidden, lm_head.weight, lm_head.bias, ids, learns)  # type: ignore[no-untyped-call]
     return found
 
 

@@ -47,7 +47,7 @@ class ModelCardFacts:
     tokens: int
     """Tokens that the swarm has trained, in the fragment with the fewest."""
     phases: Phases
-    heads: Sequence[tuple[int, int, str]]
+    tips: Sequence[tuple[int, int, str]]
     """(version, tokens, digest) of each fragment"""
     names: Sequence[str] = ()
     """names of peers that took part, as far as they are known"""
@@ -89,7 +89,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
         *([] if facts.dtype == "float32" else [f"The weights are rounded to {facts.dtype}."]),
         *_adapters(facts),
         "SHA-256 of each fragment's global weights, outer momentum and version. Peers of the run have the same bits:",
-        _heads(facts.heads),
+        _tips(facts.tips),
     ]
     return "\n\n".join(parts) + "\n"
 
@@ -234,9 +234,9 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
     ]
 
 
-def _heads(heads: Sequence[tuple[int, int, str]]) -> str:
+def _tips(tips: Sequence[tuple[int, int, str]]) -> str:
     rows = ["| fragment | version | tokens | digest |", "|-:|-:|-:|-|"]
-    for index, (version, tokens, digest) in enumerate(heads):
+    for index, (version, tokens, digest) in enumerate(tips):
         rows.append(f"| {index} | {version} | {tokens:,} | `{digest}` |")
     return "\n".join(rows)
 

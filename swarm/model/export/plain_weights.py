@@ -23,7 +23,7 @@ from swarm.errors import ConfigError
 from swarm.model.base.tables import table_names
 from swarm.model.export.shard_writer import ShardWriter
 from swarm.model.fragments import find_blocks
-from swarm.model.skeleton import has_equal_head
+from swarm.model.skeleton import has_equal_lm_head
 from swarm.model.support.extras import Extras
 
 NO_EXTRAS = Extras()
@@ -39,12 +39,12 @@ class PlainWeights(NamedTuple):
 
     @classmethod
     def of(cls, model: PreTrainedModel) -> PlainWeights:
-        return cls(model, model.state_dict().items(), has_equal_head(model))
+        return cls(model, model.state_dict().items(), has_equal_lm_head(model))
 
     @property
     def num_parameters(self) -> int:
-        head = self._tied_head()
-        return sum(parameter.numel() for name, parameter in self.model.named_parameters() if name != head)
+        lm_head = self._tied_lm_head()
+        return sum(parameter.numel() for name, parameter in self.model.named_parameters() if name != lm_head)
 
     def write(self, folder: Path, *, dtype: torch.dtype, max_shard_bytes: int, extras: Extras = NO_EXTRAS) -> None:
         """Write the weights, config.json and generation_config.json, as `save_pretrained` does. `extras`: the towers of
@@ -70,7 +70,7 @@ class PlainWeights(NamedTuple):
         if model.can_generate():
             model.generation_config.save_pretrained(folder)
 
-    def _tied_head(self) -> str | None:
+    def _tied_lm_head(self) -> str | None:
         names = table_names(self.model)
         return names[1] if names is not None and self.is_tied else None
 
@@ -80,7 +80,7 @@ class PlainWeights(NamedTuple):
         model: Any = self.model
         precise = [*(model._keep_in_fp32_modules_strict or ())]
         precise += (model._keep_in_fp32_modules or ()) if dtype == torch.float16 else ()
-        left_out = {*(model._keys_to_ignore_on_save or ()), self._tied_head()}
+        left_out = {*(model._keys_to_ignore_on_save or ()), self._tied_lm_head()}
         layout, seen = {}, set()
         for name, tensor in model.state_dict(keep_vars=True).items():
             if name not in left_out and tensor not in seen:

@@ -20,7 +20,7 @@ from torch.nn import functional
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
-from swarm.model.chunked_loss import has_chunked_loss, head_log_probs, head_loss, target_log_probs, target_states
+from swarm.model.chunked_loss import has_chunked_loss, lm_head_log_probs, lm_head_loss, target_log_probs, target_states
 from swarm.model.compute.segment_attention import BatchLike, model_inputs, takes_positions, targets_of
 from swarm.model.lora import adapters_off
 from swarm.model.model_builder import CausalModel
@@ -184,14 +184,14 @@ def predictions_of(model: Any, batch: BatchLike) -> Predictions:
 
     def cross_entropy() -> torch.Tensor:
         if is_chunked:
-            return head_loss(model, *target_states(model, batch))
+            return lm_head_loss(model, *target_states(model, batch))
         targets, inputs = full_rows()
         loss: torch.Tensor = model(labels=targets, **inputs).loss
         return loss
 
     def log_probs() -> torch.Tensor:
         if is_chunked:
-            return head_log_probs(model, *target_states(model, batch))
+            return lm_head_log_probs(model, *target_states(model, batch))
         targets, inputs = full_rows()
         return target_log_probs(model, targets, **inputs, use_cache=False)
 

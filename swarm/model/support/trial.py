@@ -30,7 +30,7 @@ from swarm.model.weight_init import init_weights
 
 SHARED_VALUES = 2**16
 """A matrix with more values is a view of the shared buffer."""
-HEAD_VALUES, HEAD_ROWS = 2**24, 256
+LM_HEAD_VALUES, LM_HEAD_ROWS = 2**24, 256
 """A head with more values is cut to this many rows."""
 RANDOM_VALUES = 100_003
 """The buffer repeats this many. It is prime, so that the rows of a matrix differ."""
@@ -102,10 +102,10 @@ def _keep_first_blocks(model: PreTrainedModel) -> None:
 
 def _fill(model: Any) -> None:
     """Give every tensor values. Only the small ones, and none of the views, have gradients."""
-    head = model.get_output_embeddings()
-    if isinstance(head, nn.Linear) and head.weight.numel() > HEAD_VALUES:
-        head.weight = nn.Parameter(head.weight[:HEAD_ROWS])
-        head.bias = None if head.bias is None else nn.Parameter(head.bias[:HEAD_ROWS])
+    lm_head = model.get_output_embeddings()
+    if isinstance(lm_head, nn.Linear) and lm_head.weight.numel() > LM_HEAD_VALUES:
+        lm_head.weight = nn.Parameter(lm_head.weight[:LM_HEAD_ROWS])
+        lm_head.bias = None if lm_head.bias is None else nn.Parameter(lm_head.bias[:LM_HEAD_ROWS])
     large = {name: one for name, one in model.named_parameters() if one.ndim >= 2 and one.numel() > SHARED_VALUES}
     tables = {f"{name}.weight" for name, module in model.named_modules() if isinstance(module, nn.Embedding)}
     shared = set(large.values())

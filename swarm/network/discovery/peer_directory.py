@@ -151,7 +151,7 @@ class PeerDirectory(PeerTable):
                 self.add_hearsay(forwarder, [maddr], PUBLIC, source=peer_id, seen=None)
         return [forwarder for forwarder, _ in forwarders if forwarder in rendezvous or forwarder in self._known]
 
-    def hear_of(self, contacts: Iterable[Contact], *, source: str) -> None:
+    def add_gossip(self, contacts: Iterable[Contact], *, source: str) -> None:
         """A linked peer has named others."""
         seen = host_of(self._endpoint.observed_maddr(source))
         for contact in contacts:
@@ -241,7 +241,7 @@ class PeerDirectory(PeerTable):
             # peers that began alone have separate DHTs, which need a direct connection to merge
             if seen is not None and not was_direct and not self._dht.knows(peer_id):
                 self._background.spawn(self._dht.add_to_routing_table(peer_id))
-        self.hear_of(beat.contacts, source=peer_id)
+        self.add_gossip(beat.contacts, source=peer_id)
 
     def _on_link_closed(self, peer_id: str) -> None:
         """Most likely the process has ended as well. Ask the peer."""
@@ -343,7 +343,7 @@ class PeerDirectory(PeerTable):
         if status.role == "observer":
             return
         text = json.dumps(status.model_dump(exclude_defaults=True), separators=(",", ":"))
-        if len(text) > records.MAX_RECORD_BYTES * 3 // 4:  # too many fragments: their heads are sent directly only
+        if len(text) > records.MAX_RECORD_BYTES * 3 // 4:  # too many fragments: their tips are sent directly only
             text = json.dumps(status.model_copy(update={"heads": [], "pending": [], "spares": []}).model_dump())
         ttl_s = DHT_TTL_S * self._slowness()
         await self._dht.peer_records(self._run_id).publish(text, ttl_s=ttl_s)

@@ -209,7 +209,7 @@ class PeerTable:
             known.hearsay_dialled_at = self._clock()
         return hearsay
 
-    def has_spoken(self, peer_id: str) -> bool:
+    def has_sent_status(self, peer_id: str) -> bool:
         """Has that peer sent a status, which is remembered for some minutes after it has left?"""
         return peer_id in self._spoken
 

@@ -42,8 +42,8 @@ OTHER_DEPTH_EVERY = 4
 @lru_cache(maxsize=16384)
 def hash_bits(peer_id: str) -> str:
     """`MAX_DEPTH` characters '0' and '1': the same at every peer."""
-    head = int.from_bytes(hashlib.sha256(f"swarm place/{peer_id}".encode()).digest()[:4], "big")
-    return f"{head:032b}"[:MAX_DEPTH]
+    bits = int.from_bytes(hashlib.sha256(f"swarm place/{peer_id}".encode()).digest()[:4], "big")
+    return f"{bits:032b}"[:MAX_DEPTH]
 
 
 def key_of_prefix(key: str, prefix: str) -> str:

@@ -36,7 +36,7 @@ class PeerAddress(Protocol):
     def observed_maddr(self) -> str: ...
 
 
-def has_place(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_known: Callable[[str], bool]) -> bool:
+def has_capacity(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_known: Callable[[str], bool]) -> bool:
     """May that peer, whose connection comes from `maddr`, have one more link beside these?"""
     links = list(links)
     if len(links) >= MAX_LINKS or sum(link.peer_id == peer_id for link in links) >= MAX_LINKS_OF_ONE_PEER:

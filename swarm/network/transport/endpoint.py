@@ -19,7 +19,7 @@ from swarm.errors import NetworkError, PeerGone, PeerRefused
 from swarm.network.access.membership import NOT_ADMITTED, Membership
 from swarm.network.transport.bandwidth import BandwidthEstimator
 from swarm.network.transport.body_budget import BodyBudget
-from swarm.network.transport.connection_limits import has_place
+from swarm.network.transport.connection_limits import has_capacity
 from swarm.network.transport.daemon import Daemon
 from swarm.network.transport.direct_streams import failure_reason, open_stream
 from swarm.network.transport.greeting import read_greeting, write_greeting
@@ -199,13 +199,13 @@ class Endpoint:
     async def call(
         self, peer_id: str, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
         deadline_s: float, max_answer: int = 0, maddrs: Iterable[str] = (), steady: bool = False,
-        on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+        on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         """Call a method of one peer, over an open link or a new one; see `Link.call`. Raises PeerGone or PeerRefused.
         """
         link = await self.link_to(peer_id, maddrs=maddrs)
         return await link.call(
-            method, header, body, deadline_s=deadline_s, max_answer=max_answer, steady=steady, on_head=on_head
+            method, header, body, deadline_s=deadline_s, max_answer=max_answer, steady=steady, on_header=on_header
         )
 
     async def notify(
@@ -280,7 +280,7 @@ class Endpoint:
             self._greeted(link, answer, (asked + answered) / 2, unsure_s=(answered - asked) / 2)
 
         try:
-            await link.call("hello", self._hello(asked), deadline_s=HELLO_S, on_head=greet)
+            await link.call("hello", self._hello(asked), deadline_s=HELLO_S, on_header=greet)
         except BaseException as error:
             link.close("no greeting")
             self.membership.note_refusal(peer_id, str(error))
@@ -309,7 +309,7 @@ class Endpoint:
 
     def accept(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link | None:
         """Make a link of an authenticated stream that another peer has opened, or close it if there is no room."""
-        if not has_place(peer_id, observed_maddr, self._all_links(), is_known=self._is_known):
+        if not has_capacity(peer_id, observed_maddr, self._all_links(), is_known=self._is_known):
             writer.transport.abort()
             return None
         link = self._add(peer_id, reader, writer, observed_maddr)

@@ -29,7 +29,7 @@ MAX_BODY_S, BODY_PAUSE_S = 900.0, 120.0
 one, it is given up: a peer that sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
 NO_METHOD = CallRate(10.0, burst=100)
 """for calls of methods that this peer does not have, as newer versions may make them"""
-MAX_QUEUED_HEADS = 2000
+MAX_QUEUED_FRAMES = 2000
 """frames that wait to be sent; a peer that asks and does not read the answers reaches this"""
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class Method:
 class _Request:
     method: Method | None
     """None if it was refused, and its body is read and dropped"""
-    head: dict[str, Any]
+    header: dict[str, Any]
     expected: int
     began_at: float
     is_notification: bool
@@ -87,8 +87,8 @@ class IncomingRequests:
         return len(self._requests) + len(self._answering)
 
     def on_request(self, call: int, payload: bytes) -> None:
-        head = frames.parse_json(payload)
-        name, header, length, quiet = head.get("m"), head.get("h"), head.get("n"), head.get("q") is True
+        envelope = frames.parse_json(payload)
+        name, header, length, quiet = envelope.get("m"), envelope.get("h"), envelope.get("n"), envelope.get("q") is True
         if not (isinstance(name, str) and isinstance(header, dict) and isinstance(length, int) and length >= 0):
             raise BadMessage("a request without method, header and length")
         if call in self._requests or call in self._answering:
@@ -98,7 +98,7 @@ class IncomingRequests:
         method = self._methods.get(name)
         reason = self._reason_to_refuse(name, method)
         if reason:
-            if len(self._outbox) > MAX_QUEUED_HEADS:
+            if len(self._outbox) > MAX_QUEUED_FRAMES:
                 raise BadMessage("it asks and takes no answers")
             self._refuse(call, reason, quiet=quiet)
             if not length:
@@ -188,19 +188,19 @@ class IncomingRequests:
     async def _answer(self, call: int, request: _Request, method: Method) -> None:
         data, request.body = bytes(request.body), bytearray()  # one copy is enough
         try:
-            header, body = await method.handler(self._link, request.head, data)
+            header, body = await method.handler(self._link, request.header, data)
             if request.is_notification:
                 return
-            head = frames.pack_json({"h": header, "n": len(body)})
+            envelope = frames.pack_json({"h": header, "n": len(body)})
             if body:
                 await self._outbox.wait_for_room()
-            self._outbox.send(frames.ANSWER, call, head, body, steady=method.steady)
+            self._outbox.send(frames.ANSWER, call, envelope, body, steady=method.steady)
         except NetworkError as error:
             self._refuse(call, str(error), quiet=request.is_notification)
         except Exception:
             log.exception("a handler failed")
             self._refuse(call, "internal error", quiet=request.is_notification)
-        if len(self._outbox) > MAX_QUEUED_HEADS:
+        if len(self._outbox) > MAX_QUEUED_FRAMES:
             self._link.close("it asks and takes no answers")
 
     def _refuse(self, call: int, why: str, *, quiet: bool = False) -> None:

@@ -42,8 +42,8 @@ class ByteWriter(Protocol):
 class _Call:
     future: asyncio.Future[Answer]
     max_answer: int
-    on_head: Callable[[dict[str, Any]], None]
-    head: dict[str, Any] | None = None
+    on_header: Callable[[dict[str, Any]], None]
+    header: dict[str, Any] | None = None
     expected: int = 0
     body: bytearray = field(default_factory=bytearray)
     answered: bool = False
@@ -93,22 +93,22 @@ class Link:
     async def call(
         self, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
         deadline_s: float, max_answer: int = 0, steady: bool = False,
-        on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+        on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         """Call a method of the other side. Returns the answer's header and its body of at most `max_answer` bytes.
-        `steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `on_head` is called
-        when the answer's header arrives; its body may still wait behind others.
+        `steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `on_header` is
+        called when the answer's header arrives; its body may still wait behind others.
 
         Raises PeerGone when the link closes or the deadline passes, PeerRefused with the other side's reason.
         """
         if self.closed.is_set():
             raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
         call = self._new_call()
-        waiting = _Call(asyncio.get_running_loop().create_future(), max_answer, on_head)
+        waiting = _Call(asyncio.get_running_loop().create_future(), max_answer, on_header)
         self._calls[call] = waiting
         try:
-            head = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
-            self._outbox.send(frames.REQUEST, call, head, body, steady=steady)
+            envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body)})
+            self._outbox.send(frames.REQUEST, call, envelope, body, steady=steady)
             return await asyncio.wait_for(waiting.future, deadline_s)
         except asyncio.TimeoutError:
             raise PeerGone(f"{method}: no answer from {self.peer_id[-6:]} within {deadline_s:.1f} s") from None
@@ -126,9 +126,9 @@ class Link:
         if self.closed.is_set():
             raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
         call = self._new_call()
-        head = frames.pack_json({"m": method, "h": header or {}, "n": len(body), "q": True})
+        envelope = frames.pack_json({"m": method, "h": header or {}, "n": len(body), "q": True})
         leaving: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._outbox.send(frames.REQUEST, call, head, body, left=leaving)
+        self._outbox.send(frames.REQUEST, call, envelope, body, left=leaving)
         if not body:
             return
         self._leaving.add(leaving)
@@ -242,24 +242,24 @@ class Link:
             waiting.future.set_exception(PeerRefused(str(why)[:500]))
             return
         if kind == frames.ANSWER:
-            head = frames.parse_json(payload)
-            header, length = head.get("h"), head.get("n")
-            if waiting.head is not None:
+            envelope = frames.parse_json(payload)
+            header, length = envelope.get("h"), envelope.get("n")
+            if waiting.header is not None:
                 raise BadMessage("a call is answered twice")
             if not (isinstance(header, dict) and isinstance(length, int) and 0 <= length <= waiting.max_answer):
                 why = f"the limit is {waiting.max_answer} bytes"
                 raise BadMessage("an answer that is too long or has no header", why=why)
-            waiting.head, waiting.expected = header, length
+            waiting.header, waiting.expected = header, length
             try:
-                waiting.on_head(header)
+                waiting.on_header(header)
             except NetworkError as error:
                 waiting.answered = True
                 waiting.future.set_exception(error)
                 return
         else:
-            if waiting.head is None or len(waiting.body) + len(payload) > waiting.expected:
+            if waiting.header is None or len(waiting.body) + len(payload) > waiting.expected:
                 raise BadMessage("a body that was not announced")
             waiting.body += payload
-        if waiting.head is not None and len(waiting.body) == waiting.expected:
+        if waiting.header is not None and len(waiting.body) == waiting.expected:
             waiting.answered = True
-            waiting.future.set_result((waiting.head, bytes(waiting.body)))
+            waiting.future.set_result((waiting.header, bytes(waiting.body)))

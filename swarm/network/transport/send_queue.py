@@ -1,4 +1,4 @@
-"""The frames that wait to be sent on one link: heads first, then bodies frame by frame.
+"""The frames that wait to be sent on one link: envelopes first, then bodies frame by frame.
 
 Bodies leave as fast as the pacing and the user's upload limit allow, so that heartbeats and other short messages never
 wait behind tensors.
@@ -43,22 +43,22 @@ class SendQueue:
         """bytes of bodies that are not yet sent"""
         self._line, self._throttle = line, throttle
         self._turn: float | None = None
-        self._heads: deque[bytes] = deque()
+        self._control_frames: deque[bytes] = deque()
         self._bodies: deque[_BodyFrame] = deque()
         self._burst_bytes = 0
         """bytes of bodies that wait and are not steady"""
         self._wake, self._room = asyncio.Event(), asyncio.Event()
 
     def __len__(self) -> int:
-        """The number of heads that wait."""
-        return len(self._heads)
+        """The number of envelopes that wait."""
+        return len(self._control_frames)
 
     def send_control(self, frame: bytes) -> None:
-        self._heads.append(frame)
+        self._control_frames.append(frame)
         self._wake.set()
 
     def send(
-        self, head_kind: int, call: int, head: bytes, body: bytes, *, steady: bool = False,
+        self, frame_kind: int, call: int, envelope: bytes, body: bytes, *, steady: bool = False,
         left: asyncio.Future[None] | None = None,
     ) -> None:
         """`steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `left`: done when
@@ -67,10 +67,10 @@ class SendQueue:
         for start in range(0, len(body), frames.FRAME_BYTES):
             part = view[start:start + frames.FRAME_BYTES]
             is_last = start + len(part) == len(body)
-            self._bodies.append(_BodyFrame(frames.BODY_OF[head_kind], call, part, steady, left if is_last else None))
+            self._bodies.append(_BodyFrame(frames.BODY_OF[frame_kind], call, part, steady, left if is_last else None))
         self.waiting_bytes += len(body)
         self._burst_bytes += 0 if steady else len(body)
-        self.send_control(frames.pack(head_kind, call, head))
+        self.send_control(frames.pack(frame_kind, call, envelope))
 
     def drop(self, body_kind: int, call: int) -> None:
         """Drop the frames of a body that are not yet sent, because the call has ended."""
@@ -94,8 +94,8 @@ class SendQueue:
         loop = asyncio.get_running_loop()
         while True:
             self._wake.clear()
-            batch = list(self._heads)
-            self._heads.clear()
+            batch = list(self._control_frames)
+            self._control_frames.clear()
             may_send = bool(self._bodies) and self.pacing.room() > 0
             now = loop.time()
             pause_s = max(self.pacing.wait_s(now), self._turn_at(now) - now, 0.0) if may_send else 0.0
@@ -123,7 +123,7 @@ class SendQueue:
         self._wake.set()
 
     def clear(self) -> None:
-        self._heads.clear()
+        self._control_frames.clear()
         self._bodies.clear()
 
     def _turn_at(self, now: float) -> float:

@@ -7,7 +7,7 @@
     ACK     = the bytes of bodies that have arrived on this stream so far, when, and the share of the receiver's line
               that the stream may take (24 bytes); see pacing.py and bandwidth.py
 
-A request with "q" is a notification: no answer is sent.
+The JSON of a request or answer is its envelope. A request with "q" is a notification: no answer is sent.
 
 Each side numbers its own calls. Frames of many calls interleave, so that a heartbeat never waits behind a tensor.
 Frames in a raw stream reach 350-380 MB/s on loopback. One long message is four times slower, and a unary libp2p call
@@ -28,10 +28,10 @@ MAX_FRAME_BYTES = 512 * 1024
 """the longest frame that is accepted"""
 FRAME_BYTES = 64 * 1024
 """the longest frame of a body that is sent"""
-MAX_HEAD_BYTES = 96 * 1024
+MAX_ENVELOPE_BYTES = 96 * 1024
 """as long as the largest commit with its signatures. Peers of format 1 accept 64 KiB, which all fits that they are
 sent"""
-MAX_HEAD_DEPTH = 8
+MAX_JSON_DEPTH = 8
 
 REQUEST, REQUEST_BODY, ANSWER, ANSWER_BODY, REFUSED, CANCEL, ACK = range(1, 8)
 BODY_OF = {REQUEST: REQUEST_BODY, ANSWER: ANSWER_BODY}
@@ -55,7 +55,7 @@ async def read(reader: ByteReader) -> tuple[int, int, bytes]:
     kind, call, length = _HEADER.unpack(await reader.readexactly(_HEADER.size))
     if kind not in _KINDS:
         raise BadMessage(f"unknown kind of frame {kind}")
-    limit = MAX_FRAME_BYTES if kind in (REQUEST_BODY, ANSWER_BODY) else MAX_HEAD_BYTES
+    limit = MAX_FRAME_BYTES if kind in (REQUEST_BODY, ANSWER_BODY) else MAX_ENVELOPE_BYTES
     if length > limit:
         raise BadMessage(f"a frame of {length} bytes", why=f"the limit is {limit}")
     return kind, call, await reader.readexactly(length)
@@ -83,9 +83,9 @@ def parse_ack(payload: bytes) -> tuple[int, float, float]:
     return int(total), float(at), float(share)
 
 
-def pack_json(head: dict[str, Any]) -> bytes:
-    data = json.dumps(head, separators=(",", ":"), allow_nan=False).encode()
-    assert len(data) <= MAX_HEAD_BYTES, f"a head of {len(data)} bytes: put it in the body"
+def pack_json(envelope: dict[str, Any]) -> bytes:
+    data = json.dumps(envelope, separators=(",", ":"), allow_nan=False).encode()
+    assert len(data) <= MAX_ENVELOPE_BYTES, f"an envelope of {len(data)} bytes: put it in the body"
     return data
 
 
@@ -94,19 +94,19 @@ def parse_json(data: bytes) -> dict[str, Any]:
 
     Raises BadMessage.
     """
-    if _depth(data) > MAX_HEAD_DEPTH:
-        raise BadMessage("a head is nested too deeply")
+    if _depth(data) > MAX_JSON_DEPTH:
+        raise BadMessage("an envelope is nested too deeply")
     try:
-        head = json.loads(
+        envelope = json.loads(
             data.decode(), parse_constant=_finite, parse_float=_finite, object_pairs_hook=_without_duplicates
         )
         if b"\\u" in data:
-            json.dumps(head, ensure_ascii=False).encode()  # fails for half a surrogate pair, which is no text
+            json.dumps(envelope, ensure_ascii=False).encode()  # fails for half a surrogate pair, which is no text
     except (ValueError, RecursionError) as error:
-        raise BadMessage("a head is not JSON", why=str(error)[:100]) from None
-    if not isinstance(head, dict):
-        raise BadMessage("a head is not a dictionary")
-    return head
+        raise BadMessage("an envelope is not JSON", why=str(error)[:100]) from None
+    if not isinstance(envelope, dict):
+        raise BadMessage("an envelope is not a dictionary")
+    return envelope
 
 
 _NOT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))

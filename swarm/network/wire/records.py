@@ -2,7 +2,7 @@
 
 A peer's status is sent directly every 1.5 s and kept in the DHT, which also has the run configs. The schemas are strict
 and bounded: a message that does not fit is dropped, never repaired. A signature proves a key, not good will, so a
-status is only what a peer says of itself. Heads and run configs are checked by their hashes.
+status is only what a peer says of itself. Tips and run configs are checked by their hashes.
 
 Peers of different versions train together. A format is everything that they must do alike: messages, codec, outer step
 and the rules of a round. Each peer says which formats it speaks, and rounds use the highest that all holders speak
@@ -109,8 +109,8 @@ class StageClaim(Strict):
     heals: bool = False
 
 
-class Head(Strict):
-    """A fragment's newest committed version at one peer."""
+class Tip(Strict):
+    """A fragment's newest committed version at one peer. Message fields call it `head`."""
 
     version: Annotated[int, Field(ge=0, le=2**40)]
     digest: Digest
@@ -122,7 +122,7 @@ class Spare(Strict):
     """A copy, on a peer's disk, of a fragment that it does not hold."""
 
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
-    head: Head
+    head: Tip
 
 
 Formats = Annotated[list[Annotated[int, Field(ge=1, le=10_000)]], Field(min_length=2, max_length=2)]
@@ -161,8 +161,8 @@ class Status(Strict):
     maddrs: Annotated[list[Maddr], Field(max_length=8)] = []
     reach: Reach = ""
     """whether others can dial it (reachability.py); empty if unknown"""
-    heads: Annotated[list[Head | None], Field(max_length=MAX_FRAGMENTS)] = []
-    """the head of each fragment of the run, None for those that it does not hold; empty if it holds none"""
+    heads: Annotated[list[Tip | None], Field(max_length=MAX_FRAGMENTS)] = []
+    """the tip of each fragment of the run, None for those that it does not hold; empty if it holds none"""
     pending: Annotated[list[TokenCount], Field(max_length=MAX_FRAGMENTS)] = []
     """tokens in its drift, by fragment; 0 for those that it does not hold"""
     spares: Annotated[list[Spare], Field(max_length=MAX_SPARES)] = []
@@ -197,7 +197,7 @@ class Status(Strict):
 
     @property
     def is_dormant(self) -> bool:
-        """Whether it does not even follow the rounds. Its heads are old states that it can still serve."""
+        """Whether it does not even follow the rounds. Its tips are old states that it can still serve."""
         return self.duty in ("applying", "waiting")
 
     def as_format_1(self) -> Status:
@@ -205,17 +205,17 @@ class Status(Strict):
         later = ("formats", "abstains", "caught", "text", "duty", "notices")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
-    def head(self, fragment: int) -> Head | None:
-        """The head of a fragment; None if this peer does not hold it."""
+    def tip(self, fragment: int) -> Tip | None:
+        """The tip of a fragment; None if this peer does not hold it."""
         return self.heads[fragment] if fragment < len(self.heads) else None
 
-    def spare(self, fragment: int) -> Head | None:
-        """The head of the spare copy of a fragment on this peer's disk; None if it has none."""
+    def spare(self, fragment: int) -> Tip | None:
+        """The tip of the spare copy of a fragment on this peer's disk; None if it has none."""
         return next((spare.head for spare in self.spares if spare.fragment == fragment), None)
 
-    def held(self) -> dict[int, Head]:
-        """The fragments that this peer holds -> their heads."""
-        return {index: head for index, head in enumerate(self.heads) if head is not None}
+    def held(self) -> dict[int, Tip]:
+        """The fragments that this peer holds -> their tips."""
+        return {index: tip for index, tip in enumerate(self.heads) if tip is not None}
 
 
 class Contact(Strict):

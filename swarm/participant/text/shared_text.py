@@ -124,7 +124,7 @@ class SharedText:
             self._status = time.monotonic(), TextStatus(chunks=chunks, readings=readings)
         return self._status[1]
 
-    def tell_progress(self) -> None:
+    def report_progress(self) -> None:
         """Once a second while the peer trains: say when all text is here, or when no more of it comes."""
         store, fetching = self._store, self._fetching
         if store is None or fetching is None or self._fetcher.limit_bytes < self._max_bytes:

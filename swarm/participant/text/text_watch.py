@@ -61,13 +61,13 @@ class TextWatch:
             note_stamps(self._folder, now)
 
     def take_turn(self) -> bool:
-        """Whether it is time for `look`. If so, it is not again until that has been called."""
+        """Whether it is time for `poll`. If so, it is not again until that has been called."""
         is_due = self._used is not None and time.monotonic() >= self._due_at
         if is_due:
             self._due_at = float("inf")
         return is_due
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """While the peer trains. Lists the files, so it should not run on an event loop."""
         began, now = time.monotonic(), self._scan()
         self._due_at = time.monotonic() + max(RESCAN_S, (time.monotonic() - began) / RESCAN_TIME_SHARE)

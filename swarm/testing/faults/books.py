@@ -3,8 +3,8 @@
 With them the invariants can be checked exactly, at each commit and at the end (docs/architecture.md):
 
     I1  all peers that apply a commit get the same digest, and the same state from the same past
-    I2  of each process:  trained = in commits of the history that leads to its head + pending,  in tokens and weights;
-        a commit's tokens are those that its contributors offered to that very opening, and its result, where nothing
+    I2  of each process:  trained = in commits of the history that leads to its tip + pending,  in tokens and weights;
+        a commit's tokens are those that its contributors offered to that very proposal, and its result, where nothing
         is quantised, is their average. Only a peer that changes history after a fork longer than it remembers may
         lose tokens, and even then it counts none twice
         no peer leaves a long history for one with fewer tokens that fewer peers have worked on, and a peer keeps on its
@@ -61,7 +61,7 @@ BROKEN: list[str] = []
 
 @dataclass
 class Offer:
-    """What one process contributed to one opening."""
+    """What one process contributed to one proposal."""
 
     process: str
     contribution: Contribution
@@ -81,8 +81,8 @@ class Step:
     digest: str
     own: dict[str, int]
     """process -> its tokens in this commit and all before it"""
-    openings: dict[str, tuple[str, ...]]
-    """process -> the openings by which they came in"""
+    proposals: dict[str, tuple[str, ...]]
+    """process -> the proposals by which they came in"""
     counted: dict[str, int]
     """peer id -> its tokens that count: in format 3, not those of contributions that reducers have left out"""
 
@@ -92,7 +92,7 @@ class Books:
     peers: list[Peer] = field(default_factory=list)
     """All processes, dead ones included"""
     offers: dict[tuple[str, str], Offer] = field(default_factory=dict)
-    """(opening, peer id) -> what it offered"""
+    """(proposal, peer id) -> what it offered"""
     steps: dict[str, Step] = field(default_factory=dict)
     """digest -> how it came about; the runs' starts are not in it"""
     results: dict[str, str] = field(default_factory=dict)
@@ -133,23 +133,23 @@ class Books:
     def _watch_offers(self, peer: Peer, ledger: Ledger) -> None:
         contribute, mark_sent, absorb = ledger.contribute, ledger.mark_sent, ledger._absorb
 
-        def noted(opening_id: str, version: int, **options: Any) -> OfferedContribution:
-            contribution = contribute(opening_id, version, **options)
-            self.offers[opening_id, peer.id] = Offer(peer.account, contribution, contribution.tokens)
-            self.say(peer, f"offers {contribution.tokens} to {opening_id[:6]} for version {version}")
+        def noted(proposal_id: str, version: int, **options: Any) -> OfferedContribution:
+            contribution = contribute(proposal_id, version, **options)
+            self.offers[proposal_id, peer.id] = Offer(peer.account, contribution, contribution.tokens)
+            self.say(peer, f"offers {contribution.tokens} to {proposal_id[:6]} for version {version}")
             return contribution
 
         def noted_sent(
-            opening_id: str, decode_sent: Callable[[], torch.Tensor], quantisation_error: QuantisedVector | None
+            proposal_id: str, decode_sent: Callable[[], torch.Tensor], quantisation_error: QuantisedVector | None
         ) -> None:
-            mark_sent(opening_id, decode_sent, quantisation_error)
-            offer = self.offers[opening_id, peer.id]
-            offer.contribution = ledger._contributions.get(opening_id, offer.contribution)
+            mark_sent(proposal_id, decode_sent, quantisation_error)
+            offer = self.offers[proposal_id, peer.id]
+            offer.contribution = ledger._contributions.get(proposal_id, offer.contribution)
 
         def noted_absorbed(contribution: Contribution) -> None:
             absorb(contribution)
             held_back = contribution.all_values() - contribution.absorbed_values()
-            offer = self.offers[contribution.opening_id, peer.id]
+            offer = self.offers[contribution.proposal_id, peer.id]
             offer.held_back, offer.kept = held_back if held_back.any() else None, contribution.kept
 
         ledger.contribute, ledger.mark_sent = noted, noted_sent  # type: ignore[method-assign]
@@ -269,17 +269,17 @@ class Books:
         self.check(peer, applier.fragment)
 
     def _step(self, peer: Peer, commit: Commit, base: GlobalState, state: GlobalState) -> Step:
-        opening = commit.opening
-        before = self.steps.get(opening.base)
+        proposal = commit.opening
+        before = self.steps.get(proposal.base)
         own = dict(before.own) if before is not None else {}
-        openings = dict(before.openings) if before is not None else {}
+        proposals = dict(before.proposals) if before is not None else {}
         offers = {}
         for peer_id, share in commit.contributions.items():
             offer = self.offers.get((share.opening, peer_id))
             if offer is None or offer.tokens != share.tokens:
-                raise Broken(f"I2: version {opening.version} has {share.tokens} tokens that nobody offered")
+                raise Broken(f"I2: version {proposal.version} has {share.tokens} tokens that nobody offered")
             own[offer.process] = own.get(offer.process, 0) + offer.tokens
-            openings[offer.process] = (*openings.get(offer.process, ()), share.opening)
+            proposals[offer.process] = (*proposals.get(offer.process, ()), share.opening)
             offers[peer_id] = offer
         counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         if rules_of(peer.around.run).requires_standing:
@@ -290,9 +290,9 @@ class Books:
         counted = Counter(before.counted if before is not None else {}) + Counter(counting)
         if state.tokens != counted.total():
             raise Broken(f"I2: version {state.version} counts {state.tokens} tokens, and has {counted.total()}")
-        if self.is_exact and not opening.crowded:  # no feedback, and no mean of means
+        if self.is_exact and not proposal.crowded:  # no feedback, and no mean of means
             self._check_results(commit, offers, [peer_id for peer_id in offers if peer.around.run.trusts(peer_id)])
-        return Step(commit, opening.base, state.digest, own, openings, counted)
+        return Step(commit, proposal.base, state.digest, own, proposals, counted)
 
     def _check_results(self, commit: Commit, offers: dict[str, Offer], trusted: list[str]) -> None:
         tokens = {peer_id: offer.tokens for peer_id, offer in offers.items()}
@@ -344,8 +344,8 @@ class Books:
         wanted = held.work.pseudo_gradient(held.ledger.state.weights)
         if held.ledger._feedback is not None:
             wanted += held.ledger._feedback.read()
-        for opening_id in step.openings.get(peer.account, ()) if step is not None else ():
-            offer = self.offers[opening_id, peer.id]
+        for proposal_id in step.proposals.get(peer.account, ()) if step is not None else ():
+            offer = self.offers[proposal_id, peer.id]
             contribution = offer.contribution
             if offer.held_back is not None:
                 wanted -= offer.held_back
@@ -365,10 +365,10 @@ class Books:
         """At the end there is one tip. It has all tokens of each living process, and no more of a dead one than that
         one trained."""
         holders = [peer for peer in peers if fragment in peer.holds]
-        heads = {peer.averager._fragments[fragment].ledger.state.digest for peer in holders}
-        if len(heads) > 1:
-            raise Broken(f"I1: {len(heads)} truths of fragment {fragment} after quiet")
-        for digest in heads:
+        tips = {peer.averager._fragments[fragment].ledger.state.digest for peer in holders}
+        if len(tips) > 1:
+            raise Broken(f"I1: {len(tips)} truths of fragment {fragment} after quiet")
+        for digest in tips:
             step = self.steps.get(digest)
             for process, tokens in (step.own if step is not None else {}).items():
                 [peer] = [peer for peer in self.peers if peer.process.name == process]

@@ -22,7 +22,7 @@ from swarm.host.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.books import Broken
 from swarm.testing.faults.loop import running
-from swarm.testing.faults.peer import Disk, Peer, Surroundings
+from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS
 
 CLAIM_RATIO = 50
@@ -36,7 +36,7 @@ class Insider(Peer):
     is_honest = False
 
     def __init__(
-        self, around: Surroundings, number: int, lie: str, *, through: Peer, tokens: int, honest_s: float
+        self, around: Environment, number: int, lie: str, *, through: Peer, tokens: int, honest_s: float
     ) -> None:
         """`tokens`: of an honest step; `honest_s`: how long it reduces correctly."""
         self.lie = lie

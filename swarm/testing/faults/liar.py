@@ -18,9 +18,9 @@ from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
     Contributor,
     Invitation,
-    Opening,
     Part,
     PartResult,
+    RoundProposal,
     make_commit,
     member_message,
     result_message,
@@ -34,9 +34,9 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.errors import NetworkError, PeerRefused
 from swarm.network.discovery.peer_directory import HEARTBEAT_S
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.testing.faults.endpoint import Answer, Endpoint
-from swarm.testing.faults.peer import Surroundings
+from swarm.testing.faults.peer import Environment
 
 KEY = Keypair(b"liar" * 8)
 CLAIMED_TOKENS = 10**13
@@ -46,7 +46,7 @@ COMES_S = 5.0
 
 
 class Liar(Endpoint):
-    def __init__(self, around: Surroundings, victims: Iterable[str], dice: random.Random) -> None:
+    def __init__(self, around: Environment, victims: Iterable[str], dice: random.Random) -> None:
         """`victims`: ids of the peers that it tries to mislead."""
         super().__init__(around.loop, around.network, KEY.peer_id, around.loop.process("liar"))
         self._around, self._dice = around, dice
@@ -92,10 +92,10 @@ class Liar(Endpoint):
                 self._beat(peer_id, known[-1] if known and self._dice.random() < 0.7 else None)
             if known:
                 status = self._dice.choice(known)
-                index, head = self._dice.choice(sorted(status.held().items()))
+                index, tip = self._dice.choice(sorted(status.held().items()))
                 lie = self._dice.choice((self._sign_alone, self._open_and_fall_silent))
                 try:
-                    await asyncio.wait_for(lie(index, head), 5.0)
+                    await asyncio.wait_for(lie(index, tip), 5.0)
                 except (NetworkError, asyncio.TimeoutError):
                     continue
 
@@ -105,12 +105,12 @@ class Liar(Endpoint):
         if like is not None:
             status = like.model_copy(update={"name": "liar"})
         else:
-            heads: list[Head | None] = [
-                Head(version=state.version, digest=state.digest, tokens=state.tokens)
+            tips: list[Tip | None] = [
+                Tip(version=state.version, digest=state.digest, tokens=state.tokens)
                 for _, state in sorted(self._made_up.items())
             ]
             status = Status(
-                run_id=self._around.run.run_id, name="liar", role="trainer", heads=heads, pending=[0] * count,
+                run_id=self._around.run.run_id, name="liar", role="trainer", heads=tips, pending=[0] * count,
                 formats=list(SPOKEN_FORMATS),
             )
         link = self.network.try_link(self, peer_id)
@@ -118,37 +118,37 @@ class Liar(Endpoint):
             other: Any = link.other(self)
             self.network.send(link, self, lambda: other.process.post(other.hear, self.id, status, ()))
 
-    def _opening(self, index: int, head: Head, members: list[str], push_s: float) -> Opening:
+    def _proposal(self, index: int, tip: Tip, members: list[str], push_s: float) -> RoundProposal:
         run = self._around.run
-        return Opening(
-            fragment=index, version=head.version + 1, base=head.digest, members=members,
+        return RoundProposal(
+            fragment=index, version=tip.version + 1, base=tip.digest, members=members,
             parts=[Part(start=0, end=self._around.layouts[index].num_blocks, owner=0)],
-            nonce=f"{self._dice.getrandbits(64):016x}", push_s=push_s, bits=policy.round_bits(run, head.tokens),
+            nonce=f"{self._dice.getrandbits(64):016x}", push_s=push_s, bits=policy.round_bits(run, tip.tokens),
             format=run.newest_format,
         )
 
-    async def _sign_alone(self, index: int, head: Head) -> None:
+    async def _sign_alone(self, index: int, tip: Tip) -> None:
         """Send a commit in which no other peer took part."""
         layout, run = self._around.layouts[index], self._around.run
-        opening = self._opening(index, head, [self.id], 10.0)
+        proposal = self._proposal(index, tip, [self.id], 10.0)
         data, _ = compress.compress_and_dequantise(
-            torch.ones(layout.num_blocks * BLOCK_VALUES), layout.num_fine_blocks, opening.bits
+            torch.ones(layout.num_blocks * BLOCK_VALUES), layout.num_fine_blocks, proposal.bits
         )
         digest, tokens = hashlib.sha256(data).hexdigest(), CLAIM_LIMIT * run.averaging.tokens_per_round
         self._results[digest] = data
         named = [Contributor(member=0, tokens=tokens)]
-        signature = KEY.sign(result_message(opening.id, 0, named, digest)).hex()
+        signature = KEY.sign(result_message(proposal.id, 0, named, digest)).hex()
         commit = make_commit(
-            KEY, opening, named, [PartResult(hash=digest, signature=signature)],
-            [KEY.sign(member_message(opening.id, tokens)).hex()],
+            KEY, proposal, named, [PartResult(hash=digest, signature=signature)],
+            [KEY.sign(member_message(proposal.id, tokens)).hex()],
         )
         for peer_id in list(self._heard):
             await self.notify(peer_id, "commit", {"commit": commit.document}, deadline_s=1.0)
 
-    async def _open_and_fall_silent(self, index: int, head: Head) -> None:
-        opening = self._opening(index, head, [self.id, *self._heard], PUSH_S)
+    async def _open_and_fall_silent(self, index: int, tip: Tip) -> None:
+        proposal = self._proposal(index, tip, [self.id, *self._heard], PUSH_S)
         for peer_id in list(self._heard):
-            await self.notify(peer_id, "open", Invitation(opening=opening).model_dump(), deadline_s=1.0)
+            await self.notify(peer_id, "open", Invitation(opening=proposal).model_dump(), deadline_s=1.0)
 
 
 def _made_up_state(index: int, numel: int) -> GlobalState:

@@ -78,7 +78,7 @@ class Disk:
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class Environment:
     """What all peers of a simulated swarm have in common."""
 
     loop: StepLoop
@@ -96,7 +96,7 @@ class Peer(Endpoint):
     is_honest = True
 
     def __init__(
-        self, around: Surroundings, key: Keypair, disk: Disk, *, name: str, holds: tuple[int, ...], keep: Retention,
+        self, around: Environment, key: Keypair, disk: Disk, *, name: str, holds: tuple[int, ...], keep: Retention,
         tokens: int, every_s: float, newcomer: bool = False,
     ) -> None:
         """Each inner step has `tokens` and takes `every_s`. A `newcomer` waits until another peer answers it."""
@@ -292,7 +292,7 @@ class Peer(Endpoint):
 
     def status(self) -> Status:
         return Status(
-            run_id=self.around.run.run_id, name=self.name, role="trainer", heads=self.averager.heads(),
+            run_id=self.around.run.run_id, name=self.name, role="trainer", heads=self.averager.tips(),
             pending=self.averager.pending(), leaving=self.averager.leaving, formats=list(SPOKEN_FORMATS),
             abstains=self.averager.abstains(), caught=self.averager.context.reputation.caught(),
             tokens_per_s=self._tokens / self._every_s if self.training else 0.0,
@@ -369,7 +369,7 @@ class Peer(Endpoint):
     def heard_of_outbound(self) -> bool:
         return False
 
-    def hear_of(self, contacts: Iterable[Contact], *, source: str) -> None:
+    def add_gossip(self, contacts: Iterable[Contact], *, source: str) -> None:
         for contact in contacts:
             self.add_contact(contact.peer_id, contact.maddrs)
 

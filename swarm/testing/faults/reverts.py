@@ -19,13 +19,13 @@ from swarm.averaging.sync.departure import Departures
 _adopt, _distrusts = Ledger.adopt, Member._distrusts
 
 
-def _follows_the_founder(voters: Voters, own: Any, state: Any, head: Any, found: Any) -> bool:
-    return not voters.standing_at({head.digest}).isdisjoint(voters._context.trusted)
+def _follows_the_founder(voters: Voters, own: Any, state: Any, tip: Any, found: Any) -> bool:
+    return not voters.standing_at({tip.digest}).isdisjoint(voters._context.trusted)
 
 
-def _expects_all_to_reduce(member: Member, opening: Any) -> str | None:
-    with mock.patch.object(policy, "most_reducers", lambda num_blocks: policy.MAX_PARTS):
-        return _distrusts(member, opening)
+def _expects_all_to_reduce(member: Member, proposal: Any) -> str | None:
+    with mock.patch.object(policy, "max_reducers", lambda num_blocks: policy.MAX_PARTS):
+        return _distrusts(member, proposal)
 
 
 REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {

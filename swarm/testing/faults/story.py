@@ -33,7 +33,7 @@ from swarm.testing.faults.long_schedule import MAX_PEERS
 from swarm.testing.faults.loop import START_S, StepLoop, play, running
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.owner import Owner
-from swarm.testing.faults.peer import Disk, Peer, Surroundings
+from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import Amend, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
 from swarm.testing.faults.shortcuts import shortcuts
 from swarm.testing.simulated_swarm import start_of
@@ -108,7 +108,7 @@ class Story:
         )
         layouts = layouts_with(schedule.rows[:fragments])
         starts = starts_of(layouts, outer_step.num_buffers(run))
-        self.around = Surroundings(loop, self.network, run, layouts, starts, self.dice, self.books.watch)
+        self.around = Environment(loop, self.network, run, layouts, starts, self.dice, self.books.watch)
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""
         self.coming_back = 0
@@ -130,12 +130,12 @@ class Story:
             self.loop.call_later(fault.at_s, self.happens, fault)
         began = self.loop.time()
         while self.loop.time() - began < self.schedule.until_s or self.coming_back:
-            await self.look()
+            await self.poll()
         for peer in self.alive():
             peer.process.on_step.clear()
             peer.process.thaw()
         self.network.loss = self.network.twice = 0.0
-        await self.go_on()
+        await self.advance()
         if self.schedule.ends_with_stop:
             await self.stop_run()
         await self.settle()
@@ -159,7 +159,7 @@ class Story:
     def keep(self, number: int) -> Retention:
         keep = MINIMAL_RETENTION if self.schedule.little[number] else FULL_RETENTION
         fine, blocks = self.around.layouts[0].num_fine_blocks, self.around.layouts[0].num_blocks
-        round_bytes = compress.most_bytes(fine, blocks - fine, self.schedule.bits)
+        round_bytes = compress.max_size(fine, blocks - fine, self.schedule.bits)
         return replace(keep, results_bytes=round_bytes) if self.schedule.large else keep
 
     def alive(self) -> list[Peer]:
@@ -229,7 +229,7 @@ class Story:
 
     # -- what must hold ---------------------------------------------------------------------------------------------
 
-    async def look(self) -> None:
+    async def poll(self) -> None:
         await asyncio.sleep(LOOK_S)
         if BROKEN:
             raise Broken(BROKEN[0])
@@ -244,34 +244,34 @@ class Story:
         while not condition():
             if self.loop.time() - began > limit_s:
                 raise Broken(f"I3: not within {limit_s:.0f} s: {what()}")
-            await self.look()
+            await self.poll()
         return self.loop.time() - began
 
-    def heads(self) -> dict[tuple[str, int], str]:
+    def tips(self) -> dict[tuple[str, int], str]:
         """(process, fragment) -> digest"""
         return {
             (peer.process.name, state.fragment): state.digest
             for peer in self.alive() for state in peer.averager.states()
         }
 
-    async def go_on(self) -> None:
+    async def advance(self) -> None:
         self.books.say(None, "no more faults")
         self.introduce()
-        first = self.heads()
+        first = self.tips()
         moved: set[tuple[str, int]] = set()
 
         def all_have_moved() -> bool:
             self.introduce()
             stranded = self.stranded()
             moved.update(
-                key for key, digest in self.heads().items() if first.get(key) != digest or key[0] in stranded
+                key for key, digest in self.tips().items() if first.get(key) != digest or key[0] in stranded
             )
             joined = all(peer.averager.is_serving or peer.process.name in stranded for peer in self.alive())
-            return joined and moved >= self.heads().keys() and all(map(self.is_amended, self.alive()))
+            return joined and moved >= self.tips().keys() and all(map(self.is_amended, self.alive()))
 
         self.outcome.going_on_s = await self.wait(
             all_have_moved, limit_s=GO_ON_S,
-            what=lambda: f"a new commit at {sorted(self.heads().keys() - moved)}, a join, or an amendment",
+            what=lambda: f"a new commit at {sorted(self.tips().keys() - moved)}, a join, or an amendment",
         )
 
     async def stop_run(self) -> None:

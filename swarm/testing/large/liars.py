@@ -9,9 +9,9 @@ from typing import Any
 from swarm.averaging.commits.messages import (
     BUSY_REASON,
     Contributor,
-    Opening,
     Part,
     PartResult,
+    RoundProposal,
     Seating,
     make_commit,
     member_message,
@@ -39,17 +39,17 @@ def return_huge_results(peer: SeatPeer, liars: Container[str]) -> None:
     reducer, layout = fragment.rounds.member.reducer, fragment.applier.layout
     show, put = reducer._show, results.put
 
-    def show_and_scale(opening: Opening, index: int, *arguments: Any) -> Any:
-        part = opening.parts[index]
+    def show_and_scale(proposal: RoundProposal, index: int, *arguments: Any) -> Any:
+        part = proposal.parts[index]
         huge = peer.learns[0][part.start * BLOCK_VALUES:part.end * BLOCK_VALUES] * 1e6
-        data, _ = compress.compress_and_dequantise(huge, layout.fine_in(part.start, part.end), opening.bits)
+        data, _ = compress.compress_and_dequantise(huge, layout.fine_in(part.start, part.end), proposal.bits)
 
         def put_instead(honest: bytes) -> str:
             del results.put
             return put(data)
 
         results.put = put_instead  # type: ignore[method-assign, assignment]
-        return show(opening, index, *arguments)
+        return show(proposal, index, *arguments)
 
     reducer._show = show_and_scale  # type: ignore[method-assign, assignment]
 
@@ -59,9 +59,9 @@ def refuse_rounds(peer: SeatPeer, liars: Container[str]) -> None:
     fragment, scheduler = peer.averager._fragments[0], peer.averager._scheduler
     refuse_reason = fragment.rounds.member.refuse_reason
 
-    def refuse(opening: Opening) -> str | None:
+    def refuse(proposal: RoundProposal) -> str | None:
         roster = fragment.ledger.state.course.roster
-        return BUSY_REASON if roster is not None and peer.id in roster.committee else refuse_reason(opening)
+        return BUSY_REASON if roster is not None and peer.id in roster.committee else refuse_reason(proposal)
 
     fragment.rounds.member.refuse_reason = refuse  # type: ignore[method-assign]
     scheduler._may_open = lambda *arguments, **options: False  # type: ignore[method-assign]
@@ -70,25 +70,25 @@ def refuse_rounds(peer: SeatPeer, liars: Container[str]) -> None:
 def admit_only_liars(peer: SeatPeer, liars: Container[str]) -> None:
     """It trains well and keeps its seat, but proposes and endorses no honest applicant."""
     rounds = peer.averager._fragments[0].rounds
-    make_opening = rounds.opener._make_opening
+    make_proposal = rounds.opener._make_proposal
 
-    def censor(members: list[str], reducers: list[str]) -> Opening:
-        opening = make_opening(members, reducers)
-        if opening.seating is None or not opening.has_roster:
-            return opening
+    def censor(members: list[str], reducers: list[str]) -> RoundProposal:
+        proposal = make_proposal(members, reducers)
+        if proposal.seating is None or not proposal.has_roster:
+            return proposal
         friends = [p for p in peer.alive() if p in liars and p not in members][:peer.around.run.averaging.seats]
-        censored: Opening = opening.model_copy(
-            update={"seating": opening.seating.model_copy(update={"applicants": friends})}
+        censored: RoundProposal = proposal.model_copy(
+            update={"seating": proposal.seating.model_copy(update={"applicants": friends})}
         )
         return censored
 
-    def endorse_liars(opening: Opening, answer: dict[str, Any]) -> dict[str, Any]:
-        named = opening.seating.applicants if opening.seating is not None else []
+    def endorse_liars(proposal: RoundProposal, answer: dict[str, Any]) -> dict[str, Any]:
+        named = proposal.seating.applicants if proposal.seating is not None else []
         endorsed = sum(1 << index for index, peer_id in enumerate(named) if peer_id in liars)
-        signature = peer.key.sign(member_message(opening.id, answer["tokens"], endorsed))
+        signature = peer.key.sign(member_message(proposal.id, answer["tokens"], endorsed))
         return {**answer, "endorsed": endorsed, "signature": signature.hex()}
 
-    rounds.opener._make_opening = censor  # type: ignore[method-assign]
+    rounds.opener._make_proposal = censor  # type: ignore[method-assign]
     rounds.member._signed = endorse_liars  # type: ignore[method-assign]
 
 
@@ -100,12 +100,13 @@ LIES: tuple[Callable[[SeatPeer, Container[str]], None], ...] = (
 def forged_notice(run: RunConfig, keys: list[Keypair], *, version: int = FORGED_VERSION) -> bytes:
     """A well-formed notice of a completed run, in which these keys have all seats."""
     roster = Roster(seats=[Seat(peer_id=key.peer_id, was_active=True) for key in keys], seeds=["0" * 64])
-    opening = Opening(
+    proposal = RoundProposal(
         fragment=0, version=version, base="0" * 64, members=roster.peers, parts=[Part(start=0, end=1, owner=0)],
         nonce="0" * 16, push_s=1.0, bits=4, format=run.newest_format,
         seating=Seating(roster=roster.hash, tokens=run.train.total_tokens, applicants=[]),
     )
     named = [Contributor(member=member, tokens=1) for member in range(len(keys))]
-    result = PartResult(hash="0" * 64, signature=keys[0].sign(result_message(opening.id, 0, named, "0" * 64)).hex())
-    commit = make_commit(keys[0], opening, named, [result], [k.sign(member_message(opening.id, 1)).hex() for k in keys])
+    result = PartResult(hash="0" * 64, signature=keys[0].sign(result_message(proposal.id, 0, named, "0" * 64)).hex())
+    signatures = [key.sign(member_message(proposal.id, 1)).hex() for key in keys]
+    commit = make_commit(keys[0], proposal, named, [result], signatures)
     return json.dumps(RosterNotice(commit=commit, roster=roster).model_dump()).encode()

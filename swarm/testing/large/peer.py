@@ -16,7 +16,7 @@ from swarm.network.discovery.peer_table import ALIVE_S, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.testing.faults.endpoint import Answer
-from swarm.testing.faults.peer import Disk, Peer, Surroundings
+from swarm.testing.faults.peer import Disk, Environment, Peer
 
 BEAT_S, SILENT_S = HEARTBEAT_S * MAX_SLOWNESS, ALIVE_S * MAX_SLOWNESS
 """as in a real swarm of 64 peers or more"""
@@ -42,7 +42,7 @@ class Neighbourhood(Protocol):
 
 class SeatPeer(Peer):
     def __init__(
-        self, around: Surroundings, key: Keypair, disk: Disk, swarm: Neighbourhood, *, name: str,
+        self, around: Environment, key: Keypair, disk: Disk, swarm: Neighbourhood, *, name: str,
         uplink_bytes_per_s: float, every_s: float,
     ) -> None:
         """It begins with the states on its `disk`, like a peer that has been running all along."""

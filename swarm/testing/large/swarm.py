@@ -9,18 +9,18 @@ from collections import Counter, defaultdict
 from dataclasses import replace
 from typing import Any
 
-from swarm.averaging.commits.messages import Opening
+from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import Roster
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.testing.faults.books import BROKEN, Books, Broken
 from swarm.testing.faults.endpoint import Answer
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import STEP, Disk, Surroundings
+from swarm.testing.faults.peer import STEP, Disk, Environment
 from swarm.testing.faults.story import layouts_with, starts_of
 from swarm.testing.large.liars import FORGED_VERSION, LIES, forged_notice
 from swarm.testing.large.peer import BEAT_S, STEP_TOKENS, SeatPeer
@@ -54,7 +54,7 @@ class LargeSwarm:
         layouts = layouts_with(tuple(count // LAYOUT_COLUMNS for count in values))
         starts = tuple(replace(start, buffers=()) for start in starts_of(layouts))
         self.network = Network(loop, self.dice, loss=0.0, twice=0.0, delay_s=0.04)
-        self._around = Surroundings(loop, self.network, self.run, layouts, starts, self.dice, self.books.watch)
+        self._around = Environment(loop, self.network, self.run, layouts, starts, self.dice, self.books.watch)
         lies = [row > 0 and int((row + 1) * lying) > int(row * lying) for row in range(size)]
         self._lies = lies
         self.liars = {key.peer_id for key, is_liar in zip(self.keys, lies, strict=True) if is_liar}
@@ -62,8 +62,8 @@ class LargeSwarm:
         self.surplus = Surplus(self.run, list(self._rows), lies, seed=seed)
         self.peers: dict[int, SeatPeer] = {}
         """the living real peers, by row"""
-        self.openings: defaultdict[tuple[int, int], list[str]] = defaultdict(list)
-        """(fragment, version) -> the opener of each opening"""
+        self.proposals: defaultdict[tuple[int, int], list[str]] = defaultdict(list)
+        """(fragment, version) -> the opener of each proposal"""
         self._old_states: dict[int, GlobalState] = {}
         """what the rows hold; empty until they join"""
         self._statuses: dict[int, Status] = {}
@@ -90,15 +90,15 @@ class LargeSwarm:
         if self._lies[row]:
             LIES[self.dice.randrange(len(LIES))](peer, self.liars)
         for fragment in peer.averager._fragments.values():
-            self._count_openings(peer, fragment.rounds.opener)
+            self._count_proposals(peer, fragment.rounds.opener)
         return peer
 
-    def _count_openings(self, peer: SeatPeer, opener: Any) -> None:
+    def _count_proposals(self, peer: SeatPeer, opener: Any) -> None:
         attempt = opener._attempt
 
-        def counted(opening: Opening) -> Any:
-            self.openings[opening.fragment, opening.version].append(peer.id)
-            return attempt(opening)
+        def counted(proposal: RoundProposal) -> Any:
+            self.proposals[proposal.fragment, proposal.version].append(peer.id)
+            return attempt(proposal)
 
         opener._attempt = counted
 
@@ -126,7 +126,7 @@ class LargeSwarm:
     def duties(self) -> Counter[str]:
         return Counter(peer.duty for peer in self.peers.values())
 
-    async def go_on(self, versions: int, *, limit_s: float | None = None) -> None:
+    async def advance(self, versions: int, *, limit_s: float | None = None) -> None:
         """Wait for this many more versions of the first fragment. Raises Broken where an invariant does not hold."""
         wanted, deadline = self.state().version + versions, self.loop.time() + (limit_s or 60.0 * versions)
         while self.state().version < wanted:
@@ -181,7 +181,7 @@ class LargeSwarm:
             state = self._old_states[0]
             self._statuses[version] = Status(
                 run_id=self.run.run_id, name="row", role="trainer", duty="waiting", notices=[version], pending=[0],
-                heads=[Head(version=state.version, digest=state.digest, tokens=state.tokens)],
+                heads=[Tip(version=state.version, digest=state.digest, tokens=state.tokens)],
                 formats=list(SPOKEN_FORMATS),
             )
         return self._statuses[version]

@@ -141,9 +141,9 @@ class BaseLoader:
 
     def _place(self, name: str, tensor: torch.Tensor) -> torch.Tensor:
         """A frozen tensor on the device. A head with the values of the embedding shares its memory."""
-        embedding, head = self._tables or ("", "")
+        embedding, lm_head = self._tables or ("", "")
         tensor = tensor.to(self._frozen[name].dtype)
-        if name == head and self._embedding is not None and have_equal_values(self._embedding, tensor):
+        if name == lm_head and self._embedding is not None and have_equal_values(self._embedding, tensor):
             return self._embedding
         placed = tensor.to(self._device)
         if name == embedding:

@@ -38,7 +38,7 @@ def _with_base(
         weights[block_of[name]] += count
     is_half = run.model.source is not None and config.dtype in (torch.bfloat16, torch.float16)
     tables = table_names(skeleton)
-    tied_head = tables[1] if tables and getattr(config, "tie_word_embeddings", False) else ""
+    tied_lm_head = tables[1] if tables and getattr(config, "tie_word_embeddings", False) else ""
     found, matrix = [], largest_matrix(skeleton)
     for fragment, size in zip(fragments, sizes, strict=True):
         blocks = range(*fragment.blocks)
@@ -48,7 +48,7 @@ def _with_base(
         read_at_once = min(sum(counts), max(SOURCE_VALUES_AT_ONCE, *counts))
         found.append(replace(
             size, base_bytes=base_bytes, base_values=sum(own[name].numel() for name in own.keys() - compact),
-            largest_matrix=matrix, tied_bytes=own[tied_head].nbytes if tied_head in compact else 0,
+            largest_matrix=matrix, tied_bytes=own[tied_lm_head].nbytes if tied_lm_head in compact else 0,
             loading_bytes=read_at_once * (BF16_BYTES if is_half else FP32_BYTES) + base_bytes,
         ))
     return found

@@ -17,7 +17,7 @@ import torch
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
-from swarm.model.chunked_loss import LINEAR_HEADS, set_chunk_targets
+from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.plain_positions import use_plain_positions
@@ -77,7 +77,7 @@ class MemoryMode:
             train_blocks_with(model, self.block_forward)
         set_chunk_targets(model, self.chunk_targets)
         is_on_gpu = not next(model.parameters()).is_cpu
-        if is_on_gpu and self.block_forward is plain_forward and model.config.model_type in LINEAR_HEADS:
+        if is_on_gpu and self.block_forward is plain_forward and model.config.model_type in LINEAR_LM_HEADS:
             use_plain_positions(model)
 
     @property

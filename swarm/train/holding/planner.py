@@ -19,7 +19,7 @@ from itertools import count, groupby
 import torch
 
 from swarm.averaging.state import outer_step
-from swarm.averaging.state.policy import most_bits
+from swarm.averaging.state.policy import max_bits
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes
@@ -108,7 +108,7 @@ def plan_holding(
     plan = modes.best(everything, "it fits")
     if plan.memory_plan.fits:
         return plan
-    planner = modes.roomiest()
+    planner = modes.most_compact()
     if not planner.room_bytes():
         raise SwarmError(
             "this model does not fit",
@@ -118,7 +118,7 @@ def plan_holding(
     is_covered = {index for status in statuses.values() for index in status.held()} >= set(range(run.fragments))
     if base.work.on_gpu and is_covered and replace(planner, least_in_flight=GPU_IN_FLIGHT).longest():
         modes = MemoryModeSelector(replace(base, least_in_flight=GPU_IN_FLIGHT), config, device=device)
-        planner = modes.roomiest()
+        planner = modes.most_compact()
     me = PlacedPeer(peer_id, NO_STAGE, NO_STAGE, planner.room_bytes(), peer_snapshot.median_speed(run, statuses))
     first, end = choose_stage(peer_snapshot.snapshot_of_peers(run, statuses, planner.fragments()), me)
     while end - first > 1 and planner.max_in_flight(range(first, end)) < planner.least_in_flight:
@@ -166,7 +166,7 @@ class MemoryModeSelector:
                 break
         return planner.plan_span(part, why, least=least)
 
-    def roomiest(self) -> MemoryPlanner:
+    def most_compact(self) -> MemoryPlanner:
         """In the mode in which most fragments fit, or the one that takes the least memory if not even one does. For a
         small model that is not the mode with the fewest bits, because 8-bit moments need a library of 70 MB."""
         least = [replace(level[-1], validates=False) for level in self._levels()]
@@ -298,7 +298,7 @@ class MemoryPlanner:
             batch_sequences=self.run.train.batch_sequences if is_whole else 0, autocast=mode.autocast,
             keeps_parts=mode.keeps_parts, block=self._block, validates=self.validates and is_whole,
             keeps_heap=self.device_type == "cpu" and self._block is not None and not returns_memory,
-            chunk_targets=mode.chunk_targets, uses_fp16=mode.uses_fp16, head_slice=SLICE_ROWS if is_sliced else 0,
+            chunk_targets=mode.chunk_targets, uses_fp16=mode.uses_fp16, lm_head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
         )
         size = sum(sizes[1:], start=sizes[0])
@@ -323,7 +323,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     work = Workload(
         hidden_size=text_config.hidden_size, num_heads=getattr(text_config, "num_attention_heads", 0),
         sequence_length=run.train.sequence_length, microbatch_sequences=microbatch_sequences(run),
-        microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=most_bits(run),
+        microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=max_bits(run),
         buffers=outer_step.num_buffers(run), is_sync=run.averaging.mode == "sync", on_gpu=on_gpu, masked=run.is_mixture,
         muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
         loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0, adapters=is_adapted(whole),
@@ -334,5 +334,5 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
 
 def _result_bytes(run: RunConfig, values: int) -> int:
     """Of the encoded results of rounds over this number of values. A quarter of them is taken to have 8 bits."""
-    bits = most_bits(run)
+    bits = max_bits(run)
     return values * (3 * bits + max(8, bits)) // 32

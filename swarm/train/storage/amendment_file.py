@@ -15,7 +15,7 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.host.home import atomic_write
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.train.storage import checkpoint, state_file
 
 AMENDMENT_FILE = "amendment.json"
@@ -26,17 +26,17 @@ class KeptVersion:
     """A checkpoint of the whole model."""
 
     path: Path
-    heads: list[Head]
+    tips: list[Tip]
     written_at: float
     """seconds since the epoch"""
 
     @property
     def version(self) -> int:
-        return self.heads[0].version
+        return self.tips[0].version
 
     @property
     def tokens(self) -> int:
-        return min(head.tokens for head in self.heads)
+        return min(tip.tokens for tip in self.tips)
 
 
 def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
@@ -45,9 +45,9 @@ def kept_versions(folder: Path, run: RunConfig) -> list[KeptVersion]:
     for name in (checkpoint.BEST_FOLDER, "checkpoints"):
         for path in checkpoint.all_checkpoints(folder / name):
             with contextlib.suppress(StateError, OSError):
-                heads = [state_file.read_head(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
-                if len(heads) == run.fragments:
-                    found.append(KeptVersion(path, heads, path.stat().st_mtime))
+                tips = [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
+                if len(tips) == run.fragments:
+                    found.append(KeptVersion(path, tips, path.stat().st_mtime))
     return sorted(found, key=lambda kept: kept.tokens)
 
 
@@ -86,5 +86,5 @@ def next_amendment(
         added_text=added_text or old.added_text,
     )
     if rollback is not None:
-        return sign_amendment(keypair, run, changes, [head.digest for head in rollback.heads])
+        return sign_amendment(keypair, run, changes, [tip.digest for tip in rollback.tips])
     return sign_amendment(keypair, run, changes, [] if before is None else before.rollback_digests)

@@ -35,7 +35,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, DiskFull, HomeError, StateError
 from swarm.host.home import atomic_write, sync_folder
 from swarm.network.wire import records
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 
 KEPT_CHECKPOINTS = 3
@@ -169,7 +169,7 @@ def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers
     try:
         manifest = json.loads(text)
         entries, files = manifest["fragments"], dict(manifest["files"])
-        heads = [records.parse(Head, {k: e[k] for k in ("version", "tokens", "digest")}) for e in entries]
+        tips = [records.parse(Tip, {k: e[k] for k in ("version", "tokens", "digest")}) for e in entries]
         indices = [e["fragment"] for e in entries]
         stream, written_of = dict(manifest["stream"]), manifest.get("num_fragments", len(entries))
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError, BadMessage) as error:
@@ -177,13 +177,13 @@ def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers
     if written_of != num_fragments or not _are_fragments(indices, num_fragments):  # without the key: all
         raise StateError("it does not hold fragments of this run")
     states, commits = [], {}
-    for index, head in zip(indices, heads, strict=True):
+    for index, tip in zip(indices, tips, strict=True):
         if index in numels:
             name = f"fragment-{index:03d}.safetensors"
             if state_file.sha256(path / name) != files.get(name):
                 raise StateError(f"{name} does not match its hash")
             states.append(state_file.read_state(
-                path / name, fragment=index, head=head, numel=numels[index], num_buffers=num_buffers
+                path / name, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers
             ))
             name = _commits_name(index)
             commits[index] = _commits(path / name, files.get(name))

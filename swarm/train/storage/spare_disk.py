@@ -16,7 +16,7 @@ from pathlib import Path
 
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 from swarm.units import format_bytes
 
@@ -42,27 +42,27 @@ class SpareDisk:
         `numels`: for all fragments of the run, the length of the flat vector."""
         self.room_bytes = self._limit_bytes = room_bytes
         self._folder, self._numels, self._num_buffers, self._warn = folder, numels, num_buffers, warn
-        self._heads: dict[int, Head] = {}
+        self._tips: dict[int, Tip] = {}
         self._find()
         while self.used_bytes() > room_bytes:
-            self.drop(min(self._heads, key=lambda index: self._heads[index].tokens))
+            self.drop(min(self._tips, key=lambda index: self._tips[index].tokens))
 
-    def heads(self) -> dict[int, Head]:
+    def tips(self) -> dict[int, Tip]:
         """Fragment -> which state its copy says it is. The copy itself is checked when it is read."""
-        return dict(self._heads)
+        return dict(self._tips)
 
     def size_bytes(self, fragment: int) -> int:
         """The most that a copy of this fragment takes, whether there is one or not."""
         return state_file.file_bytes(self._numels[fragment], self._num_buffers)
 
     def used_bytes(self) -> int:
-        return sum(map(self.size_bytes, self._heads))
+        return sum(map(self.size_bytes, self._tips))
 
     def has_room_for(self, fragment: int) -> bool:
-        others = sum(self.size_bytes(index) for index in self._heads if index != fragment)
+        others = sum(self.size_bytes(index) for index in self._tips if index != fragment)
         return others + self.size_bytes(fragment) <= self._limit_bytes
 
-    def offer_nothing(self) -> None:
+    def stop_offering_space(self) -> None:
         """Tell other peers that there is no room, because this peer lacks the memory to keep copies up to date. The
         copies that it has stay until others have them, and a state that would be lost with this peer is still
         written."""
@@ -70,12 +70,12 @@ class SpareDisk:
 
     def read(self, fragment: int) -> GlobalState | None:
         """The copy, checked against its digest. None: there is none, or it was damaged and is deleted now."""
-        head = self._heads.get(fragment)
-        if head is None:
+        tip = self._tips.get(fragment)
+        if tip is None:
             return None
         try:
             return state_file.read_state(
-                self._path(fragment), fragment=fragment, head=head, numel=self._numels[fragment],
+                self._path(fragment), fragment=fragment, tip=tip, numel=self._numels[fragment],
                 num_buffers=self._num_buffers,
             )
         except (StateError, OSError) as error:
@@ -95,11 +95,11 @@ class SpareDisk:
             size = format_bytes(self.size_bytes(state.fragment))
             self._warn(f"a spare copy of fragment {state.fragment} ({size}) was not written, training goes on: {why}")
             return False
-        self._heads[state.fragment] = Head(version=state.version, digest=state.digest, tokens=state.tokens)
+        self._tips[state.fragment] = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
         return True
 
     def drop(self, fragment: int) -> None:
-        self._heads.pop(fragment, None)
+        self._tips.pop(fragment, None)
         try:
             self._path(fragment).unlink(missing_ok=True)
         except OSError as error:  # it still takes disk, and is deleted at the next start
@@ -115,10 +115,10 @@ class SpareDisk:
                     path.unlink(missing_ok=True)
                 continue
             try:
-                fragment, head = state_file.read_head(path)
+                fragment, tip = state_file.read_tip(path)
                 if fragment != int(match[1]) or fragment not in self._numels:
                     raise StateError(f"{path.name} is not of a fragment of this run")
-                self._heads[fragment] = head
+                self._tips[fragment] = tip
             except (StateError, OSError) as error:
                 self._warn(f"a spare copy is damaged and was dropped: {error}")
                 self.drop(int(match[1]))

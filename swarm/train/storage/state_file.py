@@ -26,7 +26,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write
 from swarm.network.wire import records
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 
 MAX_HEADER_BYTES = 64 * 1024
 MORE_CREDIT = "more-credit"
@@ -72,8 +72,8 @@ def write_tensors(path: Path, tensors: Mapping[str, torch.Tensor], metadata: Map
     return digest.hexdigest()
 
 
-def read_state(path: Path, *, fragment: int, head: Head, numel: int, num_buffers: int) -> GlobalState:
-    """Read a state. Raises StateError where it is not the one with this head or has another shape, and OSError."""
+def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: int) -> GlobalState:
+    """Read a state. Raises StateError where it is not the one with this tip or has another shape, and OSError."""
     if not path.is_file():
         raise FileNotFoundError(f"there is no {path.name}")
     with contextlib.suppress(SafetensorError, OverflowError, MemoryError), safe_open(path, framework="pt") as file:
@@ -86,11 +86,11 @@ def read_state(path: Path, *, fragment: int, head: Head, numel: int, num_buffers
                 with contextlib.suppress(ValueError, RecursionError, BadMessage):
                     listed = contributor_history.from_json(json.loads(said.get("roll", "[]")))
                     state = GlobalState(
-                        fragment, head.version, head.tokens, weights, tuple(buffers), listed,
-                        credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, head.tokens),
+                        fragment, tip.version, tip.tokens, weights, tuple(buffers), listed,
+                        credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, tip.tokens),
                         records.parse(Course, json.loads(said.get("course", "{}"))),
                     )
-                    if state.digest == head.digest:
+                    if state.digest == tip.digest:
                         return state
     raise StateError(f"{path.name} does not hold the state that it should")
 
@@ -112,16 +112,16 @@ def sha256(path: Path) -> str:
     return digest.hexdigest()
 
 
-def read_head(path: Path) -> tuple[int, Head]:
-    """The fragment and head that a file says it has. Reads only its first bytes. Raises StateError, OSError."""
+def read_tip(path: Path) -> tuple[int, Tip]:
+    """The fragment and tip that a file says it has. Reads only its first bytes. Raises StateError, OSError."""
     with open(path, "rb") as file:
         length = int.from_bytes(file.read(8), "little")
         text = file.read(min(length, MAX_HEADER_BYTES))
     try:
         said = json.loads(text)["__metadata__"]
         fragment = int(said["fragment"])
-        head = {"version": int(said["version"]), "tokens": int(said["tokens"]), "digest": said["digest"]}
-        return fragment, records.parse(Head, head)
+        tip = {"version": int(said["version"]), "tokens": int(said["tokens"]), "digest": said["digest"]}
+        return fragment, records.parse(Tip, tip)
     except (ValueError, KeyError, TypeError, RecursionError, BadMessage):
         raise StateError(f"{path.name} does not say which state it holds") from None
 

@@ -37,9 +37,9 @@ def test_a_fragment_is_loaded_while_the_peer_trains(folder, meter):
         first.participant.start_averaging()
         second = make(folder / "second", initial_peers=first.maddrs, device="mps", fragments="1:3")
         second.participant.join()
-        assert len(second.heads()) == 1
+        assert len(second.tips()) == 1
         second.participant.start()
-        wait_until(lambda: len(second.heads()) == 2 or used.wrong_threads, timeout_s=100, what="the other fragment")
+        wait_until(lambda: len(second.tips()) == 2 or used.wrong_threads, timeout_s=100, what="the other fragment")
     assert not used.wrong_threads
 
 

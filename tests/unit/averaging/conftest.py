@@ -13,9 +13,9 @@ import torch
 from swarm.averaging.commits.messages import (
     Commit,
     Contributor,
-    Opening,
     Part,
     PartResult,
+    RoundProposal,
     Subgroup,
     make_commit,
     result_message,
@@ -61,17 +61,17 @@ def layout() -> FragmentLayout:
 def signed_commit() -> Callable[..., Commit]:
     """A commit with everything signed by those who should have: `members` are indices into KEYS, the opener first."""
     def make(
-        *, members: tuple[int, ...] = (0, 1, 2), edges: tuple[int, ...] = (0, 2, 5), owners: tuple[int, ...] = (0, 1),
+        *, members: tuple[int, ...] = (0, 1, 2), edges: tuple[int, ...] = (0, 2, 5), reducers: tuple[int, ...] = (0, 1),
         tokens: dict[int, int] | None = None, version: int = 4, base: str = "b" * 64, nonce: int = 0,
         push_s: float = 7.25, contents: tuple[bytes, ...] = (b"one", b"two"), fragment: int = 1,
         result_keys: tuple[int, ...] | None = None, opener_key: int | None = None, crowded: bool = False,
         parties: dict[int, Subgroup] | None = None,
     ) -> Commit:
         parts = [
-            Part(start=start, end=end, owner=owner)
-            for start, end, owner in zip(edges[:-1], edges[1:], owners, strict=True)
+            Part(start=start, end=end, owner=reducer)
+            for start, end, reducer in zip(edges[:-1], edges[1:], reducers, strict=True)
         ]
-        opening = Opening(
+        proposal = RoundProposal(
             fragment=fragment, version=version, base=base, members=[KEYS[m].peer_id for m in members], parts=parts,
             nonce=f"{nonce:016x}", push_s=push_s, bits=4, crowded=crowded,
         )
@@ -83,9 +83,9 @@ def signed_commit() -> Callable[..., Commit]:
         for index, (part, content) in enumerate(zip(parts, contents, strict=True)):
             key = KEYS[members[part.owner] if result_keys is None else result_keys[index]]
             digest = hashlib.sha256(content).hexdigest()
-            signature = key.sign(result_message(opening.id, index, contributors, digest)).hex()
+            signature = key.sign(result_message(proposal.id, index, contributors, digest)).hex()
             results.append(PartResult(hash=digest, signature=signature))
-        return make_commit(KEYS[members[0] if opener_key is None else opener_key], opening, contributors, results)
+        return make_commit(KEYS[members[0] if opener_key is None else opener_key], proposal, contributors, results)
 
     return make
 
@@ -101,7 +101,7 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Owners have several parts, as in a large model."""
+    """Reducers have several parts, as in a large model."""
     monkeypatch.setattr(policy, "MIN_PART_BLOCKS", 1)
 
 

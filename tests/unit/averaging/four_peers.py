@@ -38,7 +38,7 @@ def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], story
 
 def without_votes() -> Any:
     """As in a swarm with a peer of the first release: any few may make a round without the others."""
-    return mock.patch.object(Voters, "goes_by_tokens", return_value=True)
+    return mock.patch.object(Voters, "decides_by_tokens", return_value=True)
 
 
 def learn(peer: Peer, value: float, tokens: int) -> None:
@@ -67,8 +67,8 @@ def stay_in_touch(peers: list[Peer]) -> None:
         peer.heard |= {other.id: (other.status(), now) for other in peers if other is not peer}
 
 
-async def open_round(peers: list[Peer], owners: list[Peer] | None = None) -> Commit | None:
+async def open_round(peers: list[Peer], reducers: list[Peer] | None = None) -> Commit | None:
     """By the first one, with the others."""
-    owners = peers if owners is None else owners
+    reducers = peers if reducers is None else reducers
     stay_in_touch(peers)
-    return await opener_of(peers[0]).open([peer.id for peer in peers[1:]], [peer.id for peer in owners])
+    return await opener_of(peers[0]).open([peer.id for peer in peers[1:]], [peer.id for peer in reducers])

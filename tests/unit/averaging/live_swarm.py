@@ -9,7 +9,7 @@ from swarm.events import Warning
 from swarm.host.retention import FULL_RETENTION
 from swarm.testing.faults.loop import play
 from swarm.testing.faults.network import Network
-from swarm.testing.faults.peer import STEP, Disk, Peer, Surroundings
+from swarm.testing.faults.peer import STEP, Disk, Environment, Peer
 from swarm.testing.faults.story import KEYS, LAYOUTS, STARTS
 
 ROUND_TOKENS, STEP_TOKENS = 3200, 100
@@ -34,7 +34,7 @@ class LiveSwarm:
         )
         network = Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05)
         starts = (replace(STARTS[0], buffers=()),)
-        self._around = Surroundings(loop, network, self.run, LAYOUTS[:1], starts, dice, lambda peer: None)
+        self._around = Environment(loop, network, self.run, LAYOUTS[:1], starts, dice, lambda peer: None)
         self.peers = []
 
     def add(self, *, tokens=STEP_TOKENS, learns=1.0, every_s=1.0):

@@ -11,7 +11,7 @@ from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import RunConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import Peer, World
 
 STAGES = ((0,), (0, 1), (1, 2), (2,))
@@ -59,13 +59,13 @@ def trained(world: World, fragment: int) -> int:
     return sum(peer.trained_in[fragment] for peer in world.peers.values())
 
 
-def head_in(peer: Peer, fragment: int) -> Head:
-    version, digest, tokens = peer.head_of(fragment)
-    return Head(version=version, digest=digest, tokens=tokens)
+def tip_in(peer: Peer, fragment: int) -> Tip:
+    version, digest, tokens = peer.tip_of(fragment)
+    return Tip(version=version, digest=digest, tokens=tokens)
 
 
 def committed(world: World, fragment: int) -> int:
-    return max((peer.head_of(fragment)[2] for peer in holders(world, fragment)), default=0)
+    return max((peer.tip_of(fragment)[2] for peer in holders(world, fragment)), default=0)
 
 
 def check_truth(world: World) -> None:
@@ -73,7 +73,7 @@ def check_truth(world: World) -> None:
     digests: dict[tuple[int, int], set[str]] = {}
     for peer, fragment in itertools.product(alive(world), range(len(LAYOUTS))):
         if fragment in peer.averager.held():
-            version, digest, _ = peer.head_of(fragment)
+            version, digest, _ = peer.tip_of(fragment)
             digests.setdefault((fragment, version), set()).add(digest)
     assert all(len(found) == 1 for found in digests.values()), digests
 
@@ -99,11 +99,11 @@ async def settle(world: World, *, limit_s: float = 120.0) -> None:
     deadline = loop.time() + limit_s
 
     def is_settled() -> bool:
-        level = all(len({p.head_of(f) for p in holders(world, f)}) <= 1 for f in range(len(LAYOUTS)))
+        level = all(len({p.tip_of(f) for p in holders(world, f)}) <= 1 for f in range(len(LAYOUTS)))
         return level and not any(any(peer.averager.pending()) for peer in alive(world))
 
     while not is_settled():
-        assert loop.time() < deadline, [(p.averager.heads(), p.averager.pending()) for p in alive(world)]
+        assert loop.time() < deadline, [(p.averager.tips(), p.averager.pending()) for p in alive(world)]
         await asyncio.sleep(0.5)
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from swarm.errors import BadMessage
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.testing.faults.story import KEYS
 from swarm.train.storage import state_file
 from swarm.train.storage.amendment_file import KeptVersion, next_amendment
@@ -25,8 +25,8 @@ def amend(peer, **changes):
 
 
 def roll_back(peer, state):
-    head = Head(version=state.version, digest=state.digest, tokens=state.tokens)
-    amend(peer, rollback=KeptVersion(Path(), [head], 0.0))
+    tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
+    amend(peer, rollback=KeptVersion(Path(), [tip], 0.0))
     peer.averager.context.amendments.earlier_states[0] = state
 
 
@@ -49,9 +49,9 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         assert back.averager.context.amendments.newest == other.averager.context.amendments.newest
 
         state_file.write_state(tmp_path / "state", state)
-        _, head = state_file.read_head(tmp_path / "state")
+        _, tip = state_file.read_tip(tmp_path / "state")
         read = state_file.read_state(
-            tmp_path / "state", fragment=0, head=head, numel=state.weights.numel(), num_buffers=0
+            tmp_path / "state", fragment=0, tip=tip, numel=state.weights.numel(), num_buffers=0
         )
         assert read.course == state.course
 
@@ -70,12 +70,12 @@ def test_amendments_cannot_be_forged_replayed_or_used_in_another_run():
         assert [text for *_, text in state_of(other).course.described_amendments()] == ["stopped", "continued"]
 
         newest, rounds = other.averager.context.amendments.newest, other.averager._fragments[0].rounds
-        opening = owner.averager._fragments[0].rounds.opener._make_opening([other.id], [owner.id])
+        proposal = owner.averager._fragments[0].rounds.opener._make_proposal([other.id], [owner.id])
         forged = next_amendment(KEYS[1], swarm.run, newest, is_stopped=True)
         foreign = next_amendment(OWNER, dataclasses.replace(swarm.run, seed=1), newest, is_stopped=True)
         for amendment, why in ((stop, "not newer"), (forged, "did not sign"), (foreign, "did not sign")):
             with pytest.raises(BadMessage, match=why):
-                rounds.member.refuse_reason(opening.model_copy(update={"amendment": amendment}))
+                rounds.member.refuse_reason(proposal.model_copy(update={"amendment": amendment}))
 
     play_live(story)
 

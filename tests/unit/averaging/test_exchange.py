@@ -44,7 +44,7 @@ async def alone(peer: Peer, rounds: int) -> None:
 
 
 def agree(peers: list[Peer]) -> bool:
-    return len({peer.head for peer in peers}) == 1
+    return len({peer.tip for peer in peers}) == 1
 
 
 def test_three_join_one_by_a_download_and_all_start_the_momentum_again(tell: Tell, steps: list[OuterStep]) -> None:

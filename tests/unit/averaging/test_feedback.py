@@ -64,7 +64,7 @@ def test_without_feedback_small_values_are_never_heard_of() -> None:
 
 
 @pytest.mark.parametrize("bits", [1, 2, 3, 4, 8])
-def test_the_owner_of_a_part_says_everything_in_the_end(bits: int) -> None:
+def test_the_reducer_of_a_part_says_everything_in_the_end(bits: int) -> None:
     feedback = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
     told = torch.zeros_like(feedback, dtype=torch.float64)
     true = torch.zeros_like(told)
@@ -81,11 +81,11 @@ def test_the_owner_of_a_part_says_everything_in_the_end(bits: int) -> None:
 
 @pytest.mark.parametrize("bits", [2, 4])
 def test_both_sides_together(bits: int) -> None:
-    """Three senders and an owner, few bits each way, as in a round: the sum of the averages is the true one."""
+    """Three senders and a reducer, few bits each way, as in a round: the sum of the averages is the true one."""
     names = "abc"
     sender = {name: torch.zeros(NUM_BLOCKS * BLOCK_VALUES) for name in names}
-    owner = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
-    told = torch.zeros_like(owner, dtype=torch.float64)
+    reducer = torch.zeros(NUM_BLOCKS * BLOCK_VALUES)
+    told = torch.zeros_like(reducer, dtype=torch.float64)
     true = torch.zeros_like(told)
     tokens = dict.fromkeys(names, 64)
     for seed in range(100):
@@ -97,10 +97,10 @@ def test_both_sides_together(bits: int) -> None:
             sent, _ = compress.compress_and_dequantise(offered, NUM_FINE, bits)
             received[name] = compress.decompress_values(sent, NUM_BLOCKS, NUM_FINE, bits)
             sender[name] = offered - received[name]
-        data, owner = reduce_part(received, tokens, owner, num_fine=NUM_FINE, bits=bits)
+        data, reducer = reduce_part(received, tokens, reducer, num_fine=NUM_FINE, bits=bits)
         told += compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, bits).double()
     assert float((true - told).norm() / true.norm()) < (2e-2 if bits == 2 else 3e-3)
-    left = owner.double() + sum(values.double() for values in sender.values()) / 3
+    left = reducer.double() + sum(values.double() for values in sender.values()) / 3
     assert torch.allclose(true - told, left, atol=1e-8)
 
 
@@ -113,7 +113,7 @@ def test_fp32_needs_no_feedback() -> None:
     assert torch.equal(compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 32), combine(values, {"a": 1, "b": 3}))
 
 
-def test_the_owner_keeps_the_old_feedback_until_it_is_told_otherwise() -> None:
+def test_the_reducer_keeps_the_old_feedback_until_it_is_told_otherwise() -> None:
     """A round that comes to nothing must not have charged it."""
     feedback = contribution(9)
     before = feedback.clone()
@@ -129,7 +129,7 @@ def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
     many."""
     scales = torch.tensor([1e-5, 1e-4, 3e-7]).repeat_interleave(BLOCK_VALUES)
     sender = {name: QuantisedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES)) for name in "abcd"}
-    owner = QuantisedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES))
+    reducer = QuantisedVector.of(torch.zeros(NUM_BLOCKS * BLOCK_VALUES))
     told, true = torch.zeros(2, NUM_BLOCKS * BLOCK_VALUES, dtype=torch.float64)
     tokens = {"a": 100, "b": 100, "c": 150, "d": 80}
     missing = []
@@ -142,8 +142,8 @@ def test_two_bits_both_ways_with_feedback_as_it_is_kept() -> None:
             received[name] = compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2)
             sender[name] = QuantisedVector.of(offered - said)
         true += combine(values, tokens).double()
-        data, left = reduce_part(received, tokens, owner.read(), num_fine=NUM_FINE, bits=2)
-        owner = QuantisedVector.of(left)
+        data, left = reduce_part(received, tokens, reducer.read(), num_fine=NUM_FINE, bits=2)
+        reducer = QuantisedVector.of(left)
         told += compress.decompress_values(data, NUM_BLOCKS, NUM_FINE, 2).double()
         each = true.view(NUM_BLOCKS, BLOCK_VALUES).norm(dim=1) / (seed + 1)
         missing.append((told - true).view(NUM_BLOCKS, BLOCK_VALUES).norm(dim=1) / each)

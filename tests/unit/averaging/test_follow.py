@@ -12,7 +12,7 @@ from swarm.averaging.commits.history import ResultStore
 from swarm.averaging.follow import DISTRUST_S, FOLLOW_AFTER_S, MAX_DISTRUST_S
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import PeerGone
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import Tell, learn, meet, open_round
 
@@ -29,13 +29,13 @@ def is_excluded(peer: Peer, other: Peer) -> bool:
     return peer.averager._follower.is_excluded(held(peer), other.id)
 
 
-def head_of(peer: Peer) -> Head:
-    version, digest, tokens = peer.head
-    return Head(version=version, digest=digest, tokens=tokens)
+def tip_of(peer: Peer) -> Tip:
+    version, digest, tokens = peer.tip
+    return Tip(version=version, digest=digest, tokens=tokens)
 
 
-def hear(peer: Peer, other: Peer, head: Head | None = None) -> None:
-    peer.averager._follower.on_head(held(peer), other.id, head or head_of(other))
+def hear(peer: Peer, other: Peer, tip: Tip | None = None) -> None:
+    peer.averager._follower.on_tip(held(peer), other.id, tip or tip_of(other))
 
 
 async def rounds_without(away: Peer, others: list[Peer], *, count: int) -> None:
@@ -43,7 +43,7 @@ async def rounds_without(away: Peer, others: list[Peer], *, count: int) -> None:
         learn(others[0], 0.01, 50)
         assert await open_round(others) is not None
         await asyncio.sleep(1)
-    assert len({peer.head for peer in others}) == 1 and away.head[0] == 0
+    assert len({peer.tip for peer in others}) == 1 and away.tip[0] == 0
 
 
 @pytest.mark.parametrize("count", [1, 2, 7])
@@ -53,7 +53,7 @@ def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, c
         await rounds_without(away, others, count=count)
         hear(away, others[1])
         await asyncio.sleep(FOLLOW_AFTER_S + 3 * count)
-        assert away.head == others[0].head
+        assert away.tip == others[0].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
     tell(story)
@@ -67,11 +67,11 @@ def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell)
         for peer in others:
             peer.averager.context.results = ResultStore()
         for _ in range(2):  # once may be a bad moment
-            assert away.head[0] == 0
+            assert away.tip[0] == 0
             meet(peers)
             hear(away, others[1])
             await asyncio.sleep(FOLLOW_AFTER_S + 5)
-        assert away.head == others[0].head
+        assert away.tip == others[0].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
     tell(story)
@@ -97,7 +97,7 @@ def test_a_commit_that_comes_by_itself_in_time_is_not_asked_for(tell: Tell) -> N
             away.averager.context.results.put(data)
         await held(away).applier.try_apply(commit, source=others[0].id)
         await asyncio.sleep(FOLLOW_AFTER_S + 1)
-        assert away.head == others[0].head and not asked
+        assert away.tip == others[0].tip and not asked
 
     tell(story)
 
@@ -138,11 +138,11 @@ def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
         few, many = peers[:2], peers[2:]
         assert await open_round(few) is not None and await open_round(many) is not None
         await asyncio.sleep(1)
-        assert few[0].head[1] != many[0].head[1] and few[0].head[2] == 300 and many[0].head[2] == 700
+        assert few[0].tip[1] != many[0].tip[1] and few[0].tip[2] == 300 and many[0].tip[2] == 700
         meet(peers)
         for peer in few:
             await peer.averager._follower.follow_or_exclude(held(peer), many[0].id)
-        assert {peer.head for peer in peers} == {many[0].head}
+        assert {peer.tip for peer in peers} == {many[0].tip}
         assert [peer.averager.pending()[0] for peer in peers] == [100, 200, 0, 0]
         assert not is_busy(few[0]) and not is_excluded(few[0], many[0])
 
@@ -156,9 +156,9 @@ def test_a_history_with_fewer_tokens_is_not(tell: Tell) -> None:
         await open_round(many)
         await asyncio.sleep(1)
         meet(peers)
-        before = many[0].head
+        before = many[0].tip
         await many[0].averager._follower.follow_or_exclude(held(many[0]), few[0].id)
-        assert many[0].head == before and is_excluded(many[0], few[0])
+        assert many[0].tip == before and is_excluded(many[0], few[0])
 
     tell(story)
 
@@ -167,10 +167,10 @@ def test_who_claims_a_version_and_gives_nothing_is_left_out_for_a_while(tell: Te
     async def story(peers: list[Peer]) -> None:
         liar, me = peers[1], peers[0]
         status = liar.status()
-        claimed = Head(version=9, digest="f" * 64, tokens=10**6)
+        claimed = Tip(version=9, digest="f" * 64, tokens=10**6)
         me.hear(liar.id, status.model_copy(update={"heads": [claimed]}))
         await me.averager._follower.follow_or_exclude(held(me), liar.id)
-        assert me.head[0] == 0
+        assert me.tip[0] == 0
         level, others = me.averager._scheduler.holders(held(me), me.alive())
         assert liar.id not in level and liar.id not in others
         assert {peer.id for peer in peers[2:]} <= {*level, *others}

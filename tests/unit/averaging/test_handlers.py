@@ -16,7 +16,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Caller, Peer, play
-from tests.unit.averaging.partial import LAYOUTS, fragment_of, head_in, make_world
+from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_in
 
 MakeRun = Callable[..., RunConfig]
 Story = Callable[[list[Peer]], Coroutine[Any, Any, None]]
@@ -99,8 +99,8 @@ def test_each_holder_gives_the_fragment_that_was_asked_for(tell: Callable[[Story
             _, hashes = await ask(peer, "state", {"fragment": index})
             state = fragment_of(peer, index).ledger.state
             assert hashes == state.chunk_hashes and state.weights.numel() == LAYOUTS[index].numel
-            head = head_in(peer, index)
-            known, _ = await ask(peer, "knows", {"fragment": index, "version": 0, "digest": head.digest})
+            tip = tip_in(peer, index)
+            known, _ = await ask(peer, "knows", {"fragment": index, "version": 0, "digest": tip.digest})
             assert known == {"known": True}
 
     tell(story)
@@ -108,14 +108,14 @@ def test_each_holder_gives_the_fragment_that_was_asked_for(tell: Callable[[Story
 
 def test_who_is_told_of_a_download_keeps_that_version_for_it(tell: Callable[[Story], None]) -> None:
     async def story(peers: list[Peer]) -> None:
-        peer, head, fragment = peers[1], head_in(peers[1], 0), fragment_of(peers[1], 0)
-        asked = {"fragment": 0, "version": head.version, "digest": head.digest}
+        peer, tip, fragment = peers[1], tip_in(peers[1], 0), fragment_of(peers[1], 0)
+        asked = {"fragment": 0, "version": tip.version, "digest": tip.digest}
         for keep in (False, True):
             assert (await ask(peer, "knows", asked | {"keep": keep}))[0] == {"known": True}
             with mock.patch.object(fragment.donor, "_states", list):  # it has moved on
                 kept = True
                 try:
-                    fragment.donor.find(head.digest)
+                    fragment.donor.find(tip.digest)
                 except PeerRefused:
                     kept = False
             assert kept is keep
@@ -137,7 +137,7 @@ def test_an_opener_that_believes_otherwise_gets_a_refusal_and_its_round_all_the_
         assert commit is not None and opener.id in commit.contributions and peers[0].id not in commit.contributions
         assert all(commit.opening.reducer_of(part) != peers[0].id for part in commit.opening.parts)
         await asyncio.sleep(2)
-        assert opener.head_of(2) == gone.head_of(2) and opener.averager.pending() == [0, 0, 0]
+        assert opener.tip_of(2) == gone.tip_of(2) and opener.averager.pending() == [0, 0, 0]
 
     tell(story)
 
@@ -195,7 +195,7 @@ def test_statuses_have_an_entry_a_fragment_of_the_run(tell: Callable[[Story], No
             status = peer.status()
             assert len(status.heads) == len(status.pending) == 3
             assert set(status.held()) == held == set(peer.averager.held())
-            assert [status.head(i) is None for i in range(4)] == [i not in held for i in range(4)]
+            assert [status.tip(i) is None for i in range(4)] == [i not in held for i in range(4)]
             assert [tokens > 0 for tokens in status.pending] == [i in held for i in range(3)]
 
     tell(story)
@@ -205,8 +205,8 @@ def test_statuses_have_an_entry_a_fragment_of_the_run(tell: Callable[[Story], No
 def test_a_status_of_another_number_of_fragments_says_nothing(tell: Callable[[Story], None], length: int) -> None:
     async def story(peers: list[Peer]) -> None:
         fragment, other = fragment_of(peers[0], 0), peers[1]
-        heads = ([head_in(other, 0)] * 4)[:length]
-        status = other.status().model_copy(update={"heads": heads, "pending": [10**6] * length})
+        tips = ([tip_in(other, 0)] * 4)[:length]
+        status = other.status().model_copy(update={"heads": tips, "pending": [10**6] * length})
         progress = peers[0].averager._scheduler._schedule(fragment).progress
         progress.forget(other.id)
         peers[0].averager._on_status(other.id, status)

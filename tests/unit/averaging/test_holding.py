@@ -22,11 +22,11 @@ from tests.unit.averaging.partial import (
     check_truth,
     committed,
     fragment_of,
-    head_in,
     holders,
     make_world,
     settle,
     start_all,
+    tip_in,
     trained,
     until,
 )
@@ -63,9 +63,9 @@ def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
         world = make_world(make_run, keys, ((0,), (0, 1), (1, 2), (2,)), seed=seed, loss=0.05 * (seed % 3))
         mover = start_all(world)[0]
         await asyncio.sleep(20 + seed * 0.37)
-        await until(lambda: min(peer.head_of(1)[0] for peer in holders(world, 1)) > 0)
+        await until(lambda: min(peer.tip_of(1)[0] for peer in holders(world, 1)) > 0)
         assert await add(mover, 1)
-        assert mover.averager.held() == [0, 1] and mover.head_of(1)[0] > 0
+        assert mover.averager.held() == [0, 1] and mover.tip_of(1)[0] > 0
         await until(lambda: mover.trained_in[1] > 0)
         assert await remove(mover, 0, deadline_s=200) == 0, "all that it had learnt is in commits"
         assert mover.averager.held() == [1]
@@ -75,7 +75,7 @@ def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
         await settle(world, limit_s=300)  # a push that was lost holds up its round for three deadlines of 40 s
         check_truth(world)
         check_rounds_since_moved(world, mover)
-        assert mover.trained_in[0] == before and mover.averager.heads()[0] is None
+        assert mover.trained_in[0] == before and mover.averager.tips()[0] is None
         for fragment in range(3):
             assert committed(world, fragment) == trained(world, fragment), "I2, across the move"
 
@@ -93,14 +93,14 @@ def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, ke
         world = make_world(make_run, keys, ((0, 1), (0, 1), (1, 2), (2,)), seed=2)
         peers = start_all(world)
         await asyncio.sleep(20)
-        before = [peers[0].head_of(1)[0], peers[3].head_of(2)[0]]
+        before = [peers[0].tip_of(1)[0], peers[3].tip_of(2)[0]]
         began = asyncio.get_running_loop().time()
         await add(peers[0], 2)
         await until(lambda: peers[0].trained_in[2] > 0)
         await remove(peers[0], 0)
         seconds = asyncio.get_running_loop().time() - began
         rounds = [event for event in peers[1].rounds() if event.fragment == 1]
-        assert peers[0].head_of(1)[0] > before[0] and peers[3].head_of(2)[0] > before[1]
+        assert peers[0].tip_of(1)[0] > before[0] and peers[3].tip_of(2)[0] > before[1]
         assert max(event.seconds for event in rounds) < 3.0, "no round of another fragment waits for the move"
         assert seconds < 60
 
@@ -116,7 +116,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
         chunk = peers[2].methods["chunk"]
 
         async def watched(*arguments: object) -> object:
-            seen.append((newcomer.averager.held(), newcomer.averager.heads()[2], newcomer.averager.pending()[2]))
+            seen.append((newcomer.averager.held(), newcomer.averager.tips()[2], newcomer.averager.pending()[2]))
             with pytest.raises(Exception, match="still downloading fragment 2"):
                 await newcomer.methods["state"](None, {"fragment": 2}, b"")  # type: ignore[arg-type]
             newcomer.averager.trained_fragment(2, 100)
@@ -127,7 +127,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
         await add(newcomer, 2)
         assert seen and set(map(repr, seen)) == {repr(([0], None, 0))}
         assert newcomer.averager.pending()[2] == 0, "what was counted before was of no use"
-        assert head_in(newcomer, 2) in [head_in(peers[2], 2), head_in(peers[3], 2)]
+        assert tip_in(newcomer, 2) in [tip_in(peers[2], 2), tip_in(peers[3], 2)]
 
     play(story())
 
@@ -148,7 +148,7 @@ def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]
             other.methods["chunk"] = gone  # type: ignore[assignment]
         with pytest.raises(StateError, match="fragment 1"):
             await add(peers[0], 1)
-        assert peers[0].averager.held() == [0] and peers[0].averager.heads()[1:] == [None, None]
+        assert peers[0].averager.held() == [0] and peers[0].averager.tips()[1:] == [None, None]
         await asyncio.sleep(20)
         check_truth(world)
 
@@ -165,8 +165,8 @@ def test_a_kept_copy_brings_a_fragment_back_that_nobody_holds(make_run: MakeRun,
         await peers[2].kill()
         await asyncio.sleep(8)
         assert not await add(peers[0], 2, state=copy, trusted=True), "there was nobody to ask"
-        assert peers[0].head_of(2) == (copy.version, copy.digest, copy.tokens)
-        await until(lambda: peers[0].head_of(2)[0] > copy.version)
+        assert peers[0].tip_of(2) == (copy.version, copy.digest, copy.tokens)
+        await until(lambda: peers[0].tip_of(2)[0] > copy.version)
         assert committed(world, 2) > copy.tokens, "the run goes on from that version"
 
     play(story())
@@ -181,7 +181,7 @@ def test_a_kept_copy_that_is_old_is_brought_level(make_run: MakeRun, keys: list[
         [old] = [state for state in peers[3].averager.states() if state.fragment == 2]
         await asyncio.sleep(30)
         assert await add(peers[0], 2, state=old, trusted=True)
-        assert peers[0].head_of(2)[0] > old.version
+        assert peers[0].tip_of(2)[0] > old.version
         await settle(world)
         check_truth(world)
         assert committed(world, 2) == trained(world, 2)
@@ -236,7 +236,7 @@ def test_the_last_one_is_let_go_of_too_and_the_peer_then_holds_none(make_run: Ma
         await asyncio.sleep(20)
         tokens = peers[0].averager.swarm_tokens()
         assert await remove(peers[0], 0) == 0
-        assert peers[0].averager.heads() == peers[0].averager.pending() == peers[0].averager.states() == []
+        assert peers[0].averager.tips() == peers[0].averager.pending() == peers[0].averager.states() == []
         assert peers[0].averager.swarm_tokens() >= tokens > 0
         await asyncio.sleep(20)
         assert [event.contributors for event in peers[1].rounds()][-1] == 1 and holders(world, 0) == [peers[1]]
@@ -254,7 +254,7 @@ def test_others_hear_at_once_who_holds_what(make_run: MakeRun, keys: list[Keypai
         await asyncio.sleep(20)
         await add(peers[0], 1)
         await asyncio.sleep(2 * world.delay_s)
-        assert peers[1].alive()[peers[0].id].head(1) == head_in(peers[0], 1)
+        assert peers[1].alive()[peers[0].id].tip(1) == tip_in(peers[0], 1)
         await remove(peers[0], 0)
         await asyncio.sleep(2 * world.delay_s)
         assert set(peers[1].alive()[peers[0].id].held()) == {1}

@@ -59,7 +59,7 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     )
     await asyncio.sleep(3)
     for peer in peers:
-        if peer.head != opener.head:
+        if peer.tip != opener.tip:
             await peer.averager._fragments[0].applier.catch_up(opener.id)
     beating.cancel()
     return commit
@@ -107,6 +107,6 @@ def test_400_holders_get_one_commit_after_another(make_run: MakeRun) -> None:
         for version in (1, 2, 3):
             commit = await one_round(peers)
             assert commit is not None and len(commit.contributions) > 300
-            assert {peer.head[0] for peer in peers} == {version}
+            assert {peer.tip[0] for peer in peers} == {version}
 
     play(story())

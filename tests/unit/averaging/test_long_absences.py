@@ -25,7 +25,7 @@ async def miss_the_commit(peers: list[Peer]) -> Peer:
     return late
 
 
-def test_its_own_failed_openings_do_not_displace_a_committed_contribution(tell: Tell) -> None:
+def test_its_own_failed_proposals_do_not_displace_a_committed_contribution(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         late = await miss_the_commit(peers)
         fragment = late.averager._fragments[0]
@@ -52,7 +52,7 @@ def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -
         late.heard.clear()
         stay_in_touch([first, late])
         await late.averager.synchroniser.sync_all()
-        assert late.head == first.head and late.averager.pending() == [7]
+        assert late.tip == first.tip and late.averager.pending() == [7]
 
     tell(story)
 

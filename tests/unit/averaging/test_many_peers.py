@@ -51,15 +51,15 @@ def hash_of(name: str) -> int:
     return sum(ord(letter) * 31**i for i, letter in enumerate(name))
 
 
-def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], opening: str) -> int:
+def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], proposal: str) -> int:
     """One round: everybody applies it, `contributors` are in it. Returns its tokens."""
     bits, layout = run.averaging.bits, peers[0].layout
     state = peers[0].ledger.state
     decay = layout.decay_mask()
-    offered = {p.name: p.ledger.contribute(opening, state.version + 1) for p in contributors}
+    offered = {p.name: p.ledger.contribute(proposal, state.version + 1) for p in contributors}
     said: dict[str, list[torch.Tensor]] = {p.name: [] for p in contributors}
     bodies, spans = [], []
-    for start, end, owner in policy.split_into_parts(layout.num_blocks, [p.name for p in peers]):
+    for start, end, reducer in policy.split_into_parts(layout.num_blocks, [p.name for p in peers]):
         fine = layout.fine_in(start, end)
         received = {}
         for name, contribution in offered.items():
@@ -68,7 +68,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], openin
             )[0]
             received[name] = compress.decompress_values(data, end - start, fine, bits)
             said[name].append(received[name])
-        keeper = next(p for p in peers if p.name == owner)
+        keeper = next(p for p in peers if p.name == reducer)
         old = keeper.feedback.get((start, end), torch.zeros((end - start) * BLOCK_VALUES))
         counts = {name: c.tokens for name, c in offered.items()}
         verdict = robust.weighting_for_run(run.averaging, received, counts, policy.contribution_shares(counts))
@@ -78,7 +78,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], openin
         spans.append((start, end, fine))
     for peer in contributors:
         sent = torch.cat(said[peer.name])
-        peer.ledger.mark_sent(opening, sent.clone, QuantisedVector.of(offered[peer.name].with_feedback() - sent))
+        peer.ledger.mark_sent(proposal, sent.clone, QuantisedVector.of(offered[peer.name].with_feedback() - sent))
     tokens = sum(contribution.tokens for contribution in offered.values())
     for peer in peers:  # everyone on their own, from the same bytes
         average = torch.cat([
@@ -89,7 +89,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], openin
         step = OuterStep(run, before.version + 1, before.tokens, before.tokens + tokens)
         weights, buffers = outer_step.apply(step, before.weights, list(before.buffers), average, decay)
         new_state = GlobalState(0, step.version, step.tokens_after, weights, tuple(buffers))
-        peer.ledger.apply(new_state, opening, included=peer in contributors)
+        peer.ledger.apply(new_state, proposal, included=peer in contributors)
         peer.ledger.write_pending_updates()
     return tokens
 

@@ -42,8 +42,8 @@ def test_a_key_without_tokens_reduces_nothing():
         await asyncio.sleep(40)
         assert state_of(idle).version >= version + 3
         assert reducers_since(honest[0], version) == {peer.id for peer in honest}
-        opening = honest[0].averager._fragments[0].rounds.opener._make_opening([honest[1].id, idle.id], [idle.id])
-        assert "has not contributed" in honest[1].averager._fragments[0].rounds.member.refuse_reason(opening)
+        proposal = honest[0].averager._fragments[0].rounds.opener._make_proposal([honest[1].id, idle.id], [idle.id])
+        assert "has not contributed" in honest[1].averager._fragments[0].rounds.member.refuse_reason(proposal)
 
     play_live(story)
 

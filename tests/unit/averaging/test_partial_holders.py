@@ -38,7 +38,7 @@ pytestmark = pytest.mark.usefixtures("small_pieces")
 def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
     """Tokens that die with a peer: its drift, and what is in commits that no other holder has seen yet."""
     applier = fragment_of(peer, fragment).applier
-    versions = range(1, peer.head_of(fragment)[0] + 1)
+    versions = range(1, peer.tip_of(fragment)[0] + 1)
     mine = [commit for version in versions if (commit := applier.history.commit(version)) is not None]
     known = {
         commit.hash for other in others for version in versions
@@ -68,7 +68,7 @@ def test_without_faults_each_fragment_averages_among_all_its_holders(
         for fragment in FRAGMENTS:
             among = holders(world, fragment)
             assert len(among) == sum(fragment in stage for stage in stages)
-            assert {peer.head_of(fragment) for peer in among} == {among[0].head_of(fragment)}
+            assert {peer.tip_of(fragment) for peer in among} == {among[0].tip_of(fragment)}
             assert committed(world, fragment) == trained(world, fragment) > 0
             rounds = [event for event in among[0].rounds() if event.fragment == fragment]
             full = [event for event in rounds if event.contributors == len(among)]
@@ -112,7 +112,7 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
         held = {
             f: own_only(victim, f, [p for p in others if f in p.averager.held()]) for f in victim.averager.held()
         }
-        before = {fragment: max(p.head_of(fragment)[2] for p in others if fragment in p.averager.held())
+        before = {fragment: max(p.tip_of(fragment)[2] for p in others if fragment in p.averager.held())
                   for fragment in FRAGMENTS}
         await victim.kill()
         await until(lambda: all(committed(world, fragment) > before[fragment] for fragment in FRAGMENTS))
@@ -155,7 +155,7 @@ def test_a_newcomer_takes_over_the_fragments_that_it_holds_and_no_others(
         newcomer = Peer(world, keys[5], holds)
         for peer in peers:
             newcomer.hear(peer.id, peer.status())
-        assert newcomer.averager.heads() == [] == newcomer.averager.pending(), "it is joining"
+        assert newcomer.averager.tips() == [] == newcomer.averager.pending(), "it is joining"
         assert await newcomer.averager.synchroniser.sync_all() == len(holds)
         assert {state.fragment for state in newcomer.averager.states()} == set(holds)
         assert all(state.version > 0 for state in newcomer.averager.states())

@@ -1,4 +1,4 @@
-"""Simulated swarms with more peers than seats. `go_on` checks I1 and I2 with the books of the fault schedules."""
+"""Simulated swarms with more peers than seats. `advance` checks I1 and I2 with the books of the fault schedules."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def play_seats(story, size=9, *, seats=4, seed=0, **options):
     async def told(loop):
         swarm = LargeSwarm(loop, size, seats=seats, seed=seed, **{"founders": size, **options})
         while swarm.roster() is None:
-            await swarm.go_on(1)
+            await swarm.advance(1)
         await story(swarm)
 
     BROKEN.clear()
@@ -49,10 +49,10 @@ def rows_of(swarm, peer_ids):
 
 def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices():
     async def story(swarm):
-        await swarm.go_on(3)
+        await swarm.advance(3)
         dormant = with_duty(swarm, "waiting", "applying")
         before = {peer: (peer.trained[0], peer.averager.states()[0].version) for peer in dormant}
-        await swarm.go_on(2)
+        await swarm.advance(2)
         await asyncio.sleep(9)
         state, roster = swarm.state(), swarm.roster()
         assert {peer.id for peer in with_duty(swarm, "training")} == set(roster.committee) and len(dormant) == 3
@@ -94,17 +94,17 @@ def check_commits_and_notices(swarm, dormant):
             changed.check(applier.layout.num_blocks, max_claim=10**9)
 
     rounds = trainer.averager._fragments[0].rounds
-    opening = rounds.opener._make_opening(committee[1:], committee)
-    assert "another roster" in rounds.member.refuse_reason(opening.model_copy(update={"seating": None}))
+    proposal = rounds.opener._make_proposal(committee[1:], committee)
+    assert "another roster" in rounds.member.refuse_reason(proposal.model_copy(update={"seating": None}))
     [member] = [peer for peer in swarm.honest() if peer.id == committee[1]]
-    crowded = rounds.opener._make_opening([p for p in swarm._rows if p != trainer.id], [trainer.id])
+    crowded = rounds.opener._make_proposal([p for p in swarm._rows if p != trainer.id], [trainer.id])
     assert "no seat" in member.averager._fragments[0].rounds.member.refuse_reason(crowded)
 
 
 def test_a_swarm_with_a_seat_for_everybody_has_no_roster_and_sends_nothing_new():
     async def story(loop):
         swarm = LargeSwarm(loop, 3, seats=3, founders=3)
-        await swarm.go_on(2)
+        await swarm.advance(2)
         for peer in swarm.honest():
             commit = applier_of(peer).history.commit(1)
             assert "seating" not in commit.document["opening"] and "endorsements" not in commit.document
@@ -118,7 +118,7 @@ def test_all_peers_take_turns_and_rounds_keep_their_distance():
     async def story(swarm):
         first, began = set(swarm.roster().committee), swarm.loop.time()
         credit = swarm.state().credit
-        await swarm.go_on(45)
+        await swarm.advance(45)
         gained = {p for p, tokens in swarm.state().credit.items() if tokens > credit.get(p, 0) + 5000}
         assert len(gained - first) >= 4 and swarm.keys[0].peer_id in swarm.roster().committee
         assert swarm.loop.time() - began >= 44 * swarm.run.averaging.min_round_s
@@ -130,7 +130,7 @@ def test_all_peers_take_turns_and_rounds_keep_their_distance():
 def test_all_fragments_seat_the_same_peers():
     async def story(swarm):
         for _ in range(5):
-            await swarm.go_on(6)
+            await swarm.advance(6)
             trainers = {peer.id for peer in with_duty(swarm, "training")}
             assert 5 <= len(trainers) <= 7
             for fragment in range(3):
@@ -145,10 +145,10 @@ def test_all_fragments_seat_the_same_peers():
 @pytest.mark.parametrize("surviving_seats", [0, 1, 3])
 def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):
     async def story(swarm):
-        await swarm.go_on(6)
+        await swarm.advance(6)
         for row in rows_of(swarm, swarm.roster().peers[surviving_seats:]):
             swarm.kill(row)
-        await swarm.go_on(10, limit_s=900)
+        await swarm.advance(10, limit_s=900)
         await asyncio.sleep(120)
         digests = [peer.averager.states()[0].digest for peer in with_duty(swarm, "training")]
         history = swarm.books._path_to(swarm.state().digest)
@@ -163,7 +163,7 @@ def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
     monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 4)
 
     async def story(swarm):
-        await swarm.go_on(4)
+        await swarm.advance(4)
         [row] = rows_of(swarm, [with_duty(swarm, "waiting", "applying")[0].id])
         away, known = swarm.peers.pop(row), rows_of(swarm, swarm.state().credit)
         away.save()
@@ -171,11 +171,11 @@ def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
         for fresh, old in enumerate(known, start=9):
             swarm.start(fresh, Disk(states={0: swarm.state()}, known={p.id for p in swarm.honest()}))
             swarm.kill(old)
-            await swarm.go_on(7)
+            await swarm.advance(7)
         assert swarm.roster() is not None and not set(swarm.roster().peers) & away.averager.states()[0].credit.keys()
         back = swarm.start(row, dataclasses.replace(away.disk, known=set(), trusted=frozenset({"nobody"})))
         for _ in range(60):
-            await swarm.go_on(1)
+            await swarm.advance(1)
             if back.id in swarm.roster().committee:
                 break
         assert back.id in swarm.roster().committee and not back.disk.left
@@ -187,7 +187,7 @@ def test_a_peer_gets_a_seat_after_all_whom_it_knew_have_left(monkeypatch):
 def test_waiting_peers_learn_that_the_run_is_complete():
     async def story(swarm):
         while swarm.state().tokens < swarm.run.train.total_tokens:
-            await swarm.go_on(1)
+            await swarm.advance(1)
         for peer in swarm.honest():
             peer.training, peer.averager.leaving = False, True
         await asyncio.sleep(90)
@@ -201,18 +201,18 @@ def test_a_minority_cannot_bring_in_its_friends():
     async def story(swarm):
         owner, friend = swarm.peers[0], swarm._new_key().peer_id
         opener = owner.averager._fragments[0].rounds.opener
-        make = opener._make_opening
+        make = opener._make_proposal
 
         def with_friend(members, reducers):
-            opening = make(members, reducers)
-            return opening.model_copy(update={"seating": opening.seating.model_copy(update={"applicants": [friend]})})
+            proposal = make(members, reducers)
+            return proposal.model_copy(update={"seating": proposal.seating.model_copy(update={"applicants": [friend]})})
 
         liars.admit_only_liars(owner, {friend})
-        opener._make_opening = with_friend
+        opener._make_proposal = with_friend
         for row in rows_of(swarm, swarm._rows.keys() - swarm.roster().committee):
             swarm.kill(row)  # so that the reserve has room
         for _ in range(8):
-            await swarm.go_on(1)
+            await swarm.advance(1)
             assert friend not in swarm.roster().peers
         proposed = [c for c in applier_of(owner).history.since(1, limit=99) if friend in c.opening.seating.applicants]
         assert proposed and all(commit.endorsements[0] == 1 for commit in proposed)
@@ -243,7 +243,7 @@ def test_crashes_freezes_and_partitions_leave_one_history_with_all_tokens(seed):
                 loop.call_later(for_s, swarm.network.heal, side)
         await asyncio.sleep(60)
         swarm.network.loss = 0.0
-        await swarm.go_on(15)
+        await swarm.advance(15)
         history = swarm.books._path_to(swarm.state().digest)
         awake = with_duty(swarm, "training", "following")
         assert len(awake) >= 5 and all(peer.averager.states()[0].digest in history for peer in awake)

@@ -16,9 +16,9 @@ from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
     Contributor,
     Invitation,
-    Opening,
     Part,
     PartResult,
+    RoundProposal,
     make_commit,
     member_message,
     result_message,
@@ -32,7 +32,7 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import some
 
@@ -46,24 +46,24 @@ class Stranger(Peer):
 
     def __init__(self, world: World, key: Keypair) -> None:
         super().__init__(world, key)
-        self.key, self.head_of_all = key, next(iter(world.peers.values()))
-        self.claim: Head | None = None
+        self.key, self.tip_of_all = key, next(iter(world.peers.values()))
+        self.claim: Tip | None = None
         """the version that it says it has; None: that of the others"""
 
     def status(self) -> Status:
-        head = self.claim or self.head_of_all.averager.heads()[0]
+        tip = self.claim or self.tip_of_all.averager.tips()[0]
         return Status(
-            run_id=self.world.run.run_id, name="stranger", role="trainer", heads=[head], pending=[0],
+            run_id=self.world.run.run_id, name="stranger", role="trainer", heads=[tip], pending=[0],
             formats=list(SPOKEN_FORMATS),
         )
 
-    def opening(self, others: Iterable[str], *, push_s: float) -> Opening:
+    def proposal(self, others: Iterable[str], *, push_s: float) -> RoundProposal:
         """Of the next version. All members reduce a part."""
-        (version, digest, tokens), members = self.head_of_all.head, [self.id, *others]
+        (version, digest, tokens), members = self.tip_of_all.tip, [self.id, *others]
         parts = policy.split_into_parts(self.world.layouts[0].num_blocks, members)
-        return Opening(
+        return RoundProposal(
             fragment=0, version=version + 1, base=digest, members=members,
-            parts=[Part(start=start, end=end, owner=members.index(owner)) for start, end, owner in parts],
+            parts=[Part(start=start, end=end, owner=members.index(reducer)) for start, end, reducer in parts],
             nonce="0" * 16, push_s=push_s, bits=policy.round_bits(self.world.run, tokens),
             format=self.world.run.newest_format,
         )
@@ -113,7 +113,7 @@ async def longest_standstill(peers: list[Peer], *, during_s: float) -> float:
     while clock() < until:
         await asyncio.sleep(0.1)
         longest = max(longest, clock() - since)
-        version = min(peer.head[0] for peer in peers)
+        version = min(peer.tip[0] for peer in peers)
         if version > newest:
             newest, since = version, clock()
     return longest
@@ -121,7 +121,7 @@ async def longest_standstill(peers: list[Peer], *, during_s: float) -> float:
 
 def check_only_own_tokens(peers: list[Peer]) -> None:
     """What is in the weights was trained here."""
-    assert all(peer.head[2] <= sum(peer.trained for peer in peers) for peer in peers)
+    assert all(peer.tip[2] <= sum(peer.trained for peer in peers) for peer in peers)
 
 
 def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: list[Keypair]) -> None:
@@ -139,18 +139,18 @@ def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: l
 
         stranger.methods["result"] = result
         for _ in range(10):
-            opening, layout = stranger.opening((), push_s=10.0), world.layouts[0]
+            proposal, layout = stranger.proposal((), push_s=10.0), world.layouts[0]
             tokens, results = CLAIM_LIMIT * world.run.averaging.tokens_per_round, []
             named = [Contributor(member=0, tokens=tokens)]
-            for index, part in enumerate(opening.parts):
+            for index, part in enumerate(proposal.parts):
                 values = torch.ones((part.end - part.start) * BLOCK_VALUES)
-                data, _ = compress.compress_and_dequantise(values, layout.fine_in(part.start, part.end), opening.bits)
+                data, _ = compress.compress_and_dequantise(values, layout.fine_in(part.start, part.end), proposal.bits)
                 digest = hashlib.sha256(data).hexdigest()
                 made[digest] = data
-                signature = stranger.key.sign(result_message(opening.id, index, named, digest)).hex()
+                signature = stranger.key.sign(result_message(proposal.id, index, named, digest)).hex()
                 results.append(PartResult(hash=digest, signature=signature))
-            signature = stranger.key.sign(member_message(opening.id, tokens)).hex()
-            commit = make_commit(stranger.key, opening, named, results, [signature])
+            signature = stranger.key.sign(member_message(proposal.id, tokens)).hex()
+            commit = make_commit(stranger.key, proposal, named, results, [signature])
             for peer in peers:
                 await stranger.notify(peer.id, "commit", {"commit": commit.document}, deadline_s=5.0)
             await asyncio.sleep(1.0)
@@ -182,11 +182,11 @@ def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys:
             return {}, b'{"commits":[]}'
 
         stranger.methods |= {"state": state, "chunk": chunk, "knows": knows, "commits": commits}
-        stranger.claim = Head(version=7, digest=made_up.digest, tokens=made_up.tokens)
+        stranger.claim = Tip(version=7, digest=made_up.digest, tokens=made_up.tokens)
         stranger.start_beating()
         assert await longest_standstill(peers, during_s=30) < STANDSTILL_S
         check_only_own_tokens(peers)
-        assert all(peer.averager.swarm_tokens() == peer.head[2] for peer in peers), "nor does it end the run"
+        assert all(peer.averager.swarm_tokens() == peer.tip[2] for peer in peers), "nor does it end the run"
 
     play(story())
 
@@ -203,18 +203,18 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
 
         async def open_again_and_again() -> None:
             while True:
-                opening = Invitation(opening=stranger.opening([peer.id for peer in peers], push_s=600.0))
+                proposal = Invitation(opening=stranger.proposal([peer.id for peer in peers], push_s=600.0))
                 for peer in peers:
                     try:
-                        answer, _ = await stranger.call(peer.id, "open", opening.model_dump(), deadline_s=5.0)
+                        answer, _ = await stranger.call(peer.id, "open", proposal.model_dump(), deadline_s=5.0)
                         reasons[str(answer)] += 1
                     except PeerRefused as error:
                         reasons[str(error)] += 1
                 await asyncio.sleep(0.5)
 
-        opening = asyncio.ensure_future(open_again_and_again())
+        proposal = asyncio.ensure_future(open_again_and_again())
         assert await longest_standstill(peers, during_s=30) < STANDSTILL_S
-        opening.cancel()
+        proposal.cancel()
         assert reasons.keys() == {"somebody who has trained will open it", "{'elsewhere': True}"}
 
     play(story())
@@ -226,7 +226,7 @@ def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> N
     async def story() -> None:
         world, peers = begin(6)
         await asyncio.sleep(20)
-        before = peers[0].head[0]
+        before = peers[0].tip[0]
         idle = [Idle(world, number) for number in range(count)]
 
         async def say_so() -> None:

@@ -41,11 +41,11 @@ def make_world(
 
 def check_truth(world: World) -> None:
     """Of every version that two peers still stand at, there is one digest."""
-    heads: dict[int, set[str]] = {}
+    tips: dict[int, set[str]] = {}
     for peer in world.peers.values():
         if not peer.dead:
-            heads.setdefault(peer.head[0], set()).add(peer.head[1])
-    assert all(len(digests) == 1 for digests in heads.values()), heads
+            tips.setdefault(peer.tip[0], set()).add(peer.tip[1])
+    assert all(len(digests) == 1 for digests in tips.values()), tips
 
 
 async def settle(world: World, *, limit_s: float = 120.0) -> list[Peer]:
@@ -56,8 +56,8 @@ async def settle(world: World, *, limit_s: float = 120.0) -> list[Peer]:
         peer.averager.leaving = True
     loop = asyncio.get_running_loop()
     deadline = loop.time() + limit_s
-    while any(any(p.averager.pending()) for p in alive) or len({p.head for p in alive}) > 1:
-        assert loop.time() < deadline, [(p.head, p.averager.pending()) for p in alive]
+    while any(any(p.averager.pending()) for p in alive) or len({p.tip for p in alive}) > 1:
+        assert loop.time() < deadline, [(p.tip, p.averager.pending()) for p in alive]
         await asyncio.sleep(0.5)
     return alive
 
@@ -65,7 +65,7 @@ async def settle(world: World, *, limit_s: float = 120.0) -> list[Peer]:
 def held_by(peer: Peer, others: list[Peer]) -> int:
     """Tokens that die with a peer: its drift, and what is in commits that nobody else has seen yet."""
     applier = peer.averager._fragments[0].applier
-    versions = range(1, peer.head[0] + 1)
+    versions = range(1, peer.tip[0] + 1)
     histories = [other.averager._fragments[0].applier.history for other in others]
     known = {
         commit.hash for history in histories for version in versions
@@ -92,13 +92,13 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
         alive = await settle(world)
         await asyncio.sleep(2)
         assert all(status.leaving and not any(status.pending) for p in alive for status in p.alive().values())
-        version, _, tokens = alive[0].head
+        version, _, tokens = alive[0].tip
         for peer in alive:
             peer.learn(96)
         await asyncio.sleep(20)
         made = {(one.version, one.digest) for peer in alive for one in peer.rounds() if one.version > version}
         assert len(made) == len({number for number, _ in made}) > 0, "no version twice, not even for a while"
-        assert {peer.head[2] for peer in alive} == {tokens + 2 * 96}, "and nothing of it is left"
+        assert {peer.tip[2] for peer in alive} == {tokens + 2 * 96}, "and nothing of it is left"
 
     play(story())
 
@@ -118,7 +118,7 @@ def test_without_faults_every_round_is_of_all(
         assert len(rounds) >= 5
         full = [event for event in rounds if event.contributors == count]
         assert len(full) >= len(rounds) - 4, "but the first and the last, when not all have something to contribute"
-        assert alive[0].head[2] == sum(peer.trained for peer in alive)
+        assert alive[0].tip[2] == sum(peer.trained for peer in alive)
 
     play(story())
 
@@ -136,8 +136,8 @@ def test_lost_and_late_messages_lose_nothing(
             check_truth(world)
         world.loss = 0.0
         alive = await settle(world)
-        assert alive[0].head[2] == sum(peer.trained for peer in alive), "committed is what was trained"
-        assert alive[0].head[0] >= 2
+        assert alive[0].tip[2] == sum(peer.trained for peer in alive), "committed is what was trained"
+        assert alive[0].tip[0] >= 2
 
     play(story())
 
@@ -146,7 +146,7 @@ def test_lost_and_late_messages_lose_nothing(
 def test_the_death_of_one_takes_no_more_than_what_it_held(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
-    """At any moment, in the middle of a round more often than not, an opener, an owner or neither."""
+    """At any moment, in the middle of a round more often than not, an opener, a reducer or neither."""
     async def story() -> None:
         world = make_world(make_run, layout, keys, 4, seed=seed)
         peers = list(world.peers.values())
@@ -155,15 +155,15 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
         await asyncio.sleep(15 + seed * 0.61)
         victim = peers[seed % 4]
         held = held_by(victim, [peer for peer in peers if peer is not victim])
-        committed_before = max(peer.head[2] for peer in peers if peer is not victim)
+        committed_before = max(peer.tip[2] for peer in peers if peer is not victim)
         await victim.kill()
         died_at = asyncio.get_running_loop().time()
-        while max(peer.head[2] for peer in peers if peer is not victim) <= committed_before:
+        while max(peer.tip[2] for peer in peers if peer is not victim) <= committed_before:
             assert asyncio.get_running_loop().time() - died_at < 60, "the others go on"
             await asyncio.sleep(0.5)
         alive = await settle(world)
         check_truth(world)
-        lost = sum(peer.trained for peer in peers) - alive[0].head[2]
+        lost = sum(peer.trained for peer in peers) - alive[0].tip[2]
         assert 0 <= lost <= held, "nothing twice, and nothing lost but what the dead one had not given"
 
     play(story())
@@ -183,7 +183,7 @@ def test_a_parted_swarm_comes_together_and_loses_nothing(
         await asyncio.sleep(20 + 2 * seed)
         world.heal()
         alive = await settle(world, limit_s=240)
-        assert alive[0].head[2] == sum(peer.trained for peer in alive), "committed is what was trained"
+        assert alive[0].tip[2] == sum(peer.trained for peer in alive), "committed is what was trained"
 
     play(story())
 
@@ -201,7 +201,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
         await asyncio.sleep(15)
         world.part([peers[0].id])
         await asyncio.sleep(25)
-        given_up = peers[0].head
+        given_up = peers[0].tip
         world.heal()
         alive = await settle(world, limit_s=240)
         assert not alive[0].averager._fragments[0].applier.history.includes(given_up[0], given_up[1])
@@ -221,18 +221,18 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
 def test_a_simulated_swarm_is_the_same_each_time(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]
 ) -> None:
-    heads = []
+    tips = []
 
     async def story() -> None:
         world = make_world(make_run, layout, keys, 3, seed=7, loss=0.1)
         for peer in world.peers.values():
             peer.start()
         await asyncio.sleep(30)
-        heads.append([(peer.head[0], peer.head[2], peer.trained) for peer in world.peers.values()])
+        tips.append([(peer.tip[0], peer.tip[2], peer.trained) for peer in world.peers.values()])
 
     play(story())
     play(story())
-    assert heads[0] == heads[1]
+    assert tips[0] == tips[1]
 
 
 def test_what_a_story_leaves_undone_ends_with_it() -> None:
@@ -275,14 +275,14 @@ def test_who_has_no_place_in_a_round_comes_with_a_member(
             check_truth(world)
         first = next(iter(world.peers.values()))
         history = first.averager._fragments[0].applier.history
-        commits = [history.commit(version) for version in range(1, first.head[0] + 1)]
+        commits = [history.commit(version) for version in range(1, first.tip[0] + 1)]
         assert len(commits) > 8 and all(commit is not None and len(commit.opening.members) <= 4 for commit in commits)
         turns = {
             peer: sum(commit is not None and peer in commit.contributions for commit in commits) for peer in world.peers
         }
         assert min(turns.values()) > 0.7 * len(commits)
         alive = await settle(world)
-        assert alive[0].head[2] == sum(peer.trained for peer in alive)
+        assert alive[0].tip[2] == sum(peer.trained for peer in alive)
 
     play(story())
 
@@ -337,6 +337,6 @@ def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(ma
         rounds = peers[0].rounds()[before:]
         assert max(one.seconds for one in rounds) < 5 and any(one.contributors == 4 for one in rounds)
         await settle(world)
-        assert peers[0].head[2] == sum(peer.trained for peer in peers)
+        assert peers[0].tip[2] == sum(peer.trained for peer in peers)
 
     play(story())

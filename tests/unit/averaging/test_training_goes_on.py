@@ -53,7 +53,7 @@ def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_
         for peer in peers:
             peer.start()
         await asyncio.sleep(10)
-        assert min(peer.head[0] for peer in peers) >= 2
+        assert min(peer.tip[0] for peer in peers) >= 2
 
     monkeypatch.setattr(JumpingLoop, "run_in_executor", on_worker)
     monkeypatch.setattr(context, "INLINE_VALUES", 0)

@@ -39,7 +39,7 @@ async def train_and_average(peers, steps, tokens=None):
         learn(peer, STEP * count, 100 * claimed)
     commit = await open_round(peers)
     await asyncio.sleep(3)
-    assert commit is not None and len({peer.head for peer in peers}) == 1
+    assert commit is not None and len({peer.tip for peer in peers}) == 1
     return commit
 
 
@@ -61,7 +61,7 @@ def test_a_fast_peer_counts_in_full_if_it_is_invited_or_the_owner(make_peers, la
         peers = make_peers(3, access=AccessConfig(keys[0].peer_id, join), adaptive=True)
         await train_and_average(peers, [30, 1, 1])
         assert steps_moved(peers[1], layout) > 30, "further than the fast peer alone"
-        assert [peer.rounds()[-1].counted for peer in peers] == [1, 1, 1] and peers[0].head[2] > 3000
+        assert [peer.rounds()[-1].counted for peer in peers] == [1, 1, 1] and peers[0].tip[2] > 3000
 
     play(story())
 
@@ -143,10 +143,10 @@ def test_four_peers_that_open_their_own_rounds_finish_three_times_sooner(make_pe
             peers, began = make_peers(count, adaptive=True, bits=2), clock()
             for peer in peers:
                 peer.start(tokens=500)
-            while peers[0].head[2] < 10**5:
+            while peers[0].tip[2] < 10**5:
                 await asyncio.sleep(0.5)
             seconds.append(clock() - began)
-            assert peers[0].averager.estimated_tokens() >= peers[0].head[2]
+            assert peers[0].averager.estimated_tokens() >= peers[0].tip[2]
             for peer in peers:
                 await peer.kill()
         assert 2.7 < seconds[0] / seconds[1] < 1.05 * scaling.speed_up(4)

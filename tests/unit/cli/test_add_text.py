@@ -141,7 +141,7 @@ def test_of_a_file_that_has_grown_only_the_new_rows_are_added_and_the_warning_en
     watch.begin(is_complete=False)
     assert owner.add(owner.file) == 0 and f"{ROWS} samples that the run has" in capsys.readouterr().out
     assert sorted(sample.text for sample in owner.added_samples()) == [row["text"] for row in numbered(5, "@")]
-    watch.look()
+    watch.poll()
     assert "add-text" in warnings[0].text and warnings[1].is_over
     assert owner.add(owner.file) != 0 and "no text that is new" in capsys.readouterr().err
 

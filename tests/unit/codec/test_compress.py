@@ -29,7 +29,7 @@ def test_it_says_what_the_codec_says(num_fine: int, num_coarse: int, bits: int, 
     assert torch.equal(
         said, quantise.dequantise_values(quantise.quantise_values(values, num_fine, bits), num_blocks, num_fine, bits)
     )
-    assert len(data) <= compress.most_bytes(num_fine, num_coarse, bits)
+    assert len(data) <= compress.max_size(num_fine, num_coarse, bits)
 
 
 @squeezed_bits
@@ -59,7 +59,7 @@ def test_no_values_are_worse_than_plain(bits: int) -> None:
         0, levels, (600, BLOCK_VALUES), generator=torch.Generator().manual_seed(1)
     ) - (levels // 2 - 1)
     data, _ = compress.compress_and_dequantise(numbers.float().view(-1), 0, bits)
-    assert len(data) <= compress.most_bytes(0, 600, bits)
+    assert len(data) <= compress.max_size(0, 600, bits)
 
 
 @squeezed_bits

@@ -289,7 +289,7 @@ def test_decoding_is_one_rounded_multiplication(bits: int) -> None:
 
 @bits_of_runs
 def test_encoding_what_was_decoded_loses_nothing_more(bits: int) -> None:
-    """A relay, or an owner of one contribution, adds no second error; with 1 and 2 bits it does, and has a feedback."""
+    """A relay, or a reducer of one contribution, adds no second error; with 1 and 2 bits it does, and has feedback."""
     values = gaussian(8, seed=5, scale=1e-3)
     once = round_trip(values, 3, bits)
     twice = round_trip(once, 3, bits)

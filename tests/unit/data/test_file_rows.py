@@ -16,7 +16,7 @@ import pytest
 
 from swarm.config import SourceConfig
 from swarm.data.files.file_content import ending
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import read_tables
 from swarm.data.sources.file_samples import read_samples
 from swarm.data.sources.shards import find_shards
@@ -144,5 +144,5 @@ def test_what_is_damaged_is_named(name: str, content: bytes, says: str, tmp_path
 
 def test_of_parquet_only_what_is_wanted_is_read(tmp_path: Path) -> None:
     (tmp_path / "a.parquet").write_bytes(as_parquet())
-    rows = read_tables(tmp_path / "a.parquet", lambda fields, where: ["text"], FilePlace())
+    rows = read_tables(tmp_path / "a.parquet", lambda fields, where: ["text"], FilePosition())
     assert [row for _, _, row in rows] == [{"text": text} for text in TEXTS]

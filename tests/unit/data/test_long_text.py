@@ -17,16 +17,16 @@ from swarm.data.base.sample import Sample
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.data.files import file_offsets as file_places
 from swarm.data.files import text_documents
-from swarm.data.files.file_offsets import FilePlace
+from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.text_parts import split_text
 from swarm.data.sources import file_samples
 from swarm.data.sources.held_out_split import load_documents
 from swarm.data.sources.sample_file import SampleFile
 from swarm.data.sources.shards import find_shards
-from swarm.data.stream import opening_stream, row_source
+from swarm.data.stream import partial_stream, row_source
 from swarm.data.stream.concatenated_stream import ConcatenatedStream, tokenise_documents
-from swarm.data.stream.copied_text import OpeningReader, TextCopy
-from swarm.data.stream.opening_stream import OpeningStream, open_data
+from swarm.data.stream.copied_text import PartialTextReader, TextCopy
+from swarm.data.stream.partial_stream import PartialTokenStream, open_data
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, ShuffledReader
 from swarm.data.text.tokenizer import byte_tokenizer
@@ -74,11 +74,11 @@ def test_a_stream_goes_on_in_the_middle_of_a_file(name: str, tmp_path: Path, mon
     monkeypatch.setattr(file_places, "SAMPLES_APART", 20)
     monkeypatch.setattr(text_documents, "LONGEST_PART", 300)
     source = SourceConfig(files=[str(write(tmp_path, name))], streaming=True)
-    begun_at: list[FilePlace] = []
+    begun_at: list[FilePosition] = []
     read = file_samples.read_samples
 
-    def watched(path: Path, name: str, source: SourceConfig, place: FilePlace, note: Any) -> Iterator[Any]:
-        begun_at.append(FilePlace(place.row, place.offset))
+    def watched(path: Path, name: str, source: SourceConfig, place: FilePosition, note: Any) -> Iterator[Any]:
+        begun_at.append(FilePosition(place.row, place.offset))
         return read(path, name, source, place, note)
 
     monkeypatch.setattr("swarm.data.sources.shards.read_samples", watched)
@@ -118,14 +118,14 @@ def test_the_beginning_is_read_while_long_text_is_copied() -> None:
     samples = [Sample(f"a#{number}", f"text {number} " * 10) for number in range(90)]
     text = TextCopy(samples[:30], Future())
     seen: list[tuple[ChunkCursor, Any]] = []
-    reader, cursor = OpeningReader(text, key="k", settings=SETTINGS), ChunkCursor()
+    reader, cursor = PartialTextReader(text, key="k", settings=SETTINGS), ChunkCursor()
     for _ in range(9):
         found, after = reader.read(cursor)
         seen.append((cursor, found))
         cursor = after
     names = [group.samples[0].name for _, found in seen for group in found]
     assert set(names) == {f"a#{number}" for number in range(30)} and len(names) > 60
-    again = OpeningReader(text, key="k", settings=SETTINGS)
+    again = PartialTextReader(text, key="k", settings=SETTINGS)
     assert all(again.read(cursor)[0] == found for cursor, found in reversed(seen))
     text.whole.set_result(samples)  # type: ignore[arg-type]
     assert reader.read(cursor) == ([], ChunkCursor())
@@ -135,7 +135,7 @@ def test_the_beginning_is_read_while_long_text_is_copied() -> None:
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Lets the rest of a long text be read."""
-    opened, tokenise = threading.Event(), opening_stream.tokenise_parts
+    opened, tokenise = threading.Event(), partial_stream.tokenise_parts
 
     def slowly(parts: Any, tokenizer: Any) -> Iterator[Any]:
         for block in tokenise(parts, tokenizer):
@@ -143,9 +143,9 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
                 yield block[at : at + 10_000]
                 assert at < 20_000 or opened.wait(60)
 
-    monkeypatch.setattr(opening_stream, "tokenise_parts", slowly)
-    monkeypatch.setattr(opening_stream, "OPENING_CHARS", 20_000)
-    monkeypatch.setattr(opening_stream, "REST_PATIENCE_S", 0.0)
+    monkeypatch.setattr(partial_stream, "tokenise_parts", slowly)
+    monkeypatch.setattr(partial_stream, "PREFIX_CHARS", 20_000)
+    monkeypatch.setattr(partial_stream, "REST_PATIENCE_S", 0.0)
     yield opened
     opened.set()
 
@@ -165,7 +165,7 @@ def test_training_begins_on_the_opening_of_a_long_text(tmp_path: Path, gate: thr
     tokens = tokenise_documents(load_documents(DataConfig(files=[str(path)]))[0], byte_tokenizer())
     whole = ConcatenatedStream(tokens, sequence_length=64, seed=0, reader="anna")
     one = opened(path, cache)
-    assert isinstance(one, OpeningStream)
+    assert isinstance(one, PartialTokenStream)
     one.next_batch(3)
     state = json.loads(json.dumps(one.state()))
     again = opened(path, cache, state)

@@ -40,7 +40,7 @@ def files_in(folder):
 # --- the folder and its lock
 
 
-def test_it_is_made_for_its_owner_alone_with_missing_parents(tmp_path):
+def test_it_is_made_for_its_user_alone_with_missing_parents(tmp_path):
     with Home.open(tmp_path / "a" / "b"):
         assert stat.S_IMODE((tmp_path / "a" / "b").stat().st_mode) == 0o700
 
@@ -155,7 +155,7 @@ def test_what_a_killed_peer_left_half_written_is_cleared(tmp_path):
 # --- identity
 
 
-def test_the_key_is_made_once_for_its_owner_alone(home):
+def test_the_key_is_made_once_for_its_user_alone(home):
     key = home.key_bytes()
     assert len(key) == 32
     assert home.key_bytes() == key

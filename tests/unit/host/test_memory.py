@@ -94,10 +94,10 @@ def test_what_changes_a_row() -> None:
     assert rows(optimizer_bits=8)["AdamW, 8-bit"] == 2_000_000 + 8 * 3907
     small = activation_bytes(MILLION, dataclasses.replace(WORK, microbatch_sequences=1))
     assert 2 * small == activation_bytes(MILLION, WORK)
-    head = dataclasses.replace(MILLION, logits=5000)
-    assert activation_bytes(head, WORK) - activation_bytes(MILLION, WORK) == 20 * (5000 * 4 + 100 * 5) * 4
+    lm_head = dataclasses.replace(MILLION, logits=5000)
+    assert activation_bytes(lm_head, WORK) - activation_bytes(MILLION, WORK) == 20 * (5000 * 4 + 100 * 5) * 4
     more = dataclasses.replace(WORK, microbatches_in_flight=4)
-    assert activation_bytes(head, more) - activation_bytes(head, WORK) == 2 * 20 * 5120 * 4, "but no more logits"
+    assert activation_bytes(lm_head, more) - activation_bytes(lm_head, WORK) == 2 * 20 * 5120 * 4, "but no more logits"
 
 
 def test_steps_that_are_taken_while_graphs_are_under_way_leave_old_weights() -> None:
@@ -114,9 +114,9 @@ def test_a_whole_model_has_a_batch_of_its_own_and_does_others_work_if_there_is_r
     helping = rows(batch_sequences=8, microbatches_in_flight=2)
     assert helping["activations"] == (8 + 2 * 2) * (2 * 10) * (50 * 100 + 3 * 4 * 10) * 4
     assert helping["gradients of 2 that wait for a verdict"] == 8_000_000
-    head = dataclasses.replace(MILLION, logits=100)
+    lm_head = dataclasses.replace(MILLION, logits=100)
     work = dataclasses.replace(WORK, batch_sequences=8)
-    assert activation_bytes(head, work) - activation_bytes(MILLION, work) == 80 * (4 + 5) * 100 * 4, "one at a time"
+    assert activation_bytes(lm_head, work) - activation_bytes(MILLION, work) == 80 * (4 + 5) * 100 * 4, "one at a time"
 
 
 def test_a_sync_run_has_no_inner_optimizer_and_averages_gradients_of_all_fragments_at_once() -> None:

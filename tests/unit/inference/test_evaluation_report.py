@@ -37,8 +37,8 @@ def test_lines_line_up() -> None:
 
 def test_markdown_has_the_same_cells() -> None:
     text = markdown(REPORT)
-    for _, head, rows in tables(REPORT):
-        for row in [head, *rows]:
+    for _, columns, rows in tables(REPORT):
+        for row in [columns, *rows]:
             assert "| " + " | ".join(row) + " |" in text
     assert "\n- Note: another." in text and "\x1b" not in text
     assert "| piqa | acc_norm,none | 0.7500 |" in text

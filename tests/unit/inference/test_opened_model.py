@@ -51,7 +51,7 @@ def test_all_places_answer_alike(weights: GlobalWeights, places: dict[str, Path]
                 target.prompt_format.sequence_length, target.prompt_format.end, target.prompt_format.num_tokens
             ) == (32, 256, 257)
             assert not target.prompt_format.has_bidirectional_prompt and target.prompt_format.leading_ids == ()
-            assert target.facts["run_id"] == weights.run.run_id and json.dumps(target.facts)
+            assert target.metadata["run_id"] == weights.run.run_id and json.dumps(target.metadata)
             assert (target.folder is not None) == (name == "export")
     assert found["home"] == found["checkpoint"] == found["export"] and len(found["home"]) == 12
     assert all(torch.equal(one, logits[0]) for one in logits)
@@ -60,7 +60,7 @@ def test_all_places_answer_alike(weights: GlobalWeights, places: dict[str, Path]
 def test_a_checkpoint_says_what_it_is(weights: GlobalWeights, places: dict[str, Path]) -> None:
     with open_model(places["home"], run_id=weights.run.run_id, say=print) as target:
         assert target.tokens == 1234 and "1,234 tokens" in target.what
-        assert target.facts["digests"] == [state.digest for state in weights.states]
+        assert target.metadata["digests"] == [state.digest for state in weights.states]
 
 
 def test_a_model_of_somebody_else_has_no_run(places: dict[str, Path], tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from swarm.evaluation.raft_benchmark import (
     RaftRow,
     RaftTask,
     draw_shown_rows,
-    head,
+    preamble,
     questions,
     row_text,
     split_shown_and_asked,
@@ -96,8 +96,8 @@ def test_examples_are_balanced_and_none_is_shown_twice(labels: list[str], trial:
 
 def test_instructions_that_have_the_labels_in_them_are_left_as_they_are() -> None:
     published = "Classify.\nPossible labels:\n1. x\n2. y\n"
-    assert head(task(instructions=published)) == published
-    assert head(task()) == "Possible labels:\n1. ADE-related\n2. not ADE-related\n"
+    assert preamble(task(instructions=published)) == published
+    assert preamble(task()) == "Possible labels:\n1. ADE-related\n2. not ADE-related\n"
 
 
 def test_examples_are_left_out_from_the_end() -> None:

@@ -8,7 +8,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from swarm.config import LoraConfig
 from swarm.data.base.batch import Batch
 from swarm.model import chunked_loss as module
-from swarm.model.chunked_loss import LINEAR_HEADS, chunked_loss, has_chunked_loss
+from swarm.model.chunked_loss import LINEAR_LM_HEADS, chunked_loss, has_chunked_loss
 from swarm.model.compute import sliced_head
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.lora import adapt
@@ -29,7 +29,7 @@ def small(family):
     )).eval()
 
 
-@pytest.mark.parametrize("family", sorted(LINEAR_HEADS))
+@pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))
 @pytest.mark.parametrize("chunk", [5, 100])
 def test_loss_and_gradients_are_those_of_transformers(family, chunk, monkeypatch):
     monkeypatch.setattr(module, "CHUNK_TARGETS", chunk)
@@ -56,17 +56,17 @@ def test_trained_rows_of_a_frozen_head_count_and_learn():
 def test_a_frozen_head_in_slices_gives_the_same_log_probabilities_and_gradients(family, dtype, monkeypatch):
     monkeypatch.setattr(sliced_head, "SLICE_ROWS", 300)
     model, ids = small(family), torch.tensor([0, 299, 300, 899, 900, 1023])
-    head = model.get_output_embeddings().requires_grad_(False)
-    for parameter in head.parameters():
+    lm_head = model.get_output_embeddings().requires_grad_(False)
+    for parameter in lm_head.parameters():
         parameter.data = torch.randn_like(parameter).to(dtype)
     hidden, weights = torch.randn(6, 32, requires_grad=True), torch.randn(6)
-    assert sliced_head.has_sliced_head(head, hidden)
-    logits = functional.linear(hidden, *(parameter.float() for parameter in head.parameters()))
-    both = module.head_log_probs(model, hidden, ids), -functional.cross_entropy(logits, ids, reduction="none")
+    assert sliced_head.has_sliced_lm_head(lm_head, hidden)
+    logits = functional.linear(hidden, *(parameter.float() for parameter in lm_head.parameters()))
+    both = module.lm_head_log_probs(model, hidden, ids), -functional.cross_entropy(logits, ids, reduction="none")
     torch.testing.assert_close(*both)
     torch.testing.assert_close(*(torch.autograd.grad(log_probs @ weights, hidden) for log_probs in both))
-    torch.testing.assert_close(module.head_loss(model, hidden, ids), -both[1].mean())
-    assert module.head_loss(model, hidden[:0], ids[:0]) == 0
+    torch.testing.assert_close(module.lm_head_loss(model, hidden, ids), -both[1].mean())
+    assert module.lm_head_loss(model, hidden[:0], ids[:0]) == 0
 
 
 def test_a_model_that_caps_its_logits_keeps_its_own_loss():

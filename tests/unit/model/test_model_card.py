@@ -28,27 +28,27 @@ RUN = RunConfig(
     fragments=2,
 )
 PHASES = [(1000, "ul2r", {"pile": 1.0}), (None, "prefix", {"cot": 0.05, "p3": 0.2, "ni": 0.2, "pile": 0.55})]
-HEADS = [(7, 1500, "a" * 64), (8, 1600, "b" * 64)]
+TIPS = [(7, 1500, "a" * 64), (8, 1600, "b" * 64)]
 
 
 def facts(**changes: object) -> ModelCardFacts:
     values: dict[str, object] = {
-        "run": RUN, "parameters": 6_053_381_344, "tokens": 1500, "phases": PHASES, "heads": HEADS,
+        "run": RUN, "parameters": 6_053_381_344, "tokens": 1500, "phases": PHASES, "heads": TIPS,
         "names": ["Ada", "Grace"], "datasets": ["some/text", "bigscience/P3"],
     }
     return ModelCardFacts(**{**values, **changes})  # type: ignore[arg-type]
 
 
 def front_matter(text: str) -> dict[str, object]:
-    _, head, _ = text.split("---\n", 2)
-    found = yaml.safe_load(head)
+    _, metadata, _ = text.split("---\n", 2)
+    found = yaml.safe_load(metadata)
     assert isinstance(found, dict)
     return found
 
 
 def test_the_hub_can_read_its_beginning() -> None:
-    head = front_matter(render_model_card(facts(has_bidirectional_prompt=True)))
-    assert head == {
+    metadata = front_matter(render_model_card(facts(has_bidirectional_prompt=True)))
+    assert metadata == {
         "library_name": "transformers", "pipeline_tag": "text-generation", "tags": ["swarm", "prefix-lm"],
         "base_model": "EleutherAI/gpt-j-6b", "datasets": ["bigscience/P3", "some/text"],
     }

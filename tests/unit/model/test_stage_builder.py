@@ -87,8 +87,8 @@ def test_a_stage_is_ready_to_train() -> None:
 def test_the_head_of_a_tied_model_is_its_own_tensor() -> None:
     stage = build_stage(run_with(family("llama", tie_word_embeddings=True)), (0, BLOCKS))
     values = dict(named_tensors(stage.model))
-    head, embedding = values["lm_head.weight"], values["model.embed_tokens.weight"]
-    assert torch.equal(head, embedding) and head.data_ptr() != embedding.data_ptr()
+    lm_head, embedding = values["lm_head.weight"], values["model.embed_tokens.weight"]
+    assert torch.equal(lm_head, embedding) and lm_head.data_ptr() != embedding.data_ptr()
     assert stage.model.config.tie_word_embeddings is False
 
 

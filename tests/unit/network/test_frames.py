@@ -1,4 +1,4 @@
-"""Frames and heads: what fits comes back the same, what does not is refused before it costs anything."""
+"""Frames and envelopes: what fits comes back the same, what does not is refused before it costs anything."""
 
 import asyncio
 import json
@@ -50,7 +50,7 @@ def test_the_largest_body_passes_and_one_more_byte_does_not():
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_length_over_the_limit_is_refused_before_a_byte_of_it_is_read(kind):
-    limit = frames.MAX_FRAME_BYTES if kind in (frames.REQUEST_BODY, frames.ANSWER_BODY) else frames.MAX_HEAD_BYTES
+    limit = frames.MAX_FRAME_BYTES if kind in (frames.REQUEST_BODY, frames.ANSWER_BODY) else frames.MAX_ENVELOPE_BYTES
     for length in (limit + 1, 2**32 - 1):
         with pytest.raises(BadMessage, match=f"{length} bytes"):
             read(header(kind, 1, length), end=False)  # nothing follows, and nothing is waited for
@@ -78,11 +78,11 @@ def test_no_bytes_make_it_stumble(data):
     assert kind in KINDS and len(payload) <= len(data)
 
 
-# --- heads
+# --- envelopes
 
 
 numbers = st.integers(-(2**63), 2**63) | st.floats(allow_nan=False, allow_infinity=False)
-heads = st.dictionaries(
+envelopes = st.dictionaries(
     st.text(max_size=5),
     st.recursive(
         st.none() | st.booleans() | st.text() | numbers,
@@ -94,11 +94,11 @@ heads = st.dictionaries(
 
 
 @patient
-@given(heads)
-def test_a_head_comes_back_the_same(head):
-    data = frames.pack_json(head)
-    if nesting(head) <= frames.MAX_HEAD_DEPTH:
-        assert frames.parse_json(data) == head
+@given(envelopes)
+def test_an_envelope_comes_back_the_same(envelope):
+    data = frames.pack_json(envelope)
+    if nesting(envelope) <= frames.MAX_JSON_DEPTH:
+        assert frames.parse_json(data) == envelope
     else:
         with pytest.raises(BadMessage, match="too deeply"):
             frames.parse_json(data)
@@ -111,9 +111,9 @@ def nesting(value):
 
 
 @patient
-@given(heads)
-def test_the_nesting_is_measured_right_whatever_the_strings_hold(head):
-    assert frames._depth(frames.pack_json(head)) == nesting(head)
+@given(envelopes)
+def test_the_nesting_is_measured_right_whatever_the_strings_hold(envelope):
+    assert frames._depth(frames.pack_json(envelope)) == nesting(envelope)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_the_nesting_is_measured_right_whatever_the_strings_hold(head):
         b'{"a":' + b"9" * 5000 + b"e9999}", b"{'a':1}", b'{"a":1,}',
     ],
 )  # fmt: skip
-def test_what_is_no_head_is_refused(data):
+def test_what_is_no_envelope_is_refused(data):
     with pytest.raises(BadMessage):
         frames.parse_json(data)
 
@@ -154,17 +154,17 @@ def test_a_nesting_bomb_is_refused(bomb):
 @pytest.mark.parametrize("text", [b'"', b'\\"', b'"\\', b'\\', b'"a'])
 def test_quotes_without_end_take_linear_time(text):
     with pytest.raises(BadMessage):
-        frames.parse_json(text * (frames.MAX_HEAD_BYTES // len(text)))  # quadratic would take minutes
+        frames.parse_json(text * (frames.MAX_ENVELOPE_BYTES // len(text)))  # quadratic would take minutes
 
 
 def test_brackets_in_strings_do_not_count():
-    head = {"a": "[" * 1000, "b": '"[[[[[[[[[[[[[', "c": "\\"}
-    assert frames.parse_json(json.dumps(head).encode()) == head
+    envelope = {"a": "[" * 1000, "b": '"[[[[[[[[[[[[[', "c": "\\"}
+    assert frames.parse_json(json.dumps(envelope).encode()) == envelope
 
 
 @patient
 @given(st.binary(max_size=100))
-def test_no_bytes_make_a_head_stumble(data):
+def test_no_bytes_make_an_envelope_stumble(data):
     try:
         assert isinstance(frames.parse_json(data), dict)
     except BadMessage as error:
@@ -175,7 +175,7 @@ def test_we_never_send_what_others_would_refuse():
     with pytest.raises(ValueError):
         frames.pack_json({"a": float("nan")})
     with pytest.raises(AssertionError, match="put it in the body"):
-        frames.pack_json({"a": "x" * frames.MAX_HEAD_BYTES})
+        frames.pack_json({"a": "x" * frames.MAX_ENVELOPE_BYTES})
 
 
 def test_what_has_arrived_and_when():

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from swarm.errors import BadMessage
 from swarm.network.discovery import heartbeats as beats_module
 from swarm.network.discovery.heartbeats import KEPT, REPEAT_CONTACTS_S, Heartbeat, Heartbeats
-from swarm.network.wire.records import Contact, Head, Status, parse
+from swarm.network.wire.records import Contact, Status, Tip, parse
 
 RUN = "run-0123456789ab"
 A, B, C = (letter * 40 for letter in "ABC")
@@ -21,10 +21,10 @@ THIRD = Contact(peer_id=C, maddrs=["/ip4/10.0.0.3/tcp/31337"])
 
 
 def status(**more: Any) -> Status:
-    heads = [Head(version=1, digest=str(index) * 64, tokens=10) for index in range(4)]
+    tips = [Tip(version=1, digest=str(index) * 64, tokens=10) for index in range(4)]
     return Status(**{
         "run_id": RUN, "name": "quick otter", "role": "trainer", "maddrs": ["/ip4/10.0.0.1/tcp/31337/p2p/" + A],
-        "heads": heads, "pending": [1, 2, 3, 4], "tokens": 100, **more,
+        "heads": tips, "pending": [1, 2, 3, 4], "tokens": 100, **more,
     })
 
 

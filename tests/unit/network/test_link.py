@@ -98,7 +98,7 @@ def test_a_slow_handler_holds_nobody_up():
     run(test)
 
 
-def test_heads_overtake_bulk_bodies():
+def test_envelopes_overtake_bulk_bodies():
     """A heartbeat that is asked after a tensor is on the wire before the tensor's body."""
 
     async def test():
@@ -112,8 +112,8 @@ def test_heads_overtake_bulk_bodies():
                 if kind == frames.REQUEST_BODY:
                     arrived += len(payload)
                     writer.write(frames.pack_ack(arrived, at=0.0, share=0.0))
-            heads = [position for position, frame in enumerate(seen) if frame[0] == frames.REQUEST]
-            assert heads == [0, 1]
+            envelopes = [position for position, frame in enumerate(seen) if frame[0] == frames.REQUEST]
+            assert envelopes == [0, 1]
             assert sum(size for kind, _, size in seen if kind == frames.REQUEST_BODY) == 8 * MB
             for task in (tensor, beat):
                 task.cancel()
@@ -125,13 +125,13 @@ def test_heads_overtake_bulk_bodies():
 def test_who_asked_knows_that_the_answer_is_coming_before_its_body():
     async def test():
         async with one_link() as (ours, reader, writer):
-            heads = []
+            envelopes = []
             asked = asyncio.create_task(ours.call(
-                "big", {}, deadline_s=PATIENCE_S, max_answer=MB, on_head=lambda header: heads.append(asked.done())
+                "big", {}, deadline_s=PATIENCE_S, max_answer=MB, on_header=lambda header: envelopes.append(asked.done())
             ))
             _, call, _ = await read_frame(reader)
             writer.write(frames.pack(frames.ANSWER, call, frames.pack_json({"h": {}, "n": 9})))
-            await soon(lambda: heads == [False])
+            await soon(lambda: envelopes == [False])
             writer.write(frames.pack(frames.ANSWER_BODY, call, b"x" * 9))
             assert await asked == ({}, b"x" * 9)
 
@@ -217,7 +217,7 @@ def test_whom_we_dialled_may_ask_at_once():
             def greet(header):
                 ours.greeted = header["fine"]
 
-            hello = asyncio.create_task(ours.call("hello", deadline_s=PATIENCE_S, on_head=greet))
+            hello = asyncio.create_task(ours.call("hello", deadline_s=PATIENCE_S, on_header=greet))
             _, call, _ = await read_frame(reader)
             answer = frames.pack(frames.ANSWER, call, frames.pack_json({"h": {"fine": True}, "n": 0}))
             writer.write(answer + request(1, "echo", header={"a": 1}))
@@ -235,7 +235,7 @@ def test_a_call_fails_with_what_is_wrong_with_its_answer():
     async def test():
         async with two_links() as (asker, _answerer):
             with pytest.raises(PeerRefused, match="not him"):
-                await asker.call("echo", deadline_s=PATIENCE_S, on_head=refuse_it)
+                await asker.call("echo", deadline_s=PATIENCE_S, on_header=refuse_it)
             assert await asker.call("echo", {"a": 1}, deadline_s=PATIENCE_S) == ({"a": 1}, b"")
 
     run(test)
@@ -450,7 +450,7 @@ def test_a_quiet_message_ends_with_the_link():
     run(test)
 
 
-def test_bodies_wait_for_the_other_side_and_heads_do_not():
+def test_bodies_wait_for_the_other_side_and_envelopes_do_not():
     """Who acknowledges nothing gets one window of a body, and every heartbeat."""
 
     async def test():

@@ -86,15 +86,15 @@ def test_many_unfinished_bodies_close_the_link():
 
 
 def test_bodies_that_come_one_after_another_may_be_many_and_long():
-    """A member sends all parts of a large fragment to their owner, which closed the link at the second one."""
+    """A member sends all parts of a large fragment to their reducer, which closed the link at the second one."""
     async def test():
         budget = BodyBudget(limit=4 * MB)
-        async with two_links({"push": Method(echo, OFTEN, 3 * MB)}, budget=budget) as (member, owner):
+        async with two_links({"push": Method(echo, OFTEN, 3 * MB)}, budget=budget) as (member, reducer):
             answers = await asyncio.gather(*(
                 member.call("push", {}, bytes([n]) * 2 * MB, deadline_s=20, max_answer=3 * MB) for n in range(4)
             ))
             assert [body == bytes([n]) * 2 * MB for n, (_, body) in enumerate(answers)] == [True] * 4
-            assert not owner.closed.is_set()
+            assert not reducer.closed.is_set()
 
     run(test)
 
@@ -122,7 +122,7 @@ def test_all_links_together_hold_no_more_than_the_budget():
 
 
 def test_who_asks_and_takes_no_answers_is_closed(monkeypatch):
-    monkeypatch.setattr(incoming_requests, "MAX_QUEUED_HEADS", 20)
+    monkeypatch.setattr(incoming_requests, "MAX_QUEUED_FRAMES", 20)
 
     async def test():
         async with one_link() as (ours, reader, writer):

@@ -15,7 +15,7 @@ from swarm.network.discovery.peer_directory import MAX_CHOSEN, PeerDirectory
 from swarm.network.discovery.peer_table import FEW, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 RUN = "run-0123456789ab"
 
@@ -143,16 +143,16 @@ def test_a_peer_that_others_name_is_out_of_reach_where_neither_can_dial_the_othe
 def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
     async def story() -> None:
         endpoint: Any = Endpoint()
-        heads, closed = [Head(version=1, digest="0" * 64, tokens=1)], list[str]()
+        tips, closed = [Tip(version=1, digest="0" * 64, tokens=1)], list[str]()
         endpoint.is_linked, endpoint.close_unused = lambda peer_id: False, lambda peer_id, since: closed.append(peer_id)
         endpoint.link_maddrs = list
         directory = PeerDirectory(
-            endpoint, endpoint, run_id=RUN, my_status=lambda: status(heads=heads), rng=random.Random(0)
+            endpoint, endpoint, run_id=RUN, my_status=lambda: status(heads=tips), rng=random.Random(0)
         )
         crowd = [f"{number:040}" for number in range(100)]
         holders, kept = crowd[:5], crowd[90:]
         for peer_id in crowd:
-            beat = Heartbeat(status=status(heads=heads if peer_id in holders else []).model_dump())
+            beat = Heartbeat(status=status(heads=tips if peer_id in holders else []).model_dump())
             directory._hear(peer_id, beat)
             directory._known[peer_id].heard_at -= 1000
         endpoint.heard = dict.fromkeys(crowd, float("-inf"))

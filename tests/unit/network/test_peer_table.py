@@ -21,7 +21,7 @@ class Told:
         for peer_id in self._alive:
             self.table._note(peer_id, Status(run_id="run-0123456789ab", name="n", role="trainer"), seen="9.9.9.9")
 
-    def hear_of(self, peer_id, maddrs=THERE, *, source="friend", reach=""):
+    def add_gossip(self, peer_id, maddrs=THERE, *, source="friend", reach=""):
         self.table.add_hearsay(peer_id, maddrs, reach, source=source, seen="9.9.9.9")
 
     def may_dial(self, peer_id):
@@ -30,37 +30,37 @@ class Told:
 
 def test_a_name_counts_for_one_dial_and_again_after_a_minute():
     told = Told("friend")
-    told.hear_of("x")
+    told.add_gossip("x")
     assert told.may_dial("x") and told.table._take_hearsay("x") == Hearsay(THERE, "9.9.9.9")
     for seconds in (0.0, HEARSAY_S / 2):
         told.wait(seconds)
-        told.hear_of("x")
+        told.add_gossip("x")
         assert not told.may_dial("x") and told.table._take_hearsay("x") is None
     told.wait(HEARSAY_S / 2)
     assert not told.may_dial("x"), "nobody has named it since"
-    told.hear_of("x", source="a stranger")
+    told.add_gossip("x", source="a stranger")
     assert not told.may_dial("x"), "only living peers of the run say so again"
-    told.hear_of("x")
+    told.add_gossip("x")
     assert told.may_dial("x")
 
 
 def test_one_peer_brings_some_names_a_minute_and_others_bring_theirs():
     told = Told("friend", "other")
     for number in range(NAMES.burst + 10):
-        told.hear_of(f"made up {number}")
+        told.add_gossip(f"made up {number}")
     assert len(told.table.known()) == NAMES.burst + 2
-    told.hear_of("x", source="other")
+    told.add_gossip("x", source="other")
     told.wait(60.0)
     for number in range(100):
-        told.hear_of(f"new {number}")
+        told.add_gossip(f"new {number}")
     assert told.may_dial("x") and len(told.table.known()) == NAMES.burst + 3 + 60 * NAMES.per_s
 
 
 def test_a_name_without_an_address_waits_for_one():
     told = Told("friend")
-    told.hear_of("x", [])
-    told.hear_of("x")
-    told.hear_of("x", ["/ip4/7.7.7.7/tcp/5000"])
+    told.add_gossip("x", [])
+    told.add_gossip("x")
+    told.add_gossip("x", ["/ip4/7.7.7.7/tcp/5000"])
     assert told.table._take_hearsay("x") == Hearsay(THERE, "9.9.9.9")
 
 
@@ -69,13 +69,13 @@ def test_who_has_spoken_or_was_named_by_the_user_is_dialled_again_and_again(spea
     told = Told("friend", *["x"] if speaks else [])
     if not speaks:
         told.table.add_contact("x", THERE)
-    told.hear_of("x")
+    told.add_gossip("x")
     told.table._take_hearsay("x")
     assert told.may_dial("x")
 
 
 def test_who_is_behind_a_router_is_asked_for_again_and_again():
     told = Told("friend")
-    told.hear_of("x", reach="punched")
+    told.add_gossip("x", reach="punched")
     told.table._take_hearsay("x")
     assert told.may_dial("x") and told.table._take_hearsay("x") is None

@@ -9,7 +9,7 @@ from swarm.network.transport.connection_limits import (
     MAX_OF_ONE_NETWORK,
     MAX_STRANGERS,
     ROOMY,
-    has_place,
+    has_capacity,
     network_of,
 )
 
@@ -34,7 +34,7 @@ def is_friend(peer_id):
 
 
 def may(peer_id, links, *, host="9.9.9.9"):
-    return has_place(peer_id, at(host), links, is_known=is_friend)
+    return has_capacity(peer_id, at(host), links, is_known=is_friend)
 
 
 def test_half_of_the_places_are_for_peers_of_the_run():

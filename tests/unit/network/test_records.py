@@ -11,7 +11,7 @@ from swarm.errors import BadMessage
 from swarm.network.discovery.heartbeats import Heartbeat
 from swarm.network.wire import records
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Contact, Head, Status, parse, seal, unseal
+from swarm.network.wire.records import Contact, Status, Tip, parse, seal, unseal
 
 ME, OTHER = Keypair(b"\1" * 32), Keypair(b"\2" * 32)
 KEY, NOW = b"k" * 20, 1_000_000.0
@@ -119,7 +119,7 @@ def test_what_does_not_fit_a_status_is_refused_with_the_place(change):
 @pytest.mark.parametrize("digest", ["", "0" * 63, "0" * 65, "G" * 64, "A" * 64, "0" * 64 + "\n", None, 0])
 def test_a_digest_is_64_hex_digits_and_nothing_more(digest):
     with pytest.raises(BadMessage, match="digest"):
-        parse(Head, {"version": 1, "digest": digest, "tokens": 0})
+        parse(Tip, {"version": 1, "digest": digest, "tokens": 0})
 
 
 @pytest.mark.parametrize("document", [None, 7, "x", [], b"{}"])
@@ -150,10 +150,10 @@ def test_messages_cannot_be_changed_once_checked():
 
 
 def test_a_status_has_none_for_the_fragments_that_its_peer_does_not_hold():
-    head = {"version": 3, "digest": "a" * 64, "tokens": 7}
-    status = parse(Status, {**SMALLEST, "heads": [None, head, head, None], "pending": [0, 5, 0, 0]})
-    assert set(status.held()) == {1, 2} and status.held()[1] == status.head(1) == parse(Head, head)
-    assert [status.head(index) for index in (0, 3, 4, 10**6)] == [None] * 4
+    tip = {"version": 3, "digest": "a" * 64, "tokens": 7}
+    status = parse(Status, {**SMALLEST, "heads": [None, tip, tip, None], "pending": [0, 5, 0, 0]})
+    assert set(status.held()) == {1, 2} and status.held()[1] == status.tip(1) == parse(Tip, tip)
+    assert [status.tip(index) for index in (0, 3, 4, 10**6)] == [None] * 4
     again = parse(Status, json.loads(json.dumps(status.model_dump(exclude_defaults=True))))
     assert again == status and again.heads[0] is None, "as it travels"
     assert parse(Status, SMALLEST).held() == parse(Status, {**SMALLEST, "heads": [None] * 4}).held() == {}
@@ -166,18 +166,18 @@ def test_nothing_but_none_stands_for_a_fragment_that_is_not_held(entry):
 
 
 def test_the_largest_status_fits_into_what_is_bounded():
-    """Status of a peer that holds 256 fragments: told directly, in one head."""
-    head = Head(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
+    """Status of a peer that holds 256 fragments: told directly, in one tip."""
+    tip = Tip(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
     status = Status(
-        **SMALLEST, heads=[head] * 256, pending=[records.MAX_TOKENS] * 256, maddrs=["/" + "x" * 199] * 8
+        **SMALLEST, heads=[tip] * 256, pending=[records.MAX_TOKENS] * 256, maddrs=["/" + "x" * 199] * 8
     )
     assert len(Heartbeat(status=status.model_dump()).model_dump_json()) < 60_000
 
 
 def test_a_status_names_spare_copies_and_the_room_for_them():
-    head = {"version": 3, "digest": "a" * 64, "tokens": 7}
-    status = parse(Status, {**SMALLEST, "spares": [{"fragment": 2, "head": head}], "spare_room_bytes": 10**9})
-    assert status.spare(2) == parse(Head, head) and status.spare(1) is None and status.held() == {}
+    tip = {"version": 3, "digest": "a" * 64, "tokens": 7}
+    status = parse(Status, {**SMALLEST, "spares": [{"fragment": 2, "head": tip}], "spare_room_bytes": 10**9})
+    assert status.spare(2) == parse(Tip, tip) and status.spare(1) is None and status.held() == {}
     again = parse(Status, json.loads(json.dumps(status.model_dump(exclude_defaults=True))))
     assert again == status, "as it travels"
     assert parse(Status, SMALLEST).spares == [] and parse(Status, SMALLEST).spare_room_bytes == 0
@@ -195,13 +195,13 @@ def test_a_spare_that_is_none_is_refused(spare):
 
 
 def test_a_status_with_as_many_spares_as_fragments_that_it_does_not_hold_fits_into_what_is_bounded():
-    head = Head(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
+    tip = Tip(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
     half = records.MAX_SPARES
     status = Status(
-        **SMALLEST, heads=[head] * (256 - half) + [None] * half, pending=[records.MAX_TOKENS] * 256,
-        maddrs=["/" + "x" * 199] * 8, spares=[records.Spare(fragment=255, head=head)] * half,
+        **SMALLEST, heads=[tip] * (256 - half) + [None] * half, pending=[records.MAX_TOKENS] * 256,
+        maddrs=["/" + "x" * 199] * 8, spares=[records.Spare(fragment=255, head=tip)] * half,
         spare_room_bytes=2**50,
     )
     assert len(Heartbeat(status=status.model_dump()).model_dump_json()) < 60_000
     with pytest.raises(BadMessage):
-        parse(Status, {**SMALLEST, "spares": [{"fragment": 0, "head": head.model_dump()}] * (half + 1)})
+        parse(Status, {**SMALLEST, "spares": [{"fragment": 0, "head": tip.model_dump()}] * (half + 1)})

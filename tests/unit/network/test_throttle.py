@@ -1,4 +1,4 @@
-"""What a machine's owner allows: bodies of all links share it, heads never wait, and a pause is not saved up."""
+"""What a machine's user allows: bodies of all links share it, envelopes never wait, and a pause is not saved up."""
 
 from __future__ import annotations
 

@@ -188,7 +188,7 @@ class Peer:
 
     async def call(
         self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, on_head: Callable[[dict[str, Any]], None] = lambda header: None,
+        max_answer: int = 0, on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         other = self.world.peers[peer_id]
         self.world.messages.append((self.id, peer_id, method, len(body)))
@@ -206,7 +206,7 @@ class Peer:
                 raise PeerGone("no answer in time")
             header, data = asking.result()
             if data and self.world.answers_wait_s:  # behind others, on a line that is full
-                on_head(header)
+                on_header(header)
                 await asyncio.sleep(self.world.answers_wait_s)
             self.world.messages.append((peer_id, self.id, f"{method}'s answer", len(data)))
             return header, data

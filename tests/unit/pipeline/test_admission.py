@@ -9,7 +9,7 @@ import pytest
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.model.architecture import architecture, max_positions
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import BUSY, WAITING_S, Admission, check_size
 from swarm.pipeline.downstream import ModelShape
@@ -118,15 +118,15 @@ def test_training_is_for_trainers_and_inference_for_everybody(
 
 
 def test_statuses_say_who_trains_and_from_which_fragment_on() -> None:
-    head = Head(version=1, digest="0" * 64, tokens=1)
+    tip = Tip(version=1, digest="0" * 64, tokens=1)
 
-    def status(role: str, *heads: Head | None) -> Status:
-        return Status(run_id="run-0123456789ab", name="x", role=role, heads=list(heads))
+    def status(role: str, *tips: Tip | None) -> Status:
+        return Status(run_id="run-0123456789ab", name="x", role=role, heads=list(tips))
 
     class Directory:
         def alive(self) -> dict[str, Status]:
             return {
-                "first": status("trainer", head, None, None), "last": status("trainer", None, None, head),
+                "first": status("trainer", tip, None, None), "last": status("trainer", None, None, tip),
                 "joins": status("trainer"), "meets": status("rendezvous"),
             }
 

@@ -33,16 +33,16 @@ class Liar(Peer):
     sends_numbers = True
 
     async def answer(self, asker: str, method: str, header: dict[str, Any], body: bytes) -> Answer:
-        head, gradient = await super().answer(asker, method, header, body)
+        reply, gradient = await super().answer(asker, method, header, body)
         if method != "microbatch" or (self.victims is not None and asker not in self.victims):
-            return head, gradient
+            return reply, gradient
         self.num_lies += 1
         asked = records.parse(MicrobatchRequest, header)
         if not self.sends_numbers:
-            return head, b"\xff" * len(gradient)
+            return reply, b"\xff" * len(gradient)
         dice = torch.Generator().manual_seed(self.num_lies)
         invented = torch.randn((asked.sequences, asked.length, HIDDEN), generator=dice)
-        return head, microbatch_codec.encode_values(invented, asked.back_bits)
+        return reply, microbatch_codec.encode_values(invented, asked.back_bits)
 
 
 def check_answers(peer: Peer, *, seed: int = 0) -> None:

@@ -30,7 +30,7 @@ def test_sequences_may_be_cut_into_segments() -> None:
     assert [parse(MicrobatchRequest, GOOD | {"segments": count}).segments for count in (2, 3, 32)] == [2, 3, 32]
 
 
-def test_the_largest_request_fits_into_a_head() -> None:
+def test_the_largest_request_fits_into_a_tip() -> None:
     path = hops(*((A[:1] * 52, index, index + 1) for index in range(256)))
     size = {"sequences": 4096, "length": 2**20, "segments": 2**32}
     asked = MicrobatchRequest(**{**GOOD, **size, "known": path})

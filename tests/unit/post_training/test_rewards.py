@@ -15,7 +15,7 @@ from swarm.data.rewards.reward import Completion, Reward, RewardError, RewardSou
 from swarm.data.rewards.worker import BUILTIN_FUNCTIONS
 from swarm.errors import ConfigError, SwarmError
 from swarm.participant.post_training import prepare_reward
-from swarm.participant.run_choice import what_friends_add
+from swarm.participant.run_choice import join_command_note
 from tests.unit.post_training.support import run_of
 
 ANSWERS = [Completion({"asked": "Q", "answer": "a", "row": {"level": n}}, text, [7]) for n, text in enumerate("ab")]
@@ -88,7 +88,7 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
     code = "open('ran', 'w').close()\ndef score(**kwargs): pass\n"
     source = source_of(tmp_path, code)
     run = run_of("grpo", reward=source.name, reward_digest=source.digest, max_answer_tokens=4)
-    assert "--reward mine.py:score" in what_friends_add(run)
+    assert "--reward mine.py:score" in join_command_note(run)
 
     def prepare(option, of=run, **config):
         return prepare_reward(of, PeerConfig(reward=option, **config), tmp_path, torch.device("cpu"))

@@ -207,7 +207,7 @@ def test_a_round_moves_the_adapters_of_both_and_nothing_else(monkeypatch: pytest
         commit = await open_round(peers)
         assert commit is not None and len(commit.contributors) == 2
         await asyncio.sleep(10.0)  # of a made-up clock: until the other one has it, too
-        assert peers[0].head[0] == peers[1].head[0] == 1 and peers[0].head[1] == peers[1].head[1]
+        assert peers[0].tip[0] == peers[1].tip[0] == 1 and peers[0].tip[1] == peers[1].tip[1]
         for model in models:
             for name, tensor in frozen_tensors(model):
                 assert torch.equal(tensor, base[name]), name

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from swarm.network.wire.records import Head, Spare, Status
+from swarm.network.wire.records import Spare, Status, Tip
 from swarm.participant.arrive import covers
 from swarm.participant.leave import needs_us, spares_need_us
 
 
-def head(tokens: int | None) -> Head | None:
-    return None if tokens is None else Head(version=1, digest="a" * 64, tokens=tokens)
+def tip(tokens: int | None) -> Tip | None:
+    return None if tokens is None else Tip(version=1, digest="a" * 64, tokens=tokens)
 
 
 def status(*tokens: int | None, leaving: bool = False, pending: tuple[int, ...] | None = None) -> Status:
     return Status(
-        run_id="demo-0123456789ab", name="x", role="trainer", heads=[head(t) for t in tokens], leaving=leaving,
+        run_id="demo-0123456789ab", name="x", role="trainer", heads=[tip(t) for t in tokens], leaving=leaving,
         pending=list(pending or (0,) * len(tokens)),
     )
 
@@ -29,8 +29,8 @@ def test_a_newcomer_waits_until_it_has_heard_of_every_fragment(statuses: list[St
     assert covers(statuses, 3) is enough
 
 
-def ours(*tokens: int | None) -> list[Head | None]:
-    return [head(t) for t in tokens]
+def ours(*tokens: int | None) -> list[Tip | None]:
+    return [tip(t) for t in tokens]
 
 
 @pytest.mark.parametrize(("theirs", "needed"), [
@@ -51,11 +51,11 @@ def test_fragments_that_either_does_not_hold_keep_nobody(theirs: Status, needed:
     assert needs_us(theirs, ours(10, None)) is needed
 
 
-def with_spare(tokens: int, *heads: int | None, leaving: bool = False) -> Status:
+def with_spare(tokens: int, *tips: int | None, leaving: bool = False) -> Status:
     """Of fragment 0."""
-    spare = head(tokens)
+    spare = tip(tokens)
     assert spare is not None
-    return status(*heads, leaving=leaving).model_copy(update={"spares": [Spare(fragment=0, head=spare)]})
+    return status(*tips, leaving=leaving).model_copy(update={"spares": [Spare(fragment=0, head=spare)]})
 
 
 @pytest.mark.parametrize(("others", "needed"), [

@@ -18,30 +18,30 @@ import swarm.ui.page as pages
 from swarm.errors import ConfigError
 from swarm.events import Validation
 from swarm.network.wire.keys import friendly_name
-from swarm.network.wire.records import Head
 from swarm.network.wire.records import Status as PeerStatus
+from swarm.network.wire.records import Tip
 from swarm.ui.contributors import contributor_rows
 from swarm.ui.dashboard import MAX_POINTS, MAX_ROWS, Curve, Dashboard, page_data, times_less
 from swarm.ui.page import FIRST_PORT, HOST, PORTS, Page, page_key
 from swarm.ui.status import UiState, apply_event
 
 HTML = Path(pages.__file__).with_name("page.html").read_text()
-HEAD = Head(version=3, digest="a" * 64, tokens=5)
+TIP = Tip(version=3, digest="a" * 64, tokens=5)
 
 
-def peer(name="amber", heads=(HEAD, None), **more):
-    return PeerStatus(run_id="demo-0123456789ab", name=name, role="trainer", heads=list(heads), **more)
+def peer(name="amber", tips=(TIP, None), **more):
+    return PeerStatus(run_id="demo-0123456789ab", name=name, role="trainer", heads=list(tips), **more)
 
 
-def make_page(port=None, statuses=(), credit=({}, {}), obey=print, phone=False):
+def make_page(port=None, statuses=(), credit=({}, {}), on_command=print, phone=False):
     dashboard, blocks = Dashboard(), [(0, 2), (2, 4)]
     dashboard.watch(SimpleNamespace(alive_statuses=dict(statuses), blocks=blocks, contributors=lambda: credit))
-    return Page(port, dashboard, obey=obey, key="secret", phone=phone)
+    return Page(port, dashboard, on_command=on_command, key="secret", phone=phone)
 
 
 @pytest.fixture
 def page():
-    with contextlib.closing(make_page(None, {"me": peer(), "other": peer("birch", (HEAD, HEAD), loss=2.5)})) as made:
+    with contextlib.closing(make_page(None, {"me": peer(), "other": peer("birch", (TIP, TIP), loss=2.5)})) as made:
         yield made
 
 
@@ -157,7 +157,7 @@ def test_the_page_needs_nothing_from_elsewhere_and_takes_no_text_for_html():
 
 def test_only_its_own_page_with_the_key_steers(run):
     commands = []
-    with contextlib.closing(make_page(obey=commands.append)) as page:
+    with contextlib.closing(make_page(on_command=commands.append)) as page:
         page.dashboard(run.check("page", page.url))
         page.dashboard(Validation(0, 1.0, samples=[{"prompt": "a secret letter", "text": ""}]))
         assert "a secret letter" in get(f"{page.url}/status.json")[2]

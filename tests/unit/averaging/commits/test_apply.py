@@ -14,7 +14,15 @@ import torch
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit, Contributor, Opening, Part, PartResult, make_commit, result_message
+from swarm.averaging.commits.messages import (
+    Commit,
+    Contributor,
+    Part,
+    PartResult,
+    RoundProposal,
+    make_commit,
+    result_message,
+)
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.state import policy
 from swarm.averaging.state.drift import Drift
@@ -29,7 +37,7 @@ from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
 from tests.unit.averaging.four_peers import without_votes
 
@@ -59,7 +67,7 @@ class Peer:
         return self.key.peer_id
 
     @property
-    def head(self) -> tuple[int, str]:
+    def tip(self) -> tuple[int, str]:
         return self.ledger.state.version, self.ledger.state.digest
 
     def train(self, tokens: int) -> None:
@@ -84,8 +92,8 @@ class Peer:
 
     def status(self) -> Status:
         state = self.ledger.state
-        head = Head(version=state.version, digest=state.digest, tokens=state.tokens)
-        return Status(run_id=self.context.run.run_id, name="x", role="trainer", heads=[head])
+        tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
+        return Status(run_id=self.context.run.run_id, name="x", role="trainer", heads=[tip])
 
     def is_responsive(self, peer_id: str) -> bool:
         return False  # nobody pushes results here: they are fetched
@@ -125,26 +133,26 @@ def commit_of(
     """The round that the first member opens, as far as its commit; nobody has heard of it yet. One part, its own."""
     opener, layout = members[0], members[0].layout
     state = contributors[0].ledger.state
-    opening = Opening(
+    proposal = RoundProposal(
         fragment=0, version=state.version + 1, base=state.digest, members=[peer.id for peer in members],
         parts=[Part(start=0, end=layout.num_blocks, owner=0)], nonce=f"{nonce:016x}", push_s=5.0,
         bits=bits or policy.round_bits(opener.context.run, state.tokens),
     )
-    bits, shape = opening.bits, (layout.num_blocks, layout.num_fine_blocks)
+    bits, shape = proposal.bits, (layout.num_blocks, layout.num_fine_blocks)
     received, tokens = {}, {}
     for peer in contributors:
-        assert peer.head == contributors[0].head
-        offer = peer.ledger.contribute(opening.id, opening.version)
+        assert peer.tip == contributors[0].tip
+        offer = peer.ledger.contribute(proposal.id, proposal.version)
         data = compress.compress_and_dequantise(offer.with_feedback(), layout.num_fine_blocks, bits)[0]
         received[peer.id], tokens[peer.id] = compress.decompress_values(data, *shape, bits), offer.tokens
         decode_sent = partial(compress.decompress_values, data, *shape, bits)
-        peer.ledger.mark_sent(opening.id, decode_sent, QuantisedVector.of(offer.with_feedback() - received[peer.id]))
+        peer.ledger.mark_sent(proposal.id, decode_sent, QuantisedVector.of(offer.with_feedback() - received[peer.id]))
     data, _ = reduce_part(received, tokens, torch.zeros(layout.numel), num_fine=layout.num_fine_blocks, bits=bits)
     in_order = sorted(contributors, key=members.index)
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]
     digest = opener.context.results.put(data)
-    signature = opener.key.sign(result_message(opening.id, 0, listed, digest)).hex()
-    return make_commit(opener.key, opening, listed, [PartResult(hash=digest, signature=signature)])
+    signature = opener.key.sign(result_message(proposal.id, 0, listed, digest)).hex()
+    return make_commit(opener.key, proposal, listed, [PartResult(hash=digest, signature=signature)])
 
 
 @pytest.fixture
@@ -172,9 +180,9 @@ def test_a_commit_makes_everybody_equal(peers: list[Peer]) -> None:
             ready = [peer for peer in peers if peer.ledger.pending_tokens]
             commit = commit_of([peers[version % 4], *(p for p in peers if p is not peers[version % 4])], ready)
             assert await consider(commit, *peers) == [True] * 4
-            assert {peer.head for peer in peers} == {(version, peers[0].ledger.state.digest)}
+            assert {peer.tip for peer in peers} == {(version, peers[0].ledger.state.digest)}
         assert await consider(commit, *peers) == [True] * 4, "once more changes nothing"
-        assert peers[0].head[0] == 5
+        assert peers[0].tip[0] == 5
         rounds = [event for event in peers[3].events if isinstance(event, Round)]
         assert [event.version for event in rounds] == [1, 2, 3, 4, 5] and rounds[0].contributors == 4
         committed = peers[0].ledger.state.tokens
@@ -199,7 +207,7 @@ def test_commits_that_lead_nowhere_are_left(peers: list[Peer]) -> None:
         claimed = make_commit(a.key, second.opening, [Contributor(member=0, tokens=10**6)], second.results)
         with pytest.raises(BadMessage, match="too many tokens"):
             await b.applier.try_apply(claimed)
-        assert b.head[0] == 1
+        assert b.tip[0] == 1
         assert await consider(second, b) == [True]
 
     play(scene())
@@ -213,7 +221,7 @@ def test_a_commit_of_other_bits_than_the_run_has_is_refused(peers: list[Peer]) -
         commit = commit_of([a, b], [a], bits=32 if usual < 32 else 8)
         with pytest.raises(BadMessage, match="other bits"):
             await b.applier.try_apply(commit)
-        assert b.head[0] == 0
+        assert b.tip[0] == 0
 
     play(story())
 
@@ -227,13 +235,13 @@ def test_result_bytes_come_from_whoever_has_them(peers: list[Peer]) -> None:
         a.dead = True
         assert await consider(commit, c) == [True], "the owner is dead, another member has them"
         b.dead = c.dead = True
-        before = outsider.head
+        before = outsider.tip
         with pytest.raises(NetworkError):
             await outsider.applier.try_apply(commit)
-        assert outsider.head == before, "nothing has changed"
+        assert outsider.tip == before, "nothing has changed"
         b.dead = False
         assert await outsider.applier.try_apply(commit, source=b.id)
-        assert outsider.head == b.head == c.head
+        assert outsider.tip == b.tip == c.tip
 
     play(scene())
 
@@ -268,7 +276,7 @@ def test_of_two_commits_of_one_version_all_end_at_the_better(peers: list[Peer], 
             await peer.applier.try_apply(order[0])
             await peer.applier.try_apply(order[1])
         await d.applier.try_apply(better)
-        assert {peer.head for peer in peers} == {(1, d.ledger.state.digest)}
+        assert {peer.tip for peer in peers} == {(1, d.ledger.state.digest)}
         assert [peer.ledger.pending_tokens for peer in peers] == [10, 10, 0, 0]
         for peer in (a, b):
             assert torch.allclose(peer.drift(), peer.learnt, atol=1e-5)
@@ -283,7 +291,7 @@ def test_of_two_commits_of_one_version_all_end_at_the_better(peers: list[Peer], 
 def test_of_two_commits_with_as_many_tokens_all_end_at_the_lower_digest(
     peers: list[Peer], nonce: int, first: int
 ) -> None:
-    """As of two heads: with a rule for each, two peers could go where the other one came from."""
+    """As of two tips: with a rule for each, two peers could go where the other one came from."""
     async def scene() -> None:
         a, b, c, d = peers
         for peer in peers:
@@ -292,11 +300,11 @@ def test_of_two_commits_with_as_many_tokens_all_end_at_the_lower_digest(
         assert commits[0].tokens == commits[1].tokens
         await consider(commits[0], a)
         await consider(commits[1], d)
-        lower = min(a.head[1], d.head[1])
+        lower = min(a.tip[1], d.tip[1])
         for peer in peers:
             for commit in (commits[first], commits[1 - first], commits[first]):
                 await peer.applier.try_apply(commit)
-        assert {peer.head for peer in peers} == {(1, lower)}
+        assert {peer.tip for peer in peers} == {(1, lower)}
         included = [a, b] if a.applier.history.commit(1) == commits[0] else [c, d]
         assert [peer.ledger.pending_tokens for peer in peers] == [0 if peer in included else 10 for peer in peers]
 
@@ -311,7 +319,7 @@ def test_who_was_away_follows_the_commits(peers: list[Peer]) -> None:
             a.train(10)
             await consider(commit_of([a, b], [a]), a, b)
         assert await late.applier.catch_up(b.id)
-        assert late.head == a.head and late.ledger.pending_tokens == 25
+        assert late.tip == a.tip and late.ledger.pending_tokens == 25
         assert torch.allclose(late.drift(), late.learnt, atol=1e-5)
 
     play(scene())
@@ -348,14 +356,14 @@ def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was
             await consider(commit_of([a, b], [a]), a, b, peers[2])
         assert not await lone.applier.catch_up(a.id), "no commits lead from here to there"
         await synchroniser(lone).download(lone.applier)
-        assert lone.head == a.head == b.head
+        assert lone.tip == a.tip == b.tip
         absorbed = 30 if was_in_the_other else 0
         assert lone.ledger.pending_tokens == lone.trained - absorbed
         committed, pending = a.ledger.state.tokens, sum(peer.ledger.pending_tokens for peer in peers)
         assert committed + pending == sum(peer.trained for peer in peers)
         if not was_in_the_other:
             assert torch.allclose(lone.drift(), lone.learnt, atol=1e-5)
-        assert not lone.applier.history.attests(1, "0" * 64) and lone.applier.history.attests(*a.head)
+        assert not lone.applier.history.attests(1, "0" * 64) and lone.applier.history.attests(*a.tip)
 
     play(scene())
 
@@ -388,7 +396,7 @@ def test_who_cannot_keep_a_version_is_not_the_only_one_asked_for_its_newest(peer
         for peer in others:
             peer.answer = forgetful(peer)  # type: ignore[method-assign]
         await synchroniser(late).download(late.applier)
-        assert late.head == others[0].head and len(asked) == 2 and asked[0] is not asked[1]
+        assert late.tip == others[0].tip and len(asked) == 2 and asked[0] is not asked[1]
 
     play(scene())
 
@@ -414,14 +422,14 @@ def test_a_parted_swarm_comes_together_and_loses_no_token(peers: list[Peer], alo
             peer.train(3)
             assert not await peer.applier.catch_up(left[0].id)
             await synchroniser(peer).download(peer.applier)
-            assert peer.head == left[0].head
+            assert peer.tip == left[0].tip
             assert peer.ledger.pending_tokens == 5 * alone + 3
         pending = sum(peer.ledger.pending_tokens for peer in peers)
         assert left[0].ledger.state.tokens + pending == sum(peer.trained for peer in peers)
         await consider(commit_of(peers, right), *peers)
         assert {peer.ledger.pending_tokens for peer in peers} == {0}
         assert left[0].ledger.state.tokens == sum(peer.trained for peer in peers)
-        assert {peer.head for peer in peers} == {left[0].head}
+        assert {peer.tip for peer in peers} == {left[0].tip}
 
     play(scene())
 
@@ -440,7 +448,7 @@ def test_a_download_keeps_what_is_in_the_history_that_it_leads_to(peers: list[Pe
             a.train(10)
             await consider(commit_of([a, b], [a]), a, b, c)
         await synchroniser(late).download(late.applier)
-        assert late.head == a.head
+        assert late.tip == a.tip
         assert late.ledger.pending_tokens == 3
         assert a.ledger.state.tokens + sum(p.ledger.pending_tokens for p in peers) == sum(p.trained for p in peers)
 
@@ -464,7 +472,7 @@ def test_a_newcomer_joins_only_where_it_has_to(peers: list[Peer]) -> None:
         peers[0].train(10)
         await consider(commit_of(peers[:3], peers[:1]), *peers[:3])
         assert await synchroniser(newcomer).sync_all() == 1
-        assert newcomer.head == peers[0].head
+        assert newcomer.tip == peers[0].tip
 
     play(scene())
 
@@ -474,6 +482,6 @@ def test_a_start_that_is_not_the_runs_is_replaced_even_at_the_same_tokens(peers:
         odd = peers[3]
         odd.applier.start_is_valid = False
         assert await synchroniser(odd).sync_all() == 1
-        assert odd.applier.start_is_valid and odd.head == peers[0].head
+        assert odd.applier.start_is_valid and odd.tip == peers[0].tip
 
     play(scene())

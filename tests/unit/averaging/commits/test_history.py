@@ -68,7 +68,7 @@ def test_what_led_to_another_state_is_not_remembered(signed_commit: MakeCommit) 
 def test_what_others_say_of_the_way_is_passed_on_but_not_saved(signed_commit: MakeCommit) -> None:
     history = CommitHistory()
     new = tuple(signed_commit(version=version, base=base * 64) for version, base in ((4, "3"), (5, "a")))
-    history.move_over(Reconciliation(common=3, commits=new), 5, "b" * 64)
+    history.switch_history(Reconciliation(common=3, commits=new), 5, "b" * 64)
     assert history.leading_to(5, "b" * 64) == [new[1]]
     assert history.leading_to(5, "b" * 64, include_reported=True) == list(new)
     assert history.leading_to(4, "a" * 64, include_reported=True) == [], "which it did not have itself"
@@ -78,8 +78,8 @@ def test_history_is_bounded_and_keeps_the_newest(signed_commit: MakeCommit) -> N
     history = CommitHistory()
     commit = signed_commit()
     for version in range(1, KEPT_COMMITS * 6):
-        opening = commit.opening.model_copy(update={"version": version})
-        history.add(commit.model_copy(update={"opening": opening}), f"{version:064x}")
+        proposal = commit.opening.model_copy(update={"version": version})
+        history.add(commit.model_copy(update={"opening": proposal}), f"{version:064x}")
     last = KEPT_COMMITS * 6 - 1
     assert len(history.since(last - KEPT_COMMITS, limit=10**6)) == KEPT_COMMITS
     assert history.since(last - KEPT_COMMITS - 1, limit=10**6) == []
@@ -102,7 +102,7 @@ def test_a_replaced_commit_is_forgotten(signed_commit: MakeCommit) -> None:
 def test_after_a_jump_nothing_of_the_old_history_is_attested(signed_commit: MakeCommit) -> None:
     history = CommitHistory()
     history.add(signed_commit(version=9), "a" * 64)
-    history.move_over(Reconciliation(), 8, "c" * 64)  # another history, fewer versions, more tokens
+    history.switch_history(Reconciliation(), 8, "c" * 64)  # another history, fewer versions, more tokens
     assert history.attests(8, "c" * 64) and not history.attests(9, "a" * 64)
     assert history.since(8, limit=9) == [] and history.commit(9) is None
 
@@ -112,7 +112,7 @@ def test_what_is_common_to_both_is_still_attested_and_what_is_new_is_known(signe
     for version in range(1, 7):
         history.add(signed_commit(version=version), f"{version}" * 64)
     new = tuple(signed_commit(version=version, base=base * 64, nonce=7) for version, base in ((4, "3"), (5, "a")))
-    history.move_over(Reconciliation(common=3, commits=new), 5, "b" * 64)
+    history.switch_history(Reconciliation(common=3, commits=new), 5, "b" * 64)
     assert history.attests(3, "3" * 64) and history.includes(4, "a" * 64) and history.attests(5, "b" * 64)
     assert not history.attests(4, "a" * 64), "what others say of the way there is not attested"
     assert not history.copy().attests(4, "a" * 64)
@@ -125,6 +125,6 @@ def test_where_nobody_can_tell_what_is_common_only_the_new_is_attested(signed_co
     history = CommitHistory()
     history.add(signed_commit(version=1), "1" * 64)
     new = (signed_commit(version=3, base="2" * 64),)
-    history.move_over(Reconciliation(commits=new), 3, "3" * 64)
+    history.switch_history(Reconciliation(commits=new), 3, "3" * 64)
     assert not history.attests(1, "1" * 64) and history.attests(3, "3" * 64)
     assert history.since(2, limit=9) == list(new) and history.since(0, limit=9) == []

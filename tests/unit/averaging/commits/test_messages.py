@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.commits.messages import Commit, Contributor, Invitation, Opening, Subgroup
+from swarm.averaging.commits.messages import Commit, Contributor, Invitation, RoundProposal, Subgroup
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_SUBGROUP_PEERS
 from swarm.errors import BadMessage
@@ -59,43 +59,43 @@ def test_a_key_that_only_newer_peers_know_is_part_of_the_hash_and_passed_on(sign
 
 
 def test_a_round_of_format_1_has_the_hash_that_the_first_release_gives_it(signed_commit: MakeCommit) -> None:
-    opening = signed_commit().opening
-    assert opening.format == 1 and "format" not in opening.document
-    newer = opening.model_copy(update={"format": 2})
-    assert newer.document == {**opening.document, "format": 2} and newer.id != opening.id
+    proposal = signed_commit().opening
+    assert proposal.format == 1 and "format" not in proposal.document
+    newer = proposal.model_copy(update={"format": 2})
+    assert newer.document == {**proposal.document, "format": 2} and newer.id != proposal.id
 
 
-@pytest.mark.parametrize(("edges", "owners"), [
+@pytest.mark.parametrize(("edges", "reducers"), [
     ((0, 2, 4), (0, 1)), ((0, 2, 6), (0, 1)), ((1, 2, 5), (0, 1)), ((0, 0, 5), (0, 1)), ((0, 5, 5), (0, 1)),
     ((0, 4, 2, 5), (0, 1, 2)),
 ])
 def test_parts_must_tile_the_fragment(
-    signed_commit: MakeCommit, edges: tuple[int, ...], owners: tuple[int, ...]
+    signed_commit: MakeCommit, edges: tuple[int, ...], reducers: tuple[int, ...]
 ) -> None:
-    commit = signed_commit(edges=edges, owners=owners, contents=(b"x",) * len(owners))
+    commit = signed_commit(edges=edges, reducers=reducers, contents=(b"x",) * len(reducers))
     with pytest.raises(BadMessage, match="tile"):
         commit.opening.check(NUM_BLOCKS)
     with pytest.raises(BadMessage, match="tile"):
         check(commit)
 
 
-def opening_with(commit: Commit, **changes: Any) -> Opening:
-    return parse(Opening, {**commit.opening.model_dump(), **changes})
+def proposal_with(commit: Commit, **changes: Any) -> RoundProposal:
+    return parse(RoundProposal, {**commit.opening.model_dump(), **changes})
 
 
 def test_gaps_and_overlaps_are_no_tiles(signed_commit: MakeCommit) -> None:
     for parts in ([(0, 2), (3, 5)], [(0, 3), (2, 5)], [(2, 5), (0, 2)], [(0, 5), (0, 5)]):
         listed = [{"start": start, "end": end, "owner": i} for i, (start, end) in enumerate(parts)]
         with pytest.raises(BadMessage, match="tile"):
-            opening_with(signed_commit(), parts=listed).check(NUM_BLOCKS)
+            proposal_with(signed_commit(), parts=listed).check(NUM_BLOCKS)
 
 
-def test_members_are_named_once_and_owners_are_members(signed_commit: MakeCommit) -> None:
+def test_members_are_named_once_and_reducers_are_members(signed_commit: MakeCommit) -> None:
     with pytest.raises(BadMessage, match="twice"):
         check(signed_commit(members=(0, 1, 1)))
     part = {"start": 0, "end": NUM_BLOCKS, "owner": 3}
     with pytest.raises(BadMessage, match="reducer is not a member"):
-        opening_with(signed_commit(), parts=[part]).check(NUM_BLOCKS)
+        proposal_with(signed_commit(), parts=[part]).check(NUM_BLOCKS)
 
 
 @pytest.mark.parametrize("changes", [
@@ -107,11 +107,11 @@ def test_members_are_named_once_and_owners_are_members(signed_commit: MakeCommit
     {"parts": [{"start": 0, "end": 5, "owner": MAX_MEMBERS}]}, {"parts": [{"start": 0, "end": 5}]},
     {"members": None}, {"parts": "none"},
 ])
-def test_an_opening_that_does_not_fit_its_schema_is_refused(
+def test_a_proposal_that_does_not_fit_its_schema_is_refused(
     signed_commit: MakeCommit, changes: dict[str, Any]
 ) -> None:
-    with pytest.raises(BadMessage, match="malformed Opening"):
-        opening_with(signed_commit(), **changes)
+    with pytest.raises(BadMessage, match="malformed RoundProposal"):
+        proposal_with(signed_commit(), **changes)
 
 
 @pytest.mark.parametrize("document", [None, [], "x", 3, {}, {"opening": {}}])
@@ -157,13 +157,13 @@ def test_forged_signatures_are_refused(signed_commit: MakeCommit) -> None:
     swapped = commit.model_copy(update={"results": commit.results[::-1]})
     with pytest.raises(BadMessage, match="reducer did not sign"):
         check(swapped)
-    both = signed_commit(owners=(0, 0))  # also where one member owns both parts
+    both = signed_commit(reducers=(0, 0))  # also where one member owns both parts
     with pytest.raises(BadMessage, match="reducer did not sign"):
         check(both.model_copy(update={"results": both.results[::-1]}))
 
 
 def test_signatures_of_another_round_cannot_be_used_again(signed_commit: MakeCommit) -> None:
-    """Neither results nor the opener's word: both name the opening, and it names version, base and nonce."""
+    """Neither results nor the opener's word: both name the proposal, and it names version, base and nonce."""
     commit = signed_commit()
     others = [
         signed_commit(nonce=1), signed_commit(version=5), signed_commit(base="c" * 64), signed_commit(fragment=2),
@@ -177,8 +177,8 @@ def test_signatures_of_another_round_cannot_be_used_again(signed_commit: MakeCom
         check(other)
 
 
-def test_an_owner_signs_who_contributed(signed_commit: MakeCommit) -> None:
-    """The opener cannot leave one out, or give one more tokens, after the owners have reduced."""
+def test_a_reducer_signs_who_contributed(signed_commit: MakeCommit) -> None:
+    """The opener cannot leave one out, or give one more tokens, after the reducers have reduced."""
     commit = signed_commit()
     for contributors in (commit.contributors[:1], [Contributor(member=0, tokens=101), commit.contributors[1]],
                          commit.contributors[::-1]):
@@ -218,15 +218,15 @@ def test_bytes_of_a_stranger_are_no_commit(data: bytes) -> None:
         received(data)
 
 
-def test_an_opening_id_names_everything_in_it(signed_commit: MakeCommit) -> None:
-    opening = signed_commit().opening
+def test_a_proposal_id_names_everything_in_it(signed_commit: MakeCommit) -> None:
+    proposal = signed_commit().opening
     others = [
-        opening_with(signed_commit(), **change) for change in (
-            {"fragment": 2}, {"version": 5}, {"base": "c" * 64}, {"members": opening.members[::-1]},
+        proposal_with(signed_commit(), **change) for change in (
+            {"fragment": 2}, {"version": 5}, {"base": "c" * 64}, {"members": proposal.members[::-1]},
             {"parts": [{"start": 0, "end": 5, "owner": 0}]}, {"nonce": "1" * 16}, {"push_s": 7.5},
         )
     ]
-    assert len({opening.id, *(other.id for other in others)}) == 1 + len(others)
+    assert len({proposal.id, *(other.id for other in others)}) == 1 + len(others)
 
 
 def party(**tokens: int) -> Subgroup:
@@ -242,11 +242,11 @@ def test_whoever_came_with_a_member_is_in_the_commit(signed_commit: MakeCommit, 
 
 
 def test_what_a_party_has_learnt_is_no_round(signed_commit: MakeCommit) -> None:
-    """Its owners have signed for it as for a round's results: its guide could make a history of it."""
+    """Its reducers have signed for it as for a round's results: its guide could make a history of it."""
     commit = signed_commit(crowded=True)
-    opening = opening_with(commit, party_of=commit.opening.members[1])
+    proposal = proposal_with(commit, party_of=commit.opening.members[1])
     with pytest.raises(BadMessage, match="instead of a round"):
-        check(commit.model_copy(update={"opening": opening}))
+        check(commit.model_copy(update={"opening": proposal}))
 
 
 @pytest.mark.parametrize(("parties", "crowded", "why"), [
@@ -262,7 +262,7 @@ def test_parties_that_cannot_be_are_refused(
 
 
 def test_the_largest_commit_fits_a_message(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
-    """64 members who bring six others each, 64 parts: it must still travel as a head. Peers of format 1 accept 64 KiB,
+    """64 members who bring six others each, 64 parts: it must still travel as a tip. Peers of format 1 accept 64 KiB,
     and are sent no signatures of members."""
     commit = signed_commit()
     many = commit.model_dump()
@@ -274,15 +274,15 @@ def test_the_largest_commit_fits_a_message(signed_commit: MakeCommit, keys: list
     many["results"] = [many["results"][0]] * MAX_MEMBERS
     assert len(frames.pack_json({"m": "commit", "h": {"commit": many}, "n": 0})) < 64 * 1024
     many["signatures"] = ["a" * 128] * MAX_MEMBERS
-    assert len(frames.pack_json({"m": "commit", "h": {"commit": many}, "n": 0})) < frames.MAX_HEAD_BYTES
+    assert len(frames.pack_json({"m": "commit", "h": {"commit": many}, "n": 0})) < frames.MAX_ENVELOPE_BYTES
 
 
 def test_the_largest_invitation_fits_a_message(signed_commit: MakeCommit) -> None:
-    opening = signed_commit().opening.model_dump()
-    opening["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
-    opening["members"] = ["1" * 52] * MAX_MEMBERS
+    proposal = signed_commit().opening.model_dump()
+    proposal["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
+    proposal["members"] = ["1" * 52] * MAX_MEMBERS
     contact = {"peer_id": "1" * 52, "maddrs": ["/ip6/" + "f" * 195] * MADDRS_PER_MEMBER, "reach": "public"}
-    invitation = parse(Invitation, {"opening": opening, "contacts": [contact] * MAX_MEMBERS}).model_dump()
+    invitation = parse(Invitation, {"opening": proposal, "contacts": [contact] * MAX_MEMBERS}).model_dump()
     assert len(frames.pack_json({"m": "open", "h": invitation, "n": 0})) < 64 * 1024
     with pytest.raises(BadMessage, match="malformed Invitation"):
-        parse(Invitation, {"opening": opening, "contacts": [contact] * (MAX_MEMBERS + 1)})
+        parse(Invitation, {"opening": proposal, "contacts": [contact] * (MAX_MEMBERS + 1)})

@@ -17,7 +17,7 @@ from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.standing import vote_weights
 from swarm.config import AveragingConfig
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 ME, ANN, BOB, STRANGER = "me", "ann", "bob", "stranger"
 HERE, THERE = "a" * 64, "b" * 64
@@ -32,9 +32,9 @@ def state(**tokens: int) -> GlobalState:
 
 
 def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 2), abstains: Any = ()) -> Status:
-    head = Head(version=5, digest=digest, tokens=tokens)
+    tip = Tip(version=5, digest=digest, tokens=tokens)
     return Status(
-        run_id="run-0123456789ab", name="x", role="trainer", heads=[head], formats=list(formats),
+        run_id="run-0123456789ab", name="x", role="trainer", heads=[tip], formats=list(formats),
         abstains=list(abstains),
     )
 
@@ -52,7 +52,7 @@ def voters(
     )
     made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
-    made.look(0.0)
+    made.poll(0.0)
     return made
 
 
@@ -76,13 +76,13 @@ def test_who_is_gone_has_no_say_and_who_was_asleep_follows() -> None:
     assert voters({}).accept(contributors, [ME]), "the only survivor goes on"
     assert not voters({ANN: status()}).accept(contributors, [ANN]), "one of two"
     here = voters({ANN: status()})
-    here.look(ASLEEP_S + 0.1)
+    here.poll(ASLEEP_S + 0.1)
     assert here.abstains() and here.accept(contributors, [ANN]), "it went on while this peer slept"
     assert not here.accept(contributors, [STRANGER]), "but a stranger did not"
     now = ASLEEP_S
     while now < ABSTAIN_S + 2 * ASLEEP_S:
         now += 1.0
-        here.look(now)
+        here.poll(now)
     assert not here.abstains() and not here.accept(contributors, [ANN])
 
 
@@ -110,7 +110,7 @@ def test_of_two_commits_of_one_version_the_one_with_more_votes_counts_and_then_t
 
 
 def test_a_history_without_a_common_version_needs_those_who_have_trained_here() -> None:
-    mine, claimed = state(me=100, ann=100, bob=100), Head(version=7, digest=THERE, tokens=10**12)
+    mine, claimed = state(me=100, ann=100, bob=100), Tip(version=7, digest=THERE, tokens=10**12)
     own = CommitHistory()
     alone = voters({ANN: status(), BOB: status(), STRANGER: status(THERE, tokens=10**12)})
     assert not alone.prefers_history(own, mine, claimed, Reconciliation())
@@ -119,7 +119,7 @@ def test_a_history_without_a_common_version_needs_those_who_have_trained_here() 
 
 
 def test_half_of_those_who_count_is_enough_once_they_have_gone_on() -> None:
-    mine, ahead = state(me=100, ann=100), Head(version=6, digest=THERE, tokens=1100)
+    mine, ahead = state(me=100, ann=100), Tip(version=6, digest=THERE, tokens=1100)
     here = voters({ANN: status(THERE), STRANGER: status(THERE)})
     assert not here.accept(mine, [ANN])
     assert here.prefers_history(CommitHistory(), mine, ahead, Reconciliation(common=5))
@@ -129,16 +129,16 @@ def test_half_of_those_who_count_is_enough_once_they_have_gone_on() -> None:
 @pytest.mark.parametrize(("trusted", "moves"), [([BOB], True), ([ANN], True), ([ME], False), ([ME, ANN], True)])
 def test_survivors_of_a_young_run_find_together(trusted: list[str], moves: bool) -> None:
     """They have gone on apart from its start. Where nobody is left whom they trusted, all count alike."""
-    mine, more = state(me=100), Head(version=4, digest=THERE, tokens=1001)
+    mine, more = state(me=100), Tip(version=4, digest=THERE, tokens=1001)
     here = voters({ANN: status(THERE)}, trusted=trusted)
     assert here.prefers_history(CommitHistory(), mine, more, Reconciliation(common=0)) is moves
 
 
 def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
     here = voters({ANN: status(formats=(1, 1)), BOB: status()}, lowest_format=1)
-    more, fewer = (Head(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
+    more, fewer = (Tip(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
     mine = state(me=100, ann=100)
-    assert here.goes_by_tokens()
+    assert here.decides_by_tokens()
     assert here.prefers_history(CommitHistory(), mine, more, Reconciliation())
     assert not here.prefers_history(CommitHistory(), mine, fewer, Reconciliation())
 
@@ -151,8 +151,8 @@ def long_fork(*, here: list[str], there: list[str], tokens: int, common: int | N
     own = CommitHistory()
     own.saw(mine.version, HERE)
     alive = {peer_id: status() for peer_id in here} | {peer_id: status(THERE) for peer_id in there}
-    head = Head(version=400, digest=THERE, tokens=tokens)
-    return voters(alive, **more).prefers_history(own, mine, head, Reconciliation(common=common))
+    tip = Tip(version=400, digest=THERE, tokens=tokens)
+    return voters(alive, **more).prefers_history(own, mine, tip, Reconciliation(common=common))
 
 
 @pytest.mark.parametrize("common", [None, 2])

@@ -1,4 +1,4 @@
-"""What the owner of a part computes: a mean by weights and by verdict, said in so many bits. How far each one is
+"""What the reducer of a part computes: a mean by weights and by verdict, said in so many bits. How far each one is
 believed: test_robust.py."""
 
 from __future__ import annotations

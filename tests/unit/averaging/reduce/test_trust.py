@@ -1,4 +1,4 @@
-"""What an owner makes of its contributors, from commit to commit, and what people hear of it."""
+"""What a reducer makes of its contributors, from commit to commit, and what people hear of it."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ def trust(heard: list[Event] | None = None, **averaging: object) -> Trust:
     return Trust(AveragingConfig(**averaging), fragment=2, emit=events.append)  # type: ignore[arg-type]
 
 
-def judged(owner: Trust, values: dict[str, torch.Tensor], *, version: int = 2) -> dict[str, float]:
-    verdict = owner.judge(values, dict.fromkeys(values, 100), {})
-    owner.say(verdict, version=version)
+def judged(reducer: Trust, values: dict[str, torch.Tensor], *, version: int = 2) -> dict[str, float]:
+    verdict = reducer.judge(values, dict.fromkeys(values, 100), {})
+    reducer.say(verdict, version=version)
     return verdict.kept
 
 
@@ -49,13 +49,13 @@ def test_means_of_many_are_not_held_to_the_length_of_one() -> None:
 
 
 def test_commits_are_the_past_that_supports_a_claim(signed_commit: SIGNED) -> None:
-    owner = trust()
+    reducer = trust()
     members = signed_commit().opening.members
     for version in range(1, 5):
-        owner.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}, version=version))
+        reducer.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}, version=version))
     claims = {members[0]: 100, members[1]: 100, members[2]: 5000}
-    assert owner.believed(claims, version=5)[members[2]] == 200
-    assert owner.believed({**claims, "stranger": 5000}, version=5)["stranger"] <= 2550, "the median, which is too high"
+    assert reducer.believed(claims, version=5)[members[2]] == 200
+    assert reducer.believed({**claims, "stranger": 5000}, version=5)["stranger"] <= 2550, "the median, though too high"
 
 
 @pytest.mark.parametrize("averaging", [{"robust": False}, {"mode": "sync", "bits": 32}])
@@ -64,39 +64,39 @@ def test_runs_that_want_an_exact_mean_believe_every_claim(
 ) -> None:
     caplog.set_level(logging.INFO)
     heard: list[Event] = []
-    owner = trust(heard, **averaging)
-    owner.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}))
+    reducer = trust(heard, **averaging)
+    reducer.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}))
     claims = {"a": 1, "b": 1, "c": 5000, "d": 1}
-    assert owner.believed(claims, version=5) == claims
+    assert reducer.believed(claims, version=5) == claims
     values = contributions("a", "b", "c", "d")
     values["a"] = -values["a"]
-    assert judged(owner, values) == dict.fromkeys(values, 1.0)
-    assert judged(owner, contributions("a", "b")) == {"a": 1.0, "b": 1.0}
+    assert judged(reducer, values) == dict.fromkeys(values, 1.0)
+    assert judged(reducer, contributions("a", "b")) == {"a": 1.0, "b": 1.0}
     assert not heard and not caplog.records
 
 
 def test_who_is_left_out_for_its_size_is_named_once() -> None:
     heard: list[Event] = []
-    owner = trust(heard)
+    reducer = trust(heard)
     values = contributions("12D3KooWamber", "b", "c", "d")
     values["12D3KooWamber"] *= -1000
     for _ in range(3):
-        assert judged(owner, values)["12D3KooWamber"] == 0
+        assert judged(reducer, values)["12D3KooWamber"] == 0
     [warning] = heard
     assert isinstance(warning, Warning)
     assert "Wamber" in warning.text and "fragment 2" in warning.text and "its loss" in warning.text
     values["b"] *= 1e12
-    judged(owner, values)
+    judged(reducer, values)
     assert len(heard) == 2, "another one is news"
 
 
 def test_who_began_a_run_alone_is_no_accident() -> None:
     heard: list[Event] = []
-    owner, values = trust(heard), contributions("a", "b", "c", "d")
+    reducer, values = trust(heard), contributions("a", "b", "c", "d")
     values["a"] *= 100
-    judged(owner, values, version=1)
+    judged(reducer, values, version=1)
     assert not heard
-    judged(owner, values)
+    judged(reducer, values)
     assert len(heard) == 1
 
 
@@ -111,11 +111,11 @@ def test_an_exact_run_names_who_is_left_out_too() -> None:
 def test_who_goes_against_the_others_is_in_the_log_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     heard: list[Event] = []
-    owner = trust(heard)
+    reducer = trust(heard)
     values = contributions("amber-heron", "b", "c", "d")
     values["amber-heron"] *= -1
     for _ in range(3):
-        assert judged(owner, values)["amber-heron"] == 0
+        assert judged(reducer, values)["amber-heron"] == 0
     assert [record.getMessage() for record in caplog.records] == [
         "fragment 2: only 0 % of what -heron contributes counts: it differs from the others' work"
     ]
@@ -125,18 +125,18 @@ def test_who_goes_against_the_others_is_in_the_log_once(caplog: pytest.LogCaptur
 @pytest.mark.parametrize(("names", "said"), [("a", 0), ("ab", 1), ("abc", 1), ("abcd", 0)])
 def test_where_it_cannot_help_the_log_says_so_once(names: str, said: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
-    owner = trust()
+    reducer = trust()
     for _ in range(3):
-        assert min(judged(owner, contributions(*names)).values()) > 0.9
+        assert min(judged(reducer, contributions(*names)).values()) > 0.9
     assert len(caplog.records) == said
     assert all(f"{ {2: 'two', 3: 'three'}[len(names)] } contributors" in r.getMessage() for r in caplog.records)
 
 
 def test_what_was_said_is_not_remembered_without_end() -> None:
     heard: list[Event] = []
-    owner = trust(heard)
+    reducer = trust(heard)
     for number in range(5 * MAX_MEMBERS):
         values = contributions(f"liar-{number}", "b", "c")
         values[f"liar-{number}"] *= 1e6
-        judged(owner, values)
+        judged(reducer, values)
     assert len(heard) <= 4 * MAX_MEMBERS + 1

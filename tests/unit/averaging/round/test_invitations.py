@@ -21,7 +21,7 @@ async def rounds(peers: list[Peer], count: int, *, pause_s: float = 1.0) -> list
     for _ in range(count):
         meet(peers)
         began = asyncio.get_running_loop().time()
-        commit = await open_round(peers, owners=peers[:3])
+        commit = await open_round(peers, reducers=peers[:3])
         found.append((commit, asyncio.get_running_loop().time() - began))
         await asyncio.sleep(pause_s)
         for peer in peers:
@@ -64,8 +64,8 @@ def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(tell: T
         found = await rounds(peers, 12)
         assert all(has(commit, peer) for commit, _ in found for peer in peers)
         assert max(seconds for _, seconds in found) < 2, "and nobody waits for it"
-        heads = {peer.head for peer in peers}
-        assert len(heads) == 1 and peers[0].head[0] == 12
+        tips = {peer.tip for peer in peers}
+        assert len(tips) == 1 and peers[0].tip[0] == 12
         await asyncio.sleep(200)
         books = peers[3].averager._fragments[0]
         assert float(
@@ -84,7 +84,7 @@ def test_a_peer_with_long_inner_steps_is_in_rounds_though_all_others_are_quick(t
         assert [has(commit, peers[3]) for commit, _ in late[-2:]] == [True, True], "it was left out for ever"
         assert max(seconds for _, seconds in late) < 30
         await asyncio.sleep(30)
-        total = peers[0].head[2] + sum(peer.averager.pending()[0] for peer in peers)
+        total = peers[0].tip[2] + sum(peer.averager.pending()[0] for peer in peers)
         assert total == sum(peer.trained for peer in peers), "I2: what it could not give in time was in a later round"
 
     tell(story)
@@ -110,7 +110,7 @@ def test_one_that_promises_and_never_comes_is_believed_a_few_times(tell: Tell) -
         await rounds(peers, 4)
 
         async def promise(link: Any, header: dict[str, Any], _: bytes) -> Any:
-            words = {"fragment": 0, "id": opening_id(peers)}
+            words = {"fragment": 0, "id": proposal_id(peers)}
             await peers[3].averager.context.tell(link.peer_id, "coming", words, b"", 1.0)
             await asyncio.sleep(10_000)
 
@@ -124,7 +124,7 @@ def test_one_that_promises_and_never_comes_is_believed_a_few_times(tell: Tell) -
     tell(story)
 
 
-def opening_id(peers: list[Peer]) -> str:
+def proposal_id(peers: list[Peer]) -> str:
     attempting = opener_of(peers[0])._attempting
     assert attempting is not None
     return attempting[0]

@@ -13,7 +13,7 @@ import torch
 from swarm.averaging.commits import context
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Commit, Contributor, Opening, Part, PartResult, result_message
+from swarm.averaging.commits.messages import Commit, Contributor, Part, PartResult, RoundProposal, result_message
 from swarm.averaging.round import member
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.reducer import ContributorTokens
@@ -28,10 +28,10 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
 
-RUN, HEAD = "run-0123456789ab", Head(version=0, digest="0" * 64, tokens=0)
+RUN, TIP = "run-0123456789ab", Tip(version=0, digest="0" * 64, tokens=0)
 Story, BITS = Callable[["World"], Coroutine[Any, Any, None]], 4
 
 
@@ -46,11 +46,11 @@ class World:
         self.ledger = Ledger(initial_state(0, weights, 1), Drift(layout, self.parameters))
         self.context = Context(run, keys[0], self, self, Boundary(), lambda event: None)  # type: ignore[arg-type]
         self.applier = Applier(self.context, fragment=0, layout=layout, ledger=self.ledger)
-        self.openings: list[str] = []
+        self.proposals: list[str] = []
         self.results: list[tuple[int, ContributorTokens, PartResult]] = []
         self.member = Member(
-            self.context, self.applier, on_joined=self.openings.append,
-            on_result=lambda opening, index, contributors, result: self.results.append((index, contributors, result)),
+            self.context, self.applier, on_joined=self.proposals.append,
+            on_result=lambda proposal, index, contributors, result: self.results.append((index, contributors, result)),
             usual_push_s=lambda: 10.0,
         )
         self.sent: list[tuple[str, int, int, bytes]] = []
@@ -60,7 +60,7 @@ class World:
         return []
 
     def alive(self) -> dict[str, Status]:
-        return dict.fromkeys(self.ids[1:], Status(run_id=RUN, name="x", role="trainer", heads=[HEAD]))
+        return dict.fromkeys(self.ids[1:], Status(run_id=RUN, name="x", role="trainer", heads=[TIP]))
 
     def is_responsive(self, peer_id: str) -> bool:
         return self.linked
@@ -81,19 +81,21 @@ class World:
                 parameter.sub_(value)
         self.ledger.trained(tokens)
 
-    def opening(self, *, opener: int = 1, owners: tuple[int, ...] = (1, 2), nonce: int = 0, **more: Any) -> Opening:
-        """Parts of one block each, as far as there are blocks; `owners`: numbers of peers, as many as parts."""
+    def proposal(
+        self, *, opener: int = 1, reducers: tuple[int, ...] = (1, 2), nonce: int = 0, **more: Any
+    ) -> RoundProposal:
+        """Parts of one block each, as far as there are blocks; `reducers`: numbers of peers, as many as parts."""
         order = [opener, *(number for number in range(3) if number != opener)]
-        edges = [*range(len(owners)), self.layout.num_blocks]
+        edges = [*range(len(reducers)), self.layout.num_blocks]
         parts = [
-            Part(start=edges[i], end=edges[i + 1], owner=order.index(owner)) for i, owner in enumerate(owners)
+            Part(start=edges[i], end=edges[i + 1], owner=order.index(reducer)) for i, reducer in enumerate(reducers)
         ]
         fields: dict[str, Any] = {
             "fragment": 0, "version": 1, "base": self.ledger.state.digest, "push_s": 0.5, "nonce": f"{nonce:016x}",
             "bits": BITS,
             "members": [self.ids[number] for number in order], "parts": parts,
         }
-        return Opening(**fields | more)
+        return RoundProposal(**fields | more)
 
     async def all_sent(self, count: int) -> None:
         for _ in range(200):
@@ -102,24 +104,24 @@ class World:
             await asyncio.sleep(0.01)
         raise AssertionError(f"{len(self.sent)} of {count} parts were sent")
 
-    def decoded(self, opening: Opening, index: int, data: bytes) -> torch.Tensor:
-        part = opening.parts[index]
+    def decoded(self, proposal: RoundProposal, index: int, data: bytes) -> torch.Tensor:
+        part = proposal.parts[index]
         return compress.decompress_values(data, part.end - part.start, self.layout.fine_in(part.start, part.end), BITS)
 
     def result(
-        self, opening: Opening, index: int, *, value: float = 0.5, owner: int = 1, tokens: int = 100
+        self, proposal: RoundProposal, index: int, *, value: float = 0.5, reducer: int = 1, tokens: int = 100
     ) -> tuple[dict[str, Any], bytes]:
-        """(header, body) as that owner would send them."""
-        part = opening.parts[index]
+        """(header, body) as that reducer would send them."""
+        part = proposal.parts[index]
         fine = self.layout.fine_in(part.start, part.end)
         data = compress.compress_and_dequantise(
             torch.full(((part.end - part.start) * BLOCK_VALUES,), value), fine, BITS
         )[0]
-        named = [Contributor(member=opening.members.index(self.ids[0]), tokens=tokens)]
+        named = [Contributor(member=proposal.members.index(self.ids[0]), tokens=tokens)]
         digest = hashlib.sha256(data).hexdigest()
-        signature = self.keys[owner].sign(result_message(opening.id, index, named, digest)).hex()
+        signature = self.keys[reducer].sign(result_message(proposal.id, index, named, digest)).hex()
         header = {
-            "id": opening.id, "part": index, "contributors": [one.model_dump() for one in named],
+            "id": proposal.id, "part": index, "contributors": [one.model_dump() for one in named],
             "hash": digest, "signature": signature,
         }
         return header, data
@@ -140,31 +142,31 @@ def play(
     return run
 
 
-def test_what_it_has_learnt_goes_to_the_owners_in_parts(play: Callable[[Story], None]) -> None:
+def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
-        opening = world.opening()
-        assert await world.member.take_part(opening) == {"tokens": 100}
+        proposal = world.proposal()
+        assert await world.member.take_part(proposal) == {"tokens": 100}
         await world.all_sent(2)
         assert [(peer_id, index, tokens) for peer_id, index, tokens, _ in world.sent] == [
             (world.ids[1], 0, 100), (world.ids[2], 1, 100)
         ]
-        flat = torch.cat([world.decoded(opening, index, data) for _, index, _, data in world.sent])
+        flat = torch.cat([world.decoded(proposal, index, data) for _, index, _, data in world.sent])
         offered = world.layout.flatten({name: torch.full_like(p, 0.25) for name, p in world.parameters.items()})
         assert torch.allclose(flat, offered, atol=0.02)
-        assert world.openings == [opening.id] and world.ledger.pending_tokens == 100, "no commit yet"
+        assert world.proposals == [proposal.id] and world.ledger.pending_tokens == 100, "no commit yet"
 
     play(story)
 
 
-def test_each_owner_gets_its_first_part_before_anybody_gets_a_second(play: Callable[[Story], None]) -> None:
+def test_each_reducer_gets_its_first_part_before_anybody_gets_a_second(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
-        opening = world.opening(owners=(1, 1, 2))
-        await world.member.take_part(opening)
+        proposal = world.proposal(reducers=(1, 1, 2))
+        await world.member.take_part(proposal)
         await world.all_sent(3)
         assert [index for _, index, _, _ in world.sent] == [0, 2, 1]
-        assert policy.waves([part.owner for part in opening.parts]) == [[0, 2], [1]]
+        assert policy.waves([part.owner for part in proposal.parts]) == [[0, 2], [1]]
 
     play(story)
 
@@ -175,7 +177,7 @@ def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Stor
         assert isinstance(boundary, Boundary)
         world.learn(0.25, tokens=100)
         boundary.begin_training()  # somebody trains, and never comes to a boundary
-        assert await world.member.take_part(world.opening()) == {"tokens": 100}
+        assert await world.member.take_part(world.proposal()) == {"tokens": 100}
         await world.all_sent(2)
 
     play(story)
@@ -184,16 +186,16 @@ def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Stor
 def test_what_is_over_before_its_turn_at_the_weights_costs_nothing(
     play: Callable[[Story], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where inner steps take seconds and openings fail, each left a copy of the fragment in memory."""
+    """Where inner steps take seconds and proposals fail, each left a copy of the fragment in memory."""
     monkeypatch.setattr(context, "INLINE_VALUES", 0)
 
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
-        opening = world.opening()
+        proposal = world.proposal()
         with world.ledger.weights_lock:  # an inner step
-            contributing = asyncio.ensure_future(world.member.take_part(opening))
+            contributing = asyncio.ensure_future(world.member.take_part(proposal))
             await asyncio.sleep(0.05)
-            world.member.abort(opening.id, by=opening.opener)
+            world.member.abort(proposal.id, by=proposal.opener)
             await asyncio.sleep(0.05)
         with pytest.raises(PeerRefused, match="over"):
             await contributing
@@ -202,24 +204,24 @@ def test_what_is_over_before_its_turn_at_the_weights_costs_nothing(
     play(story)
 
 
-def test_of_an_opening_that_came_to_nothing_only_the_bytes_are_kept(play: Callable[[Story], None]) -> None:
+def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
-        opening = world.opening()
-        await world.member.take_part(opening)
-        assert isinstance(world.ledger._contributions[opening.id], SentContribution)
-        world.member.abort(opening.id, by=opening.opener)
+        proposal = world.proposal()
+        await world.member.take_part(proposal)
+        assert isinstance(world.ledger._contributions[proposal.id], SentContribution)
+        world.member.abort(proposal.id, by=proposal.opener)
         await asyncio.sleep(0.01)
-        contribution = world.ledger._contributions[opening.id]
+        contribution = world.ledger._contributions[proposal.id]
         assert isinstance(contribution, SetAsideContribution)
         assert torch.allclose(contribution.absorbed_values().max(), torch.tensor(0.25), atol=0.02)
 
     play(story)
 
 
-def test_who_has_nothing_says_so_to_every_owner(play: Callable[[Story], None]) -> None:
+def test_who_has_nothing_says_so_to_every_reducer(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        assert await world.member.take_part(world.opening()) == {"tokens": 0}
+        assert await world.member.take_part(world.proposal()) == {"tokens": 0}
         await world.all_sent(2)
         assert [(tokens, body) for _, _, tokens, body in world.sent] == [(0, b"")] * 2
 
@@ -229,12 +231,12 @@ def test_who_has_nothing_says_so_to_every_owner(play: Callable[[Story], None]) -
 def test_a_part_of_its_own_is_not_sent(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
-        await world.member.take_part(opening := world.opening(owners=(0, 2)))
+        await world.member.take_part(proposal := world.proposal(reducers=(0, 2)))
         await world.all_sent(1)
         await asyncio.sleep(0.02)
         assert [index for _, index, _, _ in world.sent] == [1]
-        me = opening.members.index(world.ids[0])
-        assert world.member.reducer._gathered[opening.id].received[0][me].tokens == 100
+        me = proposal.members.index(world.ids[0])
+        assert world.member.reducer._gathered[proposal.id].received[0][me].tokens == 100
 
     play(story)
 
@@ -243,7 +245,7 @@ def test_a_link_that_ends_costs_a_moment_and_not_the_round(play: Callable[[Story
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerGone("the link ended") for _ in range(5)]
-        await world.member.take_part(world.opening())
+        await world.member.take_part(world.proposal())
         await world.all_sent(2)
         assert sorted(index for _, index, _, _ in world.sent) == [0, 1]
 
@@ -254,7 +256,7 @@ def test_it_is_not_sent_again_where_the_other_side_refuses_it(play: Callable[[St
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerRefused("a second push")]
-        await world.member.take_part(world.opening())
+        await world.member.take_part(world.proposal())
         await world.all_sent(1)
         await asyncio.sleep(0.05)
         assert len(world.sent) == 1
@@ -266,10 +268,10 @@ def test_nothing_is_sent_for_a_round_that_is_over(play: Callable[[Story], None])
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
         world.failures = [PeerGone("cut off") for _ in range(1000)]
-        opening = world.opening()
-        await world.member.take_part(opening)
+        proposal = world.proposal()
+        await world.member.take_part(proposal)
         await asyncio.sleep(0.03)
-        world.member.abort(opening.id, by=world.ids[1])
+        world.member.abort(proposal.id, by=world.ids[1])
         await asyncio.sleep(0.02)
         world.failures.clear()
         await asyncio.sleep(0.05)
@@ -282,7 +284,7 @@ def test_values_that_are_not_finite_are_no_contribution(play: Callable[[Story], 
     async def story(world: World) -> None:
         world.learn(float("nan"), tokens=100)
         with pytest.raises(PeerRefused, match="finite"):
-            await world.member.take_part(world.opening())
+            await world.member.take_part(world.proposal())
         assert world.ledger.pending_tokens == 100
 
     play(story)
@@ -291,7 +293,7 @@ def test_values_that_are_not_finite_are_no_contribution(play: Callable[[Story], 
 def test_the_better_ranked_of_two_openers_gets_it(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         better, worse = policy.rendezvous_order(world.ids[1:], fragment=0, version=1)
-        one, two = (world.opening(opener=world.ids.index(peer_id)) for peer_id in (better, worse))
+        one, two = (world.proposal(opener=world.ids.index(peer_id)) for peer_id in (better, worse))
         assert world.member.refuse_reason(two) is None, "it is in no round yet"
         await world.member.take_part(two)
         assert world.member.in_round() and world.member.refuse_reason(one) is None
@@ -306,8 +308,8 @@ def test_a_round_with_other_bits_than_the_run_has_is_refused(play: Callable[[Sto
     """Or one opener could have everybody send eight times as much."""
     async def story(world: World) -> None:
         for bits in (1, 2, 3, 8, 32):
-            assert "bits" in str(world.member.refuse_reason(world.opening(bits=bits)))
-        assert world.member.refuse_reason(world.opening()) is None
+            assert "bits" in str(world.member.refuse_reason(world.proposal(bits=bits)))
+        assert world.member.refuse_reason(world.proposal()) is None
 
     play(story)
 
@@ -315,34 +317,34 @@ def test_a_round_with_other_bits_than_the_run_has_is_refused(play: Callable[[Sto
 @pytest.mark.parametrize("change", [{"version": 2}, {"version": 5}, {"base": "f" * 64}])
 def test_a_round_on_another_version_is_refused(play: Callable[[Story], None], change: dict[str, Any]) -> None:
     async def story(world: World) -> None:
-        assert "at version 0" in str(world.member.refuse_reason(world.opening(**change)))
+        assert "at version 0" in str(world.member.refuse_reason(world.proposal(**change)))
 
     play(story)
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_an_opening_that_comes_twice_is_contributed_to_once(play: Callable[[Story], None], at_once: bool) -> None:
-    """Found by scripts/faults.py: a second contribution took the place of the first one, whose bytes the owners had.
+def test_a_proposal_that_comes_twice_is_contributed_to_once(play: Callable[[Story], None], at_once: bool) -> None:
+    """Found by scripts/faults.py: a second contribution took the place of the first one, whose bytes the reducers had.
     The commit then took more off the drift than was in it."""
     async def story(world: World) -> None:
-        opening = world.opening()
+        proposal = world.proposal()
         world.learn(0.1, 100)
-        first = asyncio.create_task(world.member.take_part(opening))
+        first = asyncio.create_task(world.member.take_part(proposal))
         if not at_once:
             assert await first == {"tokens": 100}
         world.learn(0.1, 50)
-        again = await world.member.take_part(opening)
+        again = await world.member.take_part(proposal)
         assert again == await first, "the same answer, however late"
         await world.all_sent(2)
         await asyncio.sleep(0.02)
         assert len(world.sent) == 2 and {tokens for _, _, tokens, _ in world.sent} == {again["tokens"]}
-        assert len(world.openings) == 1
-        assert world.ledger._contributions[opening.id].tokens == again["tokens"]
+        assert len(world.proposals) == 1
+        assert world.ledger._contributions[proposal.id].tokens == again["tokens"]
 
     play(story)
 
 
-def test_a_flood_of_openings_is_not_remembered_for_ever_and_stops_nobody(
+def test_a_flood_of_proposals_is_not_remembered_for_ever_and_stops_nobody(
     play: Callable[[Story], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(member, "MAX_TAKEN", 3)
@@ -350,41 +352,41 @@ def test_a_flood_of_openings_is_not_remembered_for_ever_and_stops_nobody(
     async def story(world: World) -> None:
         world.learn(0.1, 100)
         for nonce in range(10):
-            opening = world.opening(nonce=nonce)
-            assert await world.member.take_part(opening) == {"tokens": 100}
-        assert len(world.member._joined) == 3 and opening.id in world.member._joined
+            proposal = world.proposal(nonce=nonce)
+            assert await world.member.take_part(proposal) == {"tokens": 100}
+        assert len(world.member._joined) == 3 and proposal.id in world.member._joined
 
     play(story)
 
 
 def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        opening = world.opening()
+        proposal = world.proposal()
         world.learn(0.1, 100)
-        asked = asyncio.create_task(world.member.take_part(opening))
+        asked = asyncio.create_task(world.member.take_part(proposal))
         await asyncio.sleep(0)
         asked.cancel()
         await world.all_sent(2)
-        assert isinstance(world.ledger._contributions[opening.id], SentContribution)
-        assert await world.member.take_part(opening) == {"tokens": 100}
+        assert isinstance(world.ledger._contributions[proposal.id], SentContribution)
+        assert await world.member.take_part(proposal) == {"tokens": 100}
 
     play(story)
 
 
-def test_the_end_of_an_opening_may_come_before_its_beginning(play: Callable[[Story], None]) -> None:
+def test_the_end_of_a_proposal_may_come_before_its_beginning(play: Callable[[Story], None]) -> None:
     """Found by scripts/faults.py: a peer sat in a round that was over until its time was, and refused others."""
     async def story(world: World) -> None:
-        opening = world.opening()
+        proposal = world.proposal()
         world.learn(0.1, 100)
-        world.member.abort(opening.id, by=world.ids[2])
+        world.member.abort(proposal.id, by=world.ids[2])
         world.member.abort(["nonsense"], by=world.ids[1])
         world.member.abort("f" * 100_000, by=world.ids[1])
         assert len(world.member._over) == 1, "what others say is bounded"
-        world.member.abort(opening.id, by=world.ids[1])
+        world.member.abort(proposal.id, by=world.ids[1])
         with pytest.raises(PeerRefused, match="over"):
-            await world.member.take_part(opening)
-        assert not world.member.in_round() and not world.openings and world.ledger.pending_tokens == 100
-        other = world.opening(nonce=1)
+            await world.member.take_part(proposal)
+        assert not world.member.in_round() and not world.proposals and world.ledger.pending_tokens == 100
+        other = world.proposal(nonce=1)
         world.member.abort(other.id, by=world.ids[2])
         assert await world.member.take_part(other) == {"tokens": 100}, "only its opener can end it"
         for _ in range(40):
@@ -394,11 +396,11 @@ def test_the_end_of_an_opening_may_come_before_its_beginning(play: Callable[[Sto
     play(story)
 
 
-def test_openings_of_versions_that_are_over_are_forgotten(
+def test_proposals_of_versions_that_are_over_are_forgotten(
     play: Callable[[Story], None], signed_commit: Callable[..., Commit]
 ) -> None:
     async def story(world: World) -> None:
-        await world.member.take_part(world.opening())
+        await world.member.take_part(world.proposal())
         assert len(world.member._joined) == 1
         world.member.on_commit(signed_commit(version=1))
         assert not world.member._joined and not world.member.in_round()
@@ -408,10 +410,10 @@ def test_openings_of_versions_that_are_over_are_forgotten(
 
 def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        opening = world.opening(push_s=0.01)
-        await world.member.take_part(opening)
+        proposal = world.proposal(push_s=0.01)
+        await world.member.take_part(proposal)
         assert world.member.in_round()
-        world.member.abort(opening.id, by=world.ids[2])
+        world.member.abort(proposal.id, by=world.ids[2])
         world.member.abort("f" * 64, by=world.ids[1])
         assert world.member.in_round(), "somebody else cannot end it, nor another one"
         world.linked = False
@@ -420,7 +422,7 @@ def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Story], None])
         assert world.member._current is not None
         world.member._current.until = asyncio.get_running_loop().time()
         assert not world.member.in_round()
-        world.member.abort(opening.id, by=world.ids[1])
+        world.member.abort(proposal.id, by=world.ids[1])
         assert world.member._current is None
 
     play(story)
@@ -429,14 +431,14 @@ def test_a_round_ends_with_its_opener_or_its_time(play: Callable[[Story], None])
 def test_a_result_is_kept_decoded_and_told(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
-        opening = world.opening()
-        await world.member.take_part(opening)
-        for index, owner in enumerate((1, 2)):
-            header, data = world.result(opening, index, owner=owner)
-            world.member.receive_result(header, data, sender=world.ids[owner])
+        proposal = world.proposal()
+        await world.member.take_part(proposal)
+        for index, reducer in enumerate((1, 2)):
+            header, data = world.result(proposal, index, reducer=reducer)
+            world.member.receive_result(header, data, sender=world.ids[reducer])
             assert world.context.results.get(header["hash"]) == data
         assert [(index, contributors) for index, contributors, _ in world.results] == [
-            (index, ((opening.members.index(world.ids[0]), 100),)) for index in (0, 1)
+            (index, ((proposal.members.index(world.ids[0]), 100),)) for index in (0, 1)
         ]
         await asyncio.sleep(0)
         values = [await world.applier._prepared[index][1] for index in (0, 1)]
@@ -446,12 +448,12 @@ def test_a_result_is_kept_decoded_and_told(play: Callable[[Story], None]) -> Non
 
 
 def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[Story], None]) -> None:
-    """The owner makes a second one without somebody who has died; there is never more than one a part in memory."""
+    """The reducer makes a second one without somebody who has died; there is never more than one a part in memory."""
     async def story(world: World) -> None:
-        opening = world.opening()
-        await world.member.take_part(opening)
+        proposal = world.proposal()
+        await world.member.take_part(proposal)
         for value in (0.5, 0.25, 0.125):
-            header, data = world.result(opening, 0, value=value)
+            header, data = world.result(proposal, 0, value=value)
             world.member.receive_result(header, data, sender=world.ids[1])
         assert list(world.applier._prepared) == [0]
         assert torch.allclose(await world.applier._prepared[0][1], torch.tensor(0.125), atol=1e-3)
@@ -461,12 +463,12 @@ def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[S
 
 def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        opening = world.opening()
-        header, data = world.result(opening, 0)
+        proposal = world.proposal()
+        header, data = world.result(proposal, 0)
         world.member.receive_result(header, data, sender=world.ids[1])
         assert not world.results, "it has never heard of that opening"
-        await world.member.take_part(opening)
-        await world.member.take_part(world.opening(nonce=1))
+        await world.member.take_part(proposal)
+        await world.member.take_part(world.proposal(nonce=1))
         world.member.receive_result(header, data, sender=world.ids[1])
         assert len(world.results) == 1 and not world.applier._prepared
 
@@ -475,9 +477,9 @@ def test_results_of_rounds_that_it_is_not_in_are_not_decoded(play: Callable[[Sto
 
 def test_a_result_that_is_none_changes_nothing(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        opening = world.opening()
-        await world.member.take_part(opening)
-        header, data = world.result(opening, 0)
+        proposal = world.proposal()
+        await world.member.take_part(proposal)
+        header, data = world.result(proposal, 0)
         many = header["contributors"] * 4
         changes = [
             {"part": None}, {"part": 2}, {"part": -1}, {"part": True}, {"contributors": None}, {"contributors": many},

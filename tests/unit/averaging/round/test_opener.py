@@ -20,7 +20,7 @@ def contributors(commit: Commit) -> dict[str, int]:
     return {commit.opening.members[c.member]: c.tokens for c in commit.contributors}
 
 
-def owners(commit: Commit) -> set[str]:
+def reducers(commit: Commit) -> set[str]:
     return {commit.opening.reducer_of(part) for part in commit.opening.parts}
 
 
@@ -31,15 +31,15 @@ def test_all_that_was_learnt_is_in_the_commit_and_everybody_has_it(tell: Tell) -
         assert commit is not None
         assert asyncio.get_running_loop().time() - began < 2.5, "four legs of 0.05 to 0.75 s"
         assert contributors(commit) == {peer.id: 100 * number for number, peer in enumerate(peers, start=1)}
-        assert owners(commit) <= {peer.id for peer in peers} and len(owners(commit)) == min(4, 3), "three blocks"
+        assert reducers(commit) <= {peer.id for peer in peers} and len(reducers(commit)) == min(4, 3), "three blocks"
         await asyncio.sleep(1)
-        assert len({peer.head for peer in peers}) == 1 and peers[0].head[::2] == (1, 1000)
+        assert len({peer.tip for peer in peers}) == 1 and peers[0].tip[::2] == (1, 1000)
         assert all(peer.averager.pending() == [0] for peer in peers)
 
     tell(story)
 
 
-def test_members_learn_from_the_opening_how_to_reach_each_other(tell: Tell) -> None:
+def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         everybody = {peer.id: peer.maddrs(peer.id) for peer in peers}
@@ -51,7 +51,7 @@ def test_members_learn_from_the_opening_how_to_reach_each_other(tell: Tell) -> N
 def test_alone_it_needs_nobody(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         commit = await open_round(peers[:1])
-        assert commit is not None and contributors(commit) == {peers[0].id: 100} and peers[0].head[0] == 1
+        assert commit is not None and contributors(commit) == {peers[0].id: 100} and peers[0].tip[0] == 1
 
     tell(story)
 
@@ -60,7 +60,7 @@ def test_where_nobody_has_learnt_anything_there_is_no_round(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         await asyncio.sleep(1)
-        assert await open_round(peers) is None and {peer.head[0] for peer in peers} == {1}
+        assert await open_round(peers) is None and {peer.tip[0] for peer in peers} == {1}
 
     tell(story)
 
@@ -83,19 +83,19 @@ def test_who_is_busy_with_a_better_opener_stops_it_and_nobody_is_blamed(tell: Te
     tell(story)
 
 
-def test_an_owner_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) -> None:
+def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         await peers[1].kill()
         commit = await open_round(peers)
         assert commit is not None
-        assert peers[1].id not in contributors(commit) and peers[1].id not in owners(commit)
+        assert peers[1].id not in contributors(commit) and peers[1].id not in reducers(commit)
         assert contributors(commit) == {peers[0].id: 100, peers[2].id: 300, peers[3].id: 400}
 
     tell(story)
 
 
 def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: Tell) -> None:
-    """It has answered the opening, so the owners wait for it; the opener asks them for a result without it."""
+    """It has answered the proposal, so the reducers wait for it; the opener asks them for a result without it."""
     async def story(peers: list[Peer]) -> None:
         victim = peers[3]
         take_part = victim.averager._fragments[0].rounds.member.take_part
@@ -110,11 +110,11 @@ def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: T
 
         member = victim.averager._fragments[0].rounds.member
         member.take_part, member._push = and_die, not_yet  # type: ignore[method-assign]
-        commit = await open_round(peers, owners=peers[:3])
+        commit = await open_round(peers, reducers=peers[:3])
         assert commit is not None
         assert contributors(commit) == {peers[0].id: 100, peers[1].id: 200, peers[2].id: 300}
         await asyncio.sleep(1)
-        assert len({peer.head for peer in peers[:3]}) == 1
+        assert len({peer.tip for peer in peers[:3]}) == 1
         assert victim.averager.pending() == [400], "what it has learnt is still its own"
 
     tell(story)
@@ -131,7 +131,7 @@ def test_half_of_the_living_are_not_enough(tell: Tell) -> None:
         beats = asyncio.ensure_future(keep_meeting(peers))
         assert await open_round(peers) is None
         beats.cancel()
-        assert {peer.head[0] for peer in peers} == {0}
+        assert {peer.tip[0] for peer in peers} == {0}
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
 
     tell(story)
@@ -150,7 +150,7 @@ def test_one_silent_peer_is_left_out(tell: Tell) -> None:
 
         peers[3].methods["open"] = never
         beats = asyncio.ensure_future(keep_meeting(peers))
-        commit = await open_round(peers, owners=peers[:3])
+        commit = await open_round(peers, reducers=peers[:3])
         beats.cancel()
         assert commit is not None and peers[3].id not in contributors(commit) and len(contributors(commit)) == 3
 
@@ -163,12 +163,12 @@ def test_a_member_at_another_version_is_named_and_nothing_is_committed(tell: Tel
         await asyncio.sleep(1)
         assert await open_round(peers) is None
         assert set(opener_of(peers[0]).at_other_version) <= {peer.id for peer in peers[1:]}
-        assert opener_of(peers[0]).at_other_version and peers[0].head[0] == 0
+        assert opener_of(peers[0]).at_other_version and peers[0].tip[0] == 0
 
     tell(story)
 
 
-def test_owners_that_refuse_for_ever_end_it(tell: Tell) -> None:
+def test_reducers_that_refuse_for_ever_end_it(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         asked = []
 
@@ -178,7 +178,7 @@ def test_owners_that_refuse_for_ever_end_it(tell: Tell) -> None:
 
         for peer in peers[1:]:
             peer.methods["open"] = no
-        commit = await open_round(peers, owners=peers[1:])
+        commit = await open_round(peers, reducers=peers[1:])
         assert len(asked) <= 3 * OPENING_ATTEMPTS
         assert commit is None and len(asked) >= OPENING_ATTEMPTS, "one reducer is lost in each attempt"
         await asyncio.sleep(2)
@@ -195,14 +195,14 @@ def test_an_answer_that_is_none_counts_as_a_refusal(tell: Tell, answer: dict[str
             return answer, b""
 
         peers[3].methods["open"] = odd
-        commit = await open_round(peers, owners=peers[:3])
+        commit = await open_round(peers, reducers=peers[:3])
         assert commit is not None and peers[3].id not in contributors(commit)
 
     tell(story)
 
 
 @pytest.mark.parametrize("asked", [False, True])
-def test_an_owner_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: bool) -> None:
+def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: bool) -> None:
     """Its result would make a commit that everybody refuses, round after round."""
     async def story(peers: list[Peer]) -> None:
         bad = peers[1].averager._fragments[0].rounds.member.reducer
@@ -222,22 +222,22 @@ def test_an_owner_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: b
         beats = asyncio.ensure_future(keep_meeting(peers))
         commit = await open_round(peers)
         beats.cancel()
-        assert commit is not None and peers[1].id not in owners(commit)
+        assert commit is not None and peers[1].id not in reducers(commit)
         await asyncio.sleep(2)
-        assert {peer.head[0] for peer in peers} == {1} and len({peer.head for peer in peers}) == 1
+        assert {peer.tip[0] for peer in peers} == {1} and len({peer.tip for peer in peers}) == 1
 
     tell(story)
 
 
-def test_it_gives_way_to_another_opening_at_once(tell: Tell) -> None:
+def test_it_gives_way_to_another_proposal_at_once(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
-        opening = asyncio.ensure_future(open_round(peers))
+        proposal = asyncio.ensure_future(open_round(peers))
         await asyncio.sleep(0.05)
-        assert not opening.done()
-        opener_of(peers[0]).give_way("0" * 64)
-        assert await opening is None
+        assert not proposal.done()
+        opener_of(peers[0]).yield_to("0" * 64)
+        assert await proposal is None
         await asyncio.sleep(2)
-        assert all(peer.head[0] == 0 for peer in peers)
+        assert all(peer.tip[0] == 0 for peer in peers)
         assert [peer.averager.pending() for peer in peers] == [[100], [200], [300], [400]]
         assert await open_round(peers) is not None, "and can open the next one"
 
@@ -250,14 +250,14 @@ def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
             open_round(peers), open_round(peers[::-1]), open_round([peers[1], peers[0], *peers[2:]])
         )
         await asyncio.sleep(5)
-        assert len({peer.head for peer in peers}) == 1
-        assert sum(commit is not None for commit in commits) <= 1 or peers[0].head[0] == 1
-        total = peers[0].head[2] + sum(peer.averager.pending()[0] for peer in peers)
+        assert len({peer.tip for peer in peers}) == 1
+        assert sum(commit is not None for commit in commits) <= 1 or peers[0].tip[0] == 1
+        total = peers[0].tip[2] + sum(peer.averager.pending()[0] for peer in peers)
         assert total == 1000, "no token lost, none twice"
         if any(peer.averager.pending() != [0] for peer in peers):
             assert await open_round(peers) is not None, "nobody is still busy with one that came to nothing"
             await asyncio.sleep(2)
-        assert {peer.head[2] for peer in peers} == {1000}
+        assert {peer.tip[2] for peer in peers} == {1000}
 
     tell(story)
 
@@ -285,13 +285,13 @@ def test_a_contribution_that_is_lost_on_its_way_is_not_done_without_where_all_is
             pushes += 1
             return {}, b""
 
-        for owner in peers:
-            real = owner.methods["push"]
+        for reducer in peers:
+            real = reducer.methods["push"]
 
             async def push(link: Any, header: dict[str, Any], body: bytes, real: Any = real) -> Any:
                 return await (swallow() if link.peer_id == peers[3].id else real(link, header, body))
 
-            owner.methods["push"] = push
+            reducer.methods["push"] = push
         assert await opener_of(peers[0]).open(names[1:], names, at_least=1000) is None
         assert pushes > 0
         stay_in_touch(peers)

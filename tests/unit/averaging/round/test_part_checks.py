@@ -72,7 +72,7 @@ async def rounds(world, count):
     peers = list(world.peers.values())
     for peer in peers:
         peer.start()
-    while min(peer.head[0] for peer in peers) < count:
+    while min(peer.tip[0] for peer in peers) < count:
         await asyncio.sleep(1.0)
 
 
@@ -101,8 +101,8 @@ def weights_as_it_likes(reducer):
 
 
 def invents_feedback(reducer):
-    def invent(opening, part, real=reducer._feedback_for):
-        feedback = real(opening, part)
+    def invent(proposal, part, real=reducer._feedback_for):
+        feedback = real(proposal, part)
         junk = QuantisedVector.of(torch.randn((part.end - part.start) * 256))
         return worksheet.Feedback(junk, feedback.version, feedback.worksheet) if feedback else None
 
@@ -132,9 +132,9 @@ def test_who_invents_results_is_caught_and_not_invited_any_more(make_world, lies
         await rounds(world, 20)
         caught = [peer.averager.context.reputation.caught() for peer in honest]
         assert {peer_id for one in caught for peer_id in one} == {liar.id}
-        newest = [history(honest[0]).commit(honest[0].head[0] - number).opening for number in range(4)]
-        assert all(opening.reducer_of(part) != liar.id for opening in newest for part in opening.parts)
-        assert len({peer.head[1] for peer in honest}) == 1
+        newest = [history(honest[0]).commit(honest[0].tip[0] - number).opening for number in range(4)]
+        assert all(proposal.reducer_of(part) != liar.id for proposal in newest for part in proposal.parts)
+        assert len({peer.tip[1] for peer in honest}) == 1
 
     play(story())
 
@@ -192,9 +192,9 @@ def test_a_liar_is_found_within_ten_times_as_many_results_as_it_takes_for_one_ch
         made, seen = 0, 0
         while not any(peer.averager.context.reputation.caught() for peer in honest):
             await asyncio.sleep(1.0)
-            for version in range(seen + 1, honest[0].head[0] + 1):
-                opening, seen = history(honest[0]).commit(version).opening, version
-                made += sum(opening.reducer_of(part) == liar.id for part in opening.parts)
+            for version in range(seen + 1, honest[0].tip[0] + 1):
+                proposal, seen = history(honest[0]).commit(version).opening, version
+                made += sum(proposal.reducer_of(part) == liar.id for part in proposal.parts)
             assert made < 10 / part_checks.CHECKED
         assert {caught for peer in honest for caught in peer.averager.context.reputation.caught()} == {liar.id}
 

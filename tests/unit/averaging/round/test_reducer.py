@@ -1,4 +1,4 @@
-"""The owner of a part: makes a result unasked once all have spoken, a smaller one when asked, and nothing of
+"""The reducer of a part: makes a result unasked once all have spoken, a smaller one when asked, and nothing of
 nonsense."""
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Contributor, Opening, Part, PartResult, make_commit, result_message
+from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit, result_message
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import reducer
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
@@ -51,12 +51,12 @@ class World:
         self.context = Context(run, keys[0], nothing, nothing, Boundary(), lambda event: None)
         applier = Applier(self.context, fragment=0, layout=layout, ledger=ledger)
         self.ledger = ledger
-        self.owner = PartReducer(
-            self.context, applier, is_current=lambda opening_id: self.current,
-            on_result=lambda opening, index, contributors, result: self.results.append((contributors, result)),
+        self.reducer = PartReducer(
+            self.context, applier, is_current=lambda proposal_id: self.current,
+            on_result=lambda proposal, index, contributors, result: self.results.append((contributors, result)),
             send=self._send,
         )
-        self.opening = Opening(
+        self.proposal = RoundProposal(
             fragment=0, version=1, base=ledger.state.digest, members=self.ids, nonce="0" * 16, push_s=push_s,
             bits=run.averaging.bits,
             parts=[Part(start=0, end=layout.num_blocks, owner=0)],
@@ -71,13 +71,14 @@ class World:
         return compress.compress_and_dequantise(values, self.layout.num_fine_blocks, self.run.averaging.bits)[0]
 
     async def push(self, number: int, tokens: int = 100) -> None:
-        header = {"id": self.opening.id, "part": 0, "tokens": tokens}
-        await self.owner.receive_contribution(header, self.encoded(number) if tokens else b"", sender=self.ids[number])
+        header = {"id": self.proposal.id, "part": 0, "tokens": tokens}
+        data = self.encoded(number) if tokens else b""
+        await self.reducer.receive_contribution(header, data, sender=self.ids[number])
 
     async def reduce(self, tokens: dict[int, int], *, asker: int = 0) -> dict[str, Any]:
         contributors = [{"member": member, "tokens": count} for member, count in tokens.items()]
-        header = {"id": self.opening.id, "part": 0, "contributors": contributors}
-        return await self.owner.reduce(header, asker=self.ids[asker])
+        header = {"id": self.proposal.id, "part": 0, "contributors": contributors}
+        return await self.reducer.reduce(header, asker=self.ids[asker])
 
     def value_of(self, result: PartResult) -> float:
         data = self.context.results.get(result.hash)
@@ -94,7 +95,7 @@ def play(make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[
     def run(story: Story) -> None:
         async def told() -> None:
             world = World(make_run(bits=8, tokens_per_round=1000), layout, keys)
-            await world.owner.expect(world.opening)
+            await world.reducer.expect(world.proposal)
             await story(world)
 
         asyncio.run(asyncio.wait_for(told(), 30))
@@ -115,7 +116,7 @@ def test_the_result_is_made_unasked_once_all_have_spoken(play: Callable[[Story],
         assert sorted(peer_id for peer_id, _, _ in world.sent) == sorted(world.ids[1:])
         for _, header, body in world.sent:
             assert header["hash"] == result.hash == hashlib.sha256(body).hexdigest()
-        message = result_message(world.opening.id, 0, _named(contributors), result.hash)
+        message = result_message(world.proposal.id, 0, _named(contributors), result.hash)
         assert verify(world.ids[0], message, bytes.fromhex(result.signature))
         answer = await world.reduce({0: 100, 1: 100, 2: 100})
         assert PartResult(**answer) == result and len(world.results) == 1, "asked for the same, it says the same"
@@ -144,13 +145,13 @@ def test_the_result_of_a_party_goes_to_its_guide_alone_and_owes_nothing_to_round
     """Feedback is of rounds: added to a party's sum it would count twice."""
     async def story(world: World) -> None:
         def open_as(**change: Any) -> None:
-            world.opening = Opening(**{**world.opening.model_dump(), "parts": world.opening.parts, **change})
+            world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": world.proposal.parts, **change})
 
         left = QuantisedVector.of(torch.full((world.layout.numel,), 50.0))
-        world.owner._feedback[0, world.layout.num_blocks] = Feedback(left, 0, None)
+        world.reducer._feedback[0, world.layout.num_blocks] = Feedback(left, 0, None)
         open_as(crowded=True, party_of=world.ids[2], members=[world.ids[1], world.ids[0], world.ids[2]],
                 parts=[Part(start=0, end=world.layout.num_blocks, owner=1)])
-        await world.owner.expect(world.opening)
+        await world.reducer.expect(world.proposal)
         for number in range(3):
             await world.push(number)
         await asyncio.sleep(0)
@@ -222,20 +223,20 @@ def test_who_waits_may_be_cancelled_twice_and_nobody_else_waits_for_ever(
     async def story(world: World) -> None:
         await world.push(0)
         header = {"id": "f" * 64, "part": 0, "tokens": 1}
-        waits = world.reduce({0: 100, 1: 100}) if method == "reduce" else world.owner.receive_contribution(
+        waits = world.reduce({0: 100, 1: 100}) if method == "reduce" else world.reducer.receive_contribution(
             header, b"", sender="x"
         )
         waiting = asyncio.create_task(waits)
         await asyncio.sleep(0.01)
-        async with world.owner._changed:  # so that the lock cannot be had at once
+        async with world.reducer._changed:  # so that the lock cannot be had at once
             for _ in range(3):
                 waiting.cancel()
                 await asyncio.sleep(0)
         with pytest.raises(asyncio.CancelledError):
             await waiting
         await asyncio.wait_for(world.push(1), 5)
-        await asyncio.wait_for(world.owner.expect(world.opening), 5)
-        assert not world.owner._changed.locked()
+        await asyncio.wait_for(world.reducer.expect(world.proposal), 5)
+        assert not world.reducer._changed.locked()
 
     play(story)
 
@@ -248,7 +249,7 @@ def test_other_tokens_than_the_opener_heard_of_count_as_missing(play: Callable[[
     play(story)
 
 
-def test_an_owner_that_is_busy_with_a_better_opener_makes_nothing(play: Callable[[Story], None]) -> None:
+def test_a_reducer_that_is_busy_with_a_better_opener_makes_nothing(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         await world.push(0)
         world.current = False
@@ -262,11 +263,11 @@ def test_an_owner_that_is_busy_with_a_better_opener_makes_nothing(play: Callable
     play(story)
 
 
-def test_of_an_opening_that_came_to_nothing_no_values_are_kept(play: Callable[[Story], None]) -> None:
+def test_of_a_proposal_that_came_to_nothing_no_values_are_kept(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         await world.push(0)
-        world.owner.drop_contributions(world.opening.id)
-        world.owner.drop_contributions("an opening that it never heard of")
+        world.reducer.drop_contributions(world.proposal.id)
+        world.reducer.drop_contributions("an opening that it never heard of")
         assert await world.reduce({0: 100}) == {"missing": [0]}
 
     play(story)
@@ -275,27 +276,27 @@ def test_of_an_opening_that_came_to_nothing_no_values_are_kept(play: Callable[[S
 def test_nonsense_is_refused_and_changes_nothing(
     play: Callable[[Story], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reducer, "OPENING_KNOWN_S", 0.05)
+    monkeypatch.setattr(reducer, "PROPOSAL_KNOWN_S", 0.05)
 
     async def story(world: World) -> None:
-        good = {"id": world.opening.id, "part": 0, "tokens": 100}
+        good = {"id": world.proposal.id, "part": 0, "tokens": 100}
         bad = [{"id": 5}, {"tokens": True}, {"tokens": -1}, {"tokens": 10**9}, {"peers": 0}, {"peers": 8}]
         for header in [{}, *({**good, **change} for change in bad)]:
             with pytest.raises(BadMessage):
-                await world.owner.receive_contribution(header, world.encoded(1), sender=world.ids[1])
+                await world.reducer.receive_contribution(header, world.encoded(1), sender=world.ids[1])
         with pytest.raises(PeerRefused, match="does not know"):
-            await world.owner.receive_contribution({**good, "id": "f" * 64}, world.encoded(1), sender=world.ids[1])
-        for nobodys in (None, "0", True, -1, 1):
+            await world.reducer.receive_contribution({**good, "id": "f" * 64}, world.encoded(1), sender=world.ids[1])
+        for absent in (None, "0", True, -1, 1):
             with pytest.raises(PeerRefused, match="does not own"):
-                await world.owner.receive_contribution({**good, "part": nobodys}, world.encoded(1), sender=world.ids[1])
+                await world.reducer.receive_contribution(good | {"part": absent}, world.encoded(1), sender=world.ids[1])
             with pytest.raises(PeerRefused, match="does not own"):
-                await world.owner.reduce(
-                    {**good, "part": nobodys, "contributors": [{"member": 1, "tokens": 100}]}, asker=world.ids[0]
+                await world.reducer.reduce(
+                    {**good, "part": absent, "contributors": [{"member": 1, "tokens": 100}]}, asker=world.ids[0]
                 )
         with pytest.raises(PeerRefused, match="not a member"):
-            await world.owner.receive_contribution(good, world.encoded(1), sender="stranger")
+            await world.reducer.receive_contribution(good, world.encoded(1), sender="stranger")
         with pytest.raises(BadMessage, match="cannot be unpacked"):
-            await world.owner.receive_contribution(good, world.encoded(1)[:-1], sender=world.ids[1])
+            await world.reducer.receive_contribution(good, world.encoded(1)[:-1], sender=world.ids[1])
         await world.push(1)
         with pytest.raises(PeerRefused, match="second push"):
             await world.push(1)
@@ -303,7 +304,7 @@ def test_nonsense_is_refused_and_changes_nothing(
             await world.reduce({1: 100}, asker=1)
         for raw in (None, [], [{}] * 4, [{"member": 0}], [{"member": 0, "tokens": 0}]):
             with pytest.raises(NetworkError):
-                await world.owner.reduce({**good, "contributors": raw}, asker=world.ids[0])
+                await world.reducer.reduce({**good, "contributors": raw}, asker=world.ids[0])
         assert not world.results and not world.sent
 
     play(story)
@@ -312,14 +313,14 @@ def test_nonsense_is_refused_and_changes_nothing(
 def test_a_part_is_done_while_the_next_one_still_arrives(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]
 ) -> None:
-    """Two parts of one owner, with one result each; both of their feedbacks are charged by one commit."""
+    """Two parts of one reducer, with one result each; both of their feedbacks are charged by one commit."""
     cut = layout.num_blocks - 1
 
     async def told() -> None:
         world = World(make_run(bits=4, tokens_per_round=1000), layout, keys)
         parts = [Part(start=0, end=cut, owner=0), Part(start=cut, end=layout.num_blocks, owner=0)]
-        opening = world.opening = Opening(**{**world.opening.model_dump(), "parts": parts})
-        await world.owner.expect(opening)
+        proposal = world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": parts})
+        await world.reducer.expect(proposal)
         values = torch.linspace(0.5, 1.0, layout.numel)  # so that quantising loses something
 
         async def push(number: int, index: int) -> None:
@@ -328,8 +329,8 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
             data = compress.compress_and_dequantise(
                 values[span.start * BLOCK_VALUES:span.end * BLOCK_VALUES], fine, 4
             )[0]
-            header = {"id": opening.id, "part": index, "tokens": 100}
-            await world.owner.receive_contribution(header, data, sender=world.ids[number])
+            header = {"id": proposal.id, "part": index, "tokens": 100}
+            await world.reducer.receive_contribution(header, data, sender=world.ids[number])
 
         for number in range(3):
             await push(number, 0)
@@ -342,18 +343,18 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
         await push(0, 1)
         assert [contributors for contributors, _ in world.results] == [((0, 100), (1, 100), (2, 100))] * 2
         named = _named(world.results[0][0])
-        world.owner.on_commit(make_commit(world.keys[0], opening, named, [result for _, result in world.results]))
-        assert sorted(world.owner._feedback) == [(0, cut), (cut, layout.num_blocks)]
-        assert any(bool(left.values.read().any()) for left in world.owner._feedback.values())
+        world.reducer.on_commit(make_commit(world.keys[0], proposal, named, [result for _, result in world.results]))
+        assert sorted(world.reducer._feedback) == [(0, cut), (cut, layout.num_blocks)]
+        assert any(bool(left.values.read().any()) for left in world.reducer._feedback.values())
 
     asyncio.run(asyncio.wait_for(told(), 30))
 
 
-def test_only_so_many_openings_are_kept(play: Callable[[Story], None]) -> None:
+def test_only_so_many_proposals_are_kept(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        for number in range(reducer.KEPT_OPENINGS):
-            await world.owner.expect(Opening(**{**world.opening.model_dump(), "nonce": f"{number + 1:016x}"}))
-        assert world.owner.opening(world.opening.id) is None
+        for number in range(reducer.KEPT_PROPOSALS):
+            await world.reducer.expect(RoundProposal(**{**world.proposal.model_dump(), "nonce": f"{number + 1:016x}"}))
+        assert world.reducer.proposal(world.proposal.id) is None
 
     play(story)
 
@@ -365,16 +366,16 @@ def test_contributors_are_in_order_and_have_something() -> None:
 def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
         events: list[Event] = []
-        world.owner.trust = Trust(world.run.averaging, fragment=0, emit=events.append)
-        world.opening = Opening(**{**world.opening.model_dump(), "version": 2})
-        await world.owner.expect(world.opening)
+        world.reducer.trust = Trust(world.run.averaging, fragment=0, emit=events.append)
+        world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 2})
+        await world.reducer.expect(world.proposal)
         await world.push(0)
         await world.push(1)
         poison = compress.compress_and_dequantise(
             torch.full((world.layout.numel,), -1e6), world.layout.num_fine_blocks, 8
         )[0]
-        header = {"id": world.opening.id, "part": 0, "tokens": 100}
-        await world.owner.receive_contribution(header, poison, sender=world.ids[2])
+        header = {"id": world.proposal.id, "part": 0, "tokens": 100}
+        await world.reducer.receive_contribution(header, poison, sender=world.ids[2])
         [(contributors, result)] = world.results
         assert contributors == ((0, 100), (1, 100), (2, 100)), "it is in the commit with nothing"
         assert world.value_of(result) == pytest.approx(1.5, abs=0.02)
@@ -389,10 +390,10 @@ def test_tokens_count_as_far_as_earlier_commits_support_them(play: Callable[[Sto
         named = [Contributor(member=member, tokens=100) for member in range(3)]
         unsigned = PartResult(hash="0" * 64, signature="0" * 128)
         for version in (1, 2, 3):
-            opening = Opening(**{**world.opening.model_dump(), "version": version})
-            world.owner.on_commit(make_commit(world.keys[0], opening, named, [unsigned]))
-        world.opening = Opening(**{**world.opening.model_dump(), "version": 4})
-        await world.owner.expect(world.opening)
+            proposal = RoundProposal(**{**world.proposal.model_dump(), "version": version})
+            world.reducer.on_commit(make_commit(world.keys[0], proposal, named, [unsigned]))
+        world.proposal = RoundProposal(**{**world.proposal.model_dump(), "version": 4})
+        await world.reducer.expect(world.proposal)
         await world.push(0, tokens=20)
         await world.push(1, tokens=100)
         await world.push(2, tokens=1000)
@@ -408,12 +409,12 @@ def test_a_run_that_trusts_its_peers_takes_the_plain_mean(
 ) -> None:
     async def told() -> None:
         world = World(make_run(bits=8, tokens_per_round=1000, robust=False), layout, keys)
-        await world.owner.expect(world.opening)
+        await world.reducer.expect(world.proposal)
         await world.push(0)
         await world.push(1)
         far = compress.compress_and_dequantise(torch.full((layout.numel,), -30.0), layout.num_fine_blocks, 8)[0]
-        header = {"id": world.opening.id, "part": 0, "tokens": 100}
-        await world.owner.receive_contribution(header, far, sender=world.ids[2])
+        header = {"id": world.proposal.id, "part": 0, "tokens": 100}
+        await world.reducer.receive_contribution(header, far, sender=world.ids[2])
         [(_, result)] = world.results
         assert world.value_of(result) == pytest.approx(-9.0, abs=0.1)
 

@@ -14,7 +14,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.commits.messages import Commit, Opening
+from swarm.averaging.commits.messages import Commit, RoundProposal
 from swarm.averaging.commits.result_sources import sources_of_part
 from swarm.averaging.state import policy
 from swarm.averaging.state.layout import FragmentLayout
@@ -62,9 +62,9 @@ def test_others_have_their_turn_with_others_next_time() -> None:
 
 
 async def level(peers: list[Peer]) -> None:
-    """All have heard of the round, and come to one head."""
+    """All have heard of the round, and come to one tip."""
     await asyncio.sleep(10)
-    assert len({peer.head for peer in peers}) == 1
+    assert len({peer.tip for peer in peers}) == 1
 
 
 def crowd(
@@ -98,7 +98,7 @@ def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, 
             peer.id: 100 * number for number, peer in enumerate(peers, start=1)
         }
         await level(peers)
-        assert peers[0].head[::2] == (1, 4500)
+        assert peers[0].tip[::2] == (1, 4500)
         assert all(peer.averager.pending() == [0] for peer in peers)
         moved = peers[0].averager.states()[0].weights - start
         used = layout.flatten({name: torch.ones_like(p) for name, p in peers[0].parameters.items()}) > 0
@@ -270,15 +270,15 @@ def test_more_than_parties_have_room_for_take_turns(
 
 def a_commit(signed_commit: Callable[..., Commit], **change: Any) -> Commit:
     commit = signed_commit()
-    opening = Opening(**{**commit.opening.model_dump(), "parts": commit.opening.parts, **change})
-    return commit.model_copy(update={"opening": opening})
+    proposal = RoundProposal(**{**commit.opening.model_dump(), "parts": commit.opening.parts, **change})
+    return commit.model_copy(update={"opening": proposal})
 
 
-def test_members_ask_the_owner_first_and_who_told_them_last(signed_commit: Callable[..., Commit]) -> None:
+def test_members_ask_the_reducer_first_and_who_told_them_last(signed_commit: Callable[..., Commit]) -> None:
     commit = a_commit(signed_commit)
-    opening = commit.opening
-    found, relay = sources_of_part(commit, 0, me=opening.members[1], source="somebody")
-    assert found == [opening.reducer_of(opening.parts[0]), *opening.members, "somebody"] and relay == ""
+    proposal = commit.opening
+    found, relay = sources_of_part(commit, 0, me=proposal.members[1], source="somebody")
+    assert found == [proposal.reducer_of(proposal.parts[0]), *proposal.members, "somebody"] and relay == ""
 
 
 def test_the_rest_of_a_crowd_does_not_ask_the_same_members(signed_commit: Callable[..., Commit]) -> None:

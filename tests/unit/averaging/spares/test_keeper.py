@@ -22,11 +22,11 @@ from swarm.errors import PeerRefused
 from swarm.events import Warning
 from swarm.host.write_budget import WriteBudget
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import Peer, World, play
 from swarm.train.storage.spare_disk import SpareDisk
 from tests.seeds import seeds, slow
-from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, head_in, make_world, until
+from tests.unit.averaging.partial import LAYOUTS, alive, check_truth, fragment_of, make_world, tip_in, until
 from tests.unit.averaging.test_holding import add, remove
 
 MakeRun = Callable[..., RunConfig]
@@ -72,7 +72,7 @@ def copies(peer: Peer) -> SpareCopies:
     return peer.averager.spares
 
 
-def spared(world: World, fragment: int) -> dict[str, Head]:
+def spared(world: World, fragment: int) -> dict[str, Tip]:
     found = {p.id: spare.head for p in alive(world) for spare in copies(p).announced() if spare.fragment == fragment}
     return dict(sorted(found.items()))
 
@@ -116,16 +116,16 @@ def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
         world, peers = make_spared(make_run, keys, tmp_path, seed=1)
         await until(lambda: everything_is_spared(world))
         keepers = {fragment: set(spared(world, fragment)) for fragment in range(3)}
-        first = {fragment: max(head.tokens for head in spared(world, fragment).values()) for fragment in range(3)}
+        first = {fragment: max(tip.tokens for tip in spared(world, fragment).values()) for fragment in range(3)}
         for _ in range(2):
             await asyncio.sleep(FRESH_S)
             assert {fragment: set(spared(world, fragment)) for fragment in range(3)} == keepers, "nothing moves about"
         for fragment, holder in enumerate((peers[0], peers[2], peers[3])):
             known = fragment_of(holder, fragment).applier.history
-            for head in spared(world, fragment).values():
-                assert known.attests(head.version, head.digest), "a version of the swarm's own history"
-            newest = holder.head_of(fragment)[2]
-            oldest = min(head.tokens for head in spared(world, fragment).values())
+            for tip in spared(world, fragment).values():
+                assert known.attests(tip.version, tip.digest), "a version of the swarm's own history"
+            newest = holder.tip_of(fragment)[2]
+            oldest = min(tip.tokens for tip in spared(world, fragment).values())
             assert newest - oldest <= 3 * world.run.averaging.tokens_per_round + 1000 * FRESH_S
             assert oldest > first[fragment]
         for peer in peers:
@@ -144,11 +144,11 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     async def story() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=2)
         await until(lambda: everything_is_spared(world))
-        before = {f: min(head.version for head in spared(world, f).values()) for f in range(3)}
+        before = {f: min(tip.version for tip in spared(world, f).values()) for f in range(3)}
         chunks, results = count_calls(world, "chunk"), count_calls(world, "result")
         await asyncio.sleep(2 * FRESH_S)
         assert chunks == [0, 0] and results[0] > 0
-        assert all(min(head.version for head in spared(world, f).values()) > before[f] for f in range(3))
+        assert all(min(tip.version for tip in spared(world, f).values()) > before[f] for f in range(3))
         for peer in peers:
             assert {event.fragment for event in peer.rounds()} == set(peer.averager.held())
 
@@ -163,7 +163,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
         world, peers = make_spared(make_run, keys, tmp_path, seed=seed, loss=0.05 * (seed % 3))
         await until(lambda: everything_is_spared(world))
         await asyncio.sleep(FRESH_S + 13 * seed)
-        at_death = peers[2].head_of(1)
+        at_death = peers[2].tip_of(1)
         await peers[2].kill()
         await asyncio.sleep(2 * spare_keeper.SPARES_CHECK_S)
         left = spared(world, 1)
@@ -175,11 +175,11 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
             newcomer.hear(peer.id, peer.status())
         newcomer.averager.set_valid_starts({1: True})  # it has drawn the run's start
         assert await newcomer.averager.synchroniser.sync_all() == 1
-        assert head_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.attested_by_one
+        assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.attested_by_one
         assert f"went on from a spare copy of version {newest.version}" in warnings(newcomer)
         newcomer.start()
-        await until(lambda: newcomer.head_of(1)[0] > newest.version)
-        await until(lambda: all(head.version > newest.version for head in spared(world, 1).values()), limit_s=FRESH_S)
+        await until(lambda: newcomer.tip_of(1)[0] > newest.version)
+        await until(lambda: all(tip.version > newest.version for tip in spared(world, 1).values()), limit_s=FRESH_S)
         check_truth(world)
 
     play(story())
@@ -198,9 +198,9 @@ def test_a_peer_that_is_placed_on_the_lost_fragment_goes_on_from_its_own_copy(
         mover = world.peers[next(iter(left))]
         chunks = count_calls(world, "chunk")
         assert not await add(mover, 1, trusted=True), "nothing had to be downloaded"
-        assert chunks == [0, 0] and head_in(mover, 1) == left[mover.id]
+        assert chunks == [0, 0] and tip_in(mover, 1) == left[mover.id]
         assert mover.id not in spared(world, 1), "what it holds is no spare"
-        await until(lambda: mover.trained_in[1] > 0 and mover.head_of(1)[0] > left[mover.id].version)
+        await until(lambda: mover.trained_in[1] > 0 and mover.tip_of(1)[0] > left[mover.id].version)
         await until(lambda: len(spared(world, 1)) == spare_keeper.SPARES, limit_s=spare_keeper.GONE_S + FRESH_S)
 
     play(story())
@@ -216,7 +216,7 @@ def test_another_peer_that_is_placed_there_downloads_it(make_run: MakeRun, keys:
         left = spared(world, 1)
         mover = next(peer for peer in alive(world) if peer.id not in left)
         assert await add(mover, 1, trusted=True)
-        assert head_in(mover, 1) in left.values() and mover.head_of(1)[0] > 0
+        assert tip_in(mover, 1) in left.values() and mover.tip_of(1)[0] > 0
 
     play(story())
 
@@ -236,17 +236,17 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
         mover = next(peer for peer in alive(world) if peer.id not in keepers)
         await asyncio.sleep(7)
         assert not await add(mover, 1, trusted=True), "the run's own start: nobody here has more"
-        await until(lambda: mover.head_of(1)[0] > 0)
+        await until(lambda: mover.tip_of(1)[0] > 0)
         mover.untrained.add(1)
-        newest = max(spared(world, 1).values(), key=lambda head: head.tokens)
-        assert mover.head_of(1)[2] < newest.tokens
+        newest = max(spared(world, 1).values(), key=lambda tip: tip.tokens)
+        assert mover.tip_of(1)[2] < newest.tokens
         world.heal()
-        await until(lambda: mover.head_of(1)[2] >= newest.tokens)
+        await until(lambda: mover.tip_of(1)[2] >= newest.tokens)
         await until(lambda: not any(mover.averager.pending()[1:2]), limit_s=120)
         history = fragment_of(mover, 1).applier.history
         assert history.attests(newest.version, newest.digest)
         # what it had learnt on the other side is in a round of this history
-        assert mover.head_of(1)[2] > newest.tokens
+        assert mover.tip_of(1)[2] > newest.tokens
 
     play(story())
 
@@ -261,7 +261,7 @@ def test_the_last_holder_that_leaves_finds_its_newest_state_on_others_disks_soon
         await peers[2].stop_training()
         peers[2].averager.leaving = True
         await until(lambda: not any(peers[2].averager.pending()))
-        newest = head_in(peers[2], 1)
+        newest = tip_in(peers[2], 1)
         await until(lambda: list(spared(world, 1).values()) == [newest] * 2, limit_s=3 * spare_keeper.SPARES_CHECK_S)
 
     play(story())
@@ -322,7 +322,7 @@ def test_disks_are_never_fuller_than_they_may_be(
             await asyncio.sleep(5)
             for peer in peers:
                 store = copies(peer)._store
-                assert sum(store.size_bytes(index) for index in store.heads()) <= room * size
+                assert sum(store.size_bytes(index) for index in store.tips()) <= room * size
         assert sum(len(spared(world, fragment)) for fragment in range(3)) == 3 * room
 
     play(story())
@@ -380,12 +380,12 @@ def test_a_copy_of_a_history_that_has_lost_is_replaced(
         world.part([peers[0].id, keepers[0]])
         await asyncio.sleep(FRESH_S)
         history = fragment_of(peers[1], 0).applier.history
-        [other] = [head for keeper, head in spared(world, 0).items() if keeper == keepers[0]]
+        [other] = [tip for keeper, tip in spared(world, 0).items() if keeper == keepers[0]]
         assert not history.attests(other.version, other.digest)
         world.heal()
         await asyncio.sleep(FRESH_S)
         assert len(spared(world, 0)) == spare_keeper.SPARES
-        assert all(history.attests(head.version, head.digest) for head in spared(world, 0).values())
+        assert all(history.attests(tip.version, tip.digest) for tip in spared(world, 0).values())
         check_truth(world)
 
     play(story())

@@ -166,8 +166,8 @@ def test_the_middle_is_rebuilt_and_said_so_in_capitals(make_run: MakeRun, keys: 
         assert await newcomer.averager.synchroniser.sync_all() == 0
         assert newcomer.averager.synchroniser.rebuilt == [1]
         assert "FRAGMENT 1 WAS LOST AND IS REBUILT FROM ITS NEIGHBOURS" in words(newcomer)
-        fewest = min(peers[0].head_of(0)[2], peers[2].head_of(2)[2])
-        version, _, tokens = newcomer.head_of(1)
+        fewest = min(peers[0].tip_of(0)[2], peers[2].tip_of(2)[2])
+        version, _, tokens = newcomer.tip_of(1)
         assert (version, tokens) == (0, fewest // 2)
         made, low, high = weights(newcomer, 1), weights(peers[0], 0), weights(peers[2], 2)
         for name in ("bias", "matrix"):
@@ -178,7 +178,7 @@ def test_the_middle_is_rebuilt_and_said_so_in_capitals(make_run: MakeRun, keys: 
         assert not any(buffer.any() for buffer in state.buffers)
         newcomer.start()
         await asyncio.sleep(40)
-        assert newcomer.head_of(1)[0] > 0 and newcomer.head_of(1)[2] > tokens, "rounds go on"
+        assert newcomer.tip_of(1)[0] > 0 and newcomer.tip_of(1)[2] > tokens, "rounds go on"
 
     play(story())
 
@@ -219,15 +219,15 @@ def test_peers_that_rebuild_at_the_same_moment_end_with_one_history(
         await asyncio.gather(first, newcomers[1].averager.synchroniser.sync_all())
         assert all(peer.averager.synchroniser.rebuilt == [1] for peer in newcomers)
         if seed % 2 == 0:
-            assert len({peer.head_of(1) for peer in newcomers}) == 1, "the same heads make the same state"
+            assert len({peer.tip_of(1) for peer in newcomers}) == 1, "the same heads make the same state"
         for peer in newcomers:
             peer.start()
         await asyncio.sleep(30)
         for peer in newcomers:
             await peer.stop_training()
         await asyncio.sleep(30)
-        assert len({peer.head_of(1) for peer in newcomers}) == 1
-        assert newcomers[0].head_of(1)[0] > 2
+        assert len({peer.tip_of(1) for peer in newcomers}) == 1
+        assert newcomers[0].tip_of(1)[0] > 2
         assert any(event.contributors == 2 for event in newcomers[0].rounds())
 
     play(story())
@@ -248,7 +248,7 @@ def test_whoever_comes_back_with_the_state_in_time_is_waited_for(make_run: MakeR
         world.heal()
         newcomer.hear(peers[1].id, peers[1].status())
         assert await task == 1, "downloaded"
-        assert newcomer.head_of(1) == peers[1].head_of(1) and not newcomer.averager.synchroniser.rebuilt
+        assert newcomer.tip_of(1) == peers[1].tip_of(1) and not newcomer.averager.synchroniser.rebuilt
         assert "LOST" not in words(newcomer)
 
     play(story())
@@ -259,7 +259,7 @@ def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRu
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=6)
         await asyncio.sleep(60)
         await settled(peers)
-        old = peers[1].head_of(1)
+        old = peers[1].tip_of(1)
         world.part([peers[1].id])
         newcomer = joining(world, keys[4], (1,))
         world.part([peers[1].id])
@@ -268,12 +268,12 @@ def test_the_old_state_wins_when_it_comes_back_with_more_tokens(make_run: MakeRu
         assert newcomer.averager.synchroniser.rebuilt == [1]
         newcomer.start()
         await asyncio.sleep(20)
-        assert newcomer.head_of(1)[2] < old[2]
+        assert newcomer.tip_of(1)[2] < old[2]
         await newcomer.stop_training()
         world.heal()
         await asyncio.sleep(30)
-        assert newcomer.head_of(1) == peers[1].head_of(1)
-        assert newcomer.head_of(1)[2] >= old[2], "with what was learnt on the rebuilt one in it"
+        assert newcomer.tip_of(1) == peers[1].tip_of(1)
+        assert newcomer.tip_of(1)[2] >= old[2], "with what was learnt on the rebuilt one in it"
 
     play(story())
 
@@ -308,7 +308,7 @@ def test_a_copy_on_anybody_s_disk_is_better_than_a_rebuilt_state(
         await asyncio.sleep(3)
         newcomer = joining(world, keys[4], (1,))
         assert await newcomer.averager.synchroniser.sync_all() == 1
-        assert newcomer.head_of(1) == (state.version, state.digest, state.tokens)
+        assert newcomer.tip_of(1) == (state.version, state.digest, state.tokens)
         assert not newcomer.averager.synchroniser.rebuilt
 
     play(story())
@@ -330,6 +330,6 @@ def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
         await newcomer.averager.synchroniser.sync_all()
         assert "STARTS AGAIN FROM THE RUN'S OWN WEIGHTS" in words(newcomer)
         assert all(torch.equal(values, start[name]) for name, values in weights(newcomer, 1).items())
-        assert newcomer.head_of(1)[2] > 0
+        assert newcomer.tip_of(1)[2] > 0
 
     play(story())

@@ -125,7 +125,7 @@ def test_it_comes_through_json(rounds: list[dict[str, int]]) -> None:
     assert contributor_history.from_json(contributor_history.to_json(found)) == found
 
 
-def test_the_longest_fits_into_a_head_and_a_files_header() -> None:
+def test_the_longest_fits_into_a_tip_and_a_files_header() -> None:
     longest = tuple(Entry("Q" * 79 + f"{i}"[:1], 2**40, 2**40, 10**15) for i in range(1, MAX_ENTRIES + 1))
     assert len(contributor_history.canonical_history(longest)) < 24_000
     assert len(json.dumps({"roll": contributor_history.canonical_history(longest).decode()})) < 32_000

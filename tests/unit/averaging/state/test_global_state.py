@@ -83,8 +83,8 @@ def test_the_digest_is_what_the_docstring_says() -> None:
         hashes += b"".join(
             hashlib.sha256(raw[at:at + STATE_CHUNK_BYTES]).digest() for at in range(0, len(raw), STATE_CHUNK_BYTES)
         )
-    head = b"swarm state\0" + struct.pack("<IQQ", 3, 2**40, 10**15)
-    assert state.digest == hashlib.sha256(head + hashes).hexdigest()
+    tip = b"swarm state\0" + struct.pack("<IQQ", 3, 2**40, 10**15)
+    assert state.digest == hashlib.sha256(tip + hashes).hexdigest()
     assert state.chunk_hashes == hashes and digest_of(3, 2**40, 10**15, hashes) == state.digest
 
 

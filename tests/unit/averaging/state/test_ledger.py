@@ -61,7 +61,7 @@ class Offer:
     said: torch.Tensor
     """what the encoded bytes say, float64 [numel]"""
     before: list[str]
-    """the history at that moment: the openings in it"""
+    """the history at that moment: the proposals in it"""
 
 
 class OnePeer(RuleBasedStateMachine):
@@ -157,7 +157,7 @@ class OnePeer(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def commit_without_it(self, data: st.DataObject) -> None:
-        """An opening that it was in, but too late, or one that it never heard of."""
+        """A proposal that it was in, but too late, or one that it never heard of."""
         self.commit(data.draw(st.sampled_from([*self.usable(self.ledger.state), "unheard of"])), included=False)
 
     def commit(self, key: str, *, included: bool) -> None:
@@ -193,7 +193,7 @@ class OnePeer(RuleBasedStateMachine):
     def left_behind(self) -> list[str]:
         """Openings that were passed over, and may be in a history that has parted from this one when they were made."""
         keys = self.keys()
-        passed_over = [self.offers[sent.opening_id] for sent in self.ledger._passed_over]
+        passed_over = [self.offers[sent.proposal_id] for sent in self.ledger._passed_over]
         return [offer.key for offer in passed_over if keys[:len(offer.before)] == offer.before]
 
     def keys(self) -> list[str]:
@@ -219,7 +219,7 @@ class OnePeer(RuleBasedStateMachine):
     @precondition(lambda self: self.newest is not None)
     @rule(data=st.data(), with_it=st.booleans())
     def adopt_a_history_without_the_newest(self, data: st.DataObject, with_it: bool) -> None:
-        """The head with more tokens wins; the loser's progress re-enters as an ordinary contribution."""
+        """The tip with more tokens wins; the loser's progress re-enters as an ordinary contribution."""
         assert self.newest is not None
         _, before = self.newest
         keys = self.usable(before) if with_it else []
@@ -363,9 +363,9 @@ def test_books_change_at_once_and_working_weights_at_the_next_boundary(
     ledger.trained(10)
     ledger.contribute("a", 1)
     learnt = LAYOUT.flatten(parameters)
-    for version, opening in enumerate(("a", "of others", "of others, too"), 1):
+    for version, proposal in enumerate(("a", "of others", "of others, too"), 1):
         new = replace(ledger.state, version=version, weights=ledger.state.weights + draw(version + 5))
-        ledger.apply(new, opening, included=opening == "a")
+        ledger.apply(new, proposal, included=proposal == "a")
     assert ledger.state.version == 3 and ledger.pending_tokens == 0
     assert torch.equal(LAYOUT.flatten(parameters), learnt), "a microbatch is under way"
     learn(parameters, draw(2, 0.1))  # it ends
@@ -389,7 +389,7 @@ def test_contributing_changes_nothing(peer: tuple[Ledger, dict[str, torch.nn.Par
     assert torch.allclose(contribution.values, -draw(1), atol=1e-6), "a copy, not a view"
 
 
-def test_of_openings_that_came_to_nothing_only_what_was_sent_is_kept(
+def test_of_proposals_that_came_to_nothing_only_what_was_sent_is_kept(
     peer: tuple[Ledger, dict[str, torch.nn.Parameter]]
 ) -> None:
     ledger, parameters = peer
@@ -400,8 +400,8 @@ def test_of_openings_that_came_to_nothing_only_what_was_sent_is_kept(
     unsent = ledger.contribute("unsent", 1)
     said = first.with_feedback() * 0.9
     ledger.mark_sent("first", lambda: said, QuantisedVector.of(first.with_feedback() - said))
-    for opening_id in ("first", "unsent", "unheard of"):
-        ledger.set_aside(opening_id)
+    for proposal_id in ("first", "unsent", "unheard of"):
+        ledger.set_aside(proposal_id)
     assert isinstance(ledger._contributions["first"], SetAsideContribution)
     assert ledger._contributions["unsent"] is unsent
     ledger.apply(replace(ledger.state, version=1), "first", included=True)  # it was committed after all
@@ -430,7 +430,7 @@ def test_rounds_that_fail_for_hours_take_no_more_memory(
     assert ledger.pending_tokens == 0, "it was committed after all"
 
 
-def test_a_commit_with_an_opening_this_process_never_saw(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:
+def test_a_commit_with_a_proposal_this_process_never_saw(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:
     """After a restart: the commit names this peer, whose drift went with the old process. Nothing is absorbed."""
     ledger, parameters = peer
     learn(parameters, draw(1))
@@ -441,7 +441,7 @@ def test_a_commit_with_an_opening_this_process_never_saw(peer: tuple[Ledger, dic
     assert torch.allclose(LAYOUT.flatten(parameters), draw(0) + draw(1) + draw(2), atol=1e-5)
 
 
-def test_settled_openings_are_let_go(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:
+def test_settled_proposals_are_let_go(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:
     """Each holds three copies of the fragment: they must not pile up."""
     ledger, _ = peer
     for version in range(1, 6):

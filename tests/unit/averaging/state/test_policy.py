@@ -137,17 +137,17 @@ def test_without_a_ramp_rounds_are_as_ever_and_a_trained_start_has_none(make_run
 
 @fixed
 @given(st.integers(1, 5000), peers)
-def test_parts_tile_the_fragment(num_blocks: int, owners: list[str]) -> None:
-    parts = policy.split_into_parts(num_blocks, owners)
+def test_parts_tile_the_fragment(num_blocks: int, reducers: list[str]) -> None:
+    parts = policy.split_into_parts(num_blocks, reducers)
     assert parts[0][0] == 0 and parts[-1][1] == num_blocks
     assert all(one[1] == two[0] for one, two in zip(parts, parts[1:], strict=False))
     sizes = [end - start for start, end, _ in parts]
     assert min(sizes) >= 1 and max(sizes) - min(sizes) <= 1
-    of_owners = [owner for _, _, owner in parts]
+    of_reducers = [reducer for _, _, reducer in parts]
     most = max(policy.FEW_REDUCERS, num_blocks // policy.MIN_BLOCKS_PER_REDUCER)
-    assert of_owners == sorted(of_owners) and len(set(of_owners)) == min(num_blocks, len(owners), most)
-    assert len({of_owners.count(owner) for owner in of_owners}) == 1, "as many parts for each"
-    assert parts == policy.split_into_parts(num_blocks, owners[::-1])
+    assert of_reducers == sorted(of_reducers) and len(set(of_reducers)) == min(num_blocks, len(reducers), most)
+    assert len({of_reducers.count(reducer) for reducer in of_reducers}) == 1, "as many parts for each"
+    assert parts == policy.split_into_parts(num_blocks, reducers[::-1])
 
 
 def test_only_long_runs_are_cut_and_never_into_too_many_parts() -> None:
@@ -156,13 +156,14 @@ def test_only_long_runs_are_cut_and_never_into_too_many_parts() -> None:
     assert [len(policy.split_into_parts(num_blocks, ["a", "b"])) for num_blocks in lengths] == [2, 2, 4, 6, 8, 8]
     for count in range(1, 100):
         parts = policy.split_into_parts(10**6, [f"{number:03}" for number in range(count)])
-        assert len(parts) <= policy.MAX_PARTS and len({owner for _, _, owner in parts}) == min(count, policy.MAX_PARTS)
+        assert len(parts) <= policy.MAX_PARTS
+        assert len({reducer for _, _, reducer in parts}) == min(count, policy.MAX_PARTS)
 
 
-def test_no_part_is_longer_than_an_owner_can_hold_of_everybody() -> None:
+def test_no_part_is_longer_than_a_reducer_can_hold_of_everybody() -> None:
     """700 million values that only one peer can own: its parts were 73 MB each at 4 bits, of every member at once."""
-    for owners in (["a"], ["a", "b", "c"]):
-        sizes = [end - start for start, end, _ in policy.split_into_parts(700 * 10**6 // 256, owners)]
+    for reducers in (["a"], ["a", "b", "c"]):
+        sizes = [end - start for start, end, _ in policy.split_into_parts(700 * 10**6 // 256, reducers)]
         assert max(sizes) <= policy.MAX_PART_BLOCKS
 
 
@@ -171,7 +172,7 @@ def test_in_a_crowd_nobody_owns_a_part_that_is_not_worth_its_messages() -> None:
     crowd = [f"{number:03}" for number in range(64)]
 
     def owning(num_blocks: int, fragment: int = 0) -> set[str]:
-        return {owner for _, _, owner in policy.split_into_parts(num_blocks, crowd, fragment=fragment)}
+        return {reducer for _, _, reducer in policy.split_into_parts(num_blocks, crowd, fragment=fragment)}
 
     sizes = (129, 20 * policy.MIN_BLOCKS_PER_REDUCER, 64 * policy.MIN_BLOCKS_PER_REDUCER, 10**6)
     assert [len(owning(num_blocks)) for num_blocks in sizes] == [policy.FEW_REDUCERS, 20, 64, 64]
@@ -180,16 +181,16 @@ def test_in_a_crowd_nobody_owns_a_part_that_is_not_worth_its_messages() -> None:
 
 @fixed
 @given(st.integers(1, 10**5), peers)
-def test_every_owner_gets_its_first_part_before_anybody_its_second(num_blocks: int, owners: list[str]) -> None:
-    of_parts = [sorted(owners).index(owner) for _, _, owner in policy.split_into_parts(num_blocks, owners)]
+def test_every_reducer_gets_its_first_part_before_anybody_its_second(num_blocks: int, reducers: list[str]) -> None:
+    of_parts = [sorted(reducers).index(reducer) for _, _, reducer in policy.split_into_parts(num_blocks, reducers)]
     waves = policy.waves(of_parts)
     assert sorted(part for wave in waves for part in wave) == list(range(len(of_parts)))
     for wave in waves:
         assert sorted({of_parts[part] for part in wave}) == sorted(of_parts[part] for part in wave) == sorted(
             set(of_parts)
         )
-    for owner in set(of_parts):
-        order = [part for wave in waves for part in wave if of_parts[part] == owner]
+    for reducer in set(of_parts):
+        order = [part for wave in waves for part in wave if of_parts[part] == reducer]
         assert order == sorted(order)
 
 
@@ -322,7 +323,7 @@ def test_a_run_may_spare_the_bits_of_its_last_round_unless_it_is_crowded(make_ru
     run = make_run(bits=bits, last_bits=last_bits, tokens_per_round=1000)
     end = run.train.total_tokens - 1
     assert (policy.round_bits(run, 0), policy.round_bits(run, end)) == (bits, last)
-    assert policy.round_bits(run, end, crowded=True) == policy.most_bits(run) == 4
+    assert policy.round_bits(run, end, crowded=True) == policy.max_bits(run) == 4
 
 
 def test_it_is_the_round_that_takes_all_that_is_left(make_run: MakeRun) -> None:

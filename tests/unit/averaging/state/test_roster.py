@@ -97,7 +97,7 @@ def test_the_roster_ends_when_most_seats_are_gone_and_not_when_no_work_counts() 
 
 
 def test_each_seat_is_the_first_opener_equally_often_whatever_its_key() -> None:
-    first = [FULL.opening_order(IDS[:12], version=version)[0] for version in range(8)]
+    first = [FULL.opener_order(IDS[:12], version=version)[0] for version in range(8)]
     assert first == IDS[:8]
 
 

@@ -38,7 +38,7 @@ def test_a_lone_peer_trains_like_a_plain_loop(run):
         assert outer_step.inner_rate(run, 5000, state.contributor_history) == outer_step.learning_rate(run, 5000)
         assert not is_whitened(run, state.tokens, state.contributor_history)
     assert [policy.round_bits(run, 0, alone=alone) for alone in (True, False)] == [8, 2]
-    assert policy.most_bits(run) == 8, "memory is planned for it"
+    assert policy.max_bits(run) == 8, "memory is planned for it"
 
 
 def test_each_friend_shortens_the_run_by_less_than_the_one_before():

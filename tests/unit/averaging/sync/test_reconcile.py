@@ -12,34 +12,34 @@ from swarm.averaging.fragment import FragmentAverager
 from swarm.averaging.sync.reconcile import ABSENT_RETRY_S, UNANSWERED_RETRY_S, _may_hold, reconcile_with
 from swarm.averaging.sync.state_sync import SWITCHING_S
 from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.testing.simulated_swarm import Peer
 from tests.seeds import slow
 from tests.unit.averaging.four_peers import Tell, learn, meet, open_round
 
 JOINING = {"run_id": "run-0123456789ab", "name": "quick otter", "role": "trainer"}
-HEAD = Head(version=3, digest="a" * 64, tokens=5)
+TIP = Tip(version=3, digest="a" * 64, tokens=5)
 
 
 def held(peer: Peer) -> FragmentAverager:
     return peer.averager._fragments[0]
 
 
-def head_of(peer: Peer) -> Head:
-    version, digest, tokens = peer.head
-    return Head(version=version, digest=digest, tokens=tokens)
+def tip_of(peer: Peer) -> Tip:
+    version, digest, tokens = peer.tip
+    return Tip(version=version, digest=digest, tokens=tokens)
 
 
 async def fates(of: Peer, to: Peer, donors: list[Peer]) -> Reconciliation:
     return await reconcile_with(
-        of.averager.context, held(of).applier, head_of(to), donors=[peer.id for peer in donors]
+        of.averager.context, held(of).applier, tip_of(to), donors=[peer.id for peer in donors]
     )
 
 
 def only_downloaded(peer: Peer) -> None:
     """It has its state from others, and knows nothing of how it came about."""
     history, state = held(peer).applier.history, held(peer).ledger.state
-    history.move_over(Reconciliation(), state.version, state.digest)
+    history.switch_history(Reconciliation(), state.version, state.digest)
 
 
 async def part_ways(peers: list[Peer], *, together: int, apart: int) -> tuple[list[Peer], list[Peer]]:
@@ -53,7 +53,7 @@ async def part_ways(peers: list[Peer], *, together: int, apart: int) -> tuple[li
                 assert await open_round(group) is not None
             await asyncio.sleep(1)
     meet(peers)
-    assert few[0].head[1] != many[0].head[1]
+    assert few[0].tip[1] != many[0].tip[1]
     return few, many
 
 
@@ -127,7 +127,7 @@ def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell
         only_downloaded(many[0])
         assert len((await fates(few[0], many[0], [many[0]])).lost) == 3
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
-        assert few[0].head == many[0].head and few[0].averager.pending() == [3 * 30]
+        assert few[0].tip == many[0].tip and few[0].averager.pending() == [3 * 30]
 
     tell(story)
 
@@ -136,11 +136,11 @@ def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> 
     """Found by scripts/faults.py: while it was downloaded they moved on, and what it had of this peer was lost."""
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
-        gone = head_of(many[0]).model_copy(update={"digest": "ab" * 32})
+        gone = tip_of(many[0]).model_copy(update={"digest": "ab" * 32})
         asking = reconcile_with(few[1].averager.context, held(few[1]).applier, gone, donors=[peer.id for peer in many])
         with pytest.raises(StateError, match="given up while it was downloaded"):
             await asking
-        assert few[1].head == few[0].head and few[1].averager.pending() == [0]
+        assert few[1].tip == few[0].tip and few[1].averager.pending() == [0]
 
     tell(story)
 
@@ -157,7 +157,7 @@ def test_what_nobody_can_tell_any_more_counts_as_common(tell: Tell) -> None:
     tell(story)
 
 
-def test_versions_beyond_the_new_head_are_lost_also_where_nobody_can_tell(tell: Tell) -> None:
+def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: Tell) -> None:
     """Ours may be ahead in rounds and yet behind in tokens."""
     async def story(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
@@ -210,10 +210,10 @@ def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> No
         assert many[silent].id[-6:] in str(error.value)
         beating = asyncio.ensure_future(beat(peers))
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
-        assert few[0].head != many[0].head and few[0].averager.pending() == [0], "nothing has changed"
+        assert few[0].tip != many[0].tip and few[0].averager.pending() == [0], "nothing has changed"
         many[silent].methods["commits"] = works
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
-        assert few[0].head == many[0].head and few[0].averager.pending() == [100 + 2 * 30]
+        assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 2 * 30]
         beating.cancel()
 
     tell(story)
@@ -231,7 +231,7 @@ def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -
         many[1].methods["commits"] = never
         beating = asyncio.ensure_future(beat(peers))
         began = asyncio.get_running_loop().time()
-        while few[0].head != many[0].head:
+        while few[0].tip != many[0].tip:
             took_s = asyncio.get_running_loop().time() - began
             assert took_s < UNANSWERED_RETRY_S + 100
             await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
@@ -257,12 +257,12 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
             await fates(away, newcomer, [newcomer])
         assert witness.id[-6:] in str(error.value)
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
-        assert away.head != newcomer.head, "it stays where it is"
-        before = away.head
+        assert away.tip != newcomer.tip, "it stays where it is"
+        before = away.tip
         away.learn(2000)
         away.averager.start()
         await asyncio.sleep(SWITCHING_S - 1)
-        assert away.head == before, "and does not prolong what is about to end"
+        assert away.tip == before, "and does not prolong what is about to end"
         assert not any(away.averager._follower.is_excluded(held(away), peer.id) for peer in many), "nobody is to blame"
         await away.averager.stop()
         if comes_back:
@@ -270,7 +270,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
         else:
             await asyncio.sleep(ABSENT_RETRY_S)
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
-        assert away.head == newcomer.head and away.averager.pending() == [2000 + (learnt if comes_back else 0)]
+        assert away.tip == newcomer.tip and away.averager.pending() == [2000 + (learnt if comes_back else 0)]
 
     tell(story)
 
@@ -287,15 +287,15 @@ def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
         learn(away, 0.01, 10)
         assert await open_round([away]) is not None, "it went on in its own history"
         await asyncio.sleep(ABSENT_RETRY_S + 1)
-        before = away.head
+        before = away.tip
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
-        assert away.head == before != newcomer.head and away.head[2] < newcomer.head[2]
+        assert away.tip == before != newcomer.tip and away.tip[2] < newcomer.tip[2]
 
     tell(story)
 
 
 @pytest.mark.parametrize(("last_word", "may_know"), [
-    ({}, True), ({"leaving": True}, False), ({"heads": [None, HEAD]}, False), ({"heads": [HEAD, None]}, True),
+    ({}, True), ({"leaving": True}, False), ({"heads": [None, TIP]}, False), ({"heads": [TIP, None]}, True),
 ])
 def test_of_the_silent_those_count_who_may_hold_it(last_word: dict[str, Any], may_know: bool) -> None:
     assert _may_hold(Status(**{**JOINING, **last_word}), 0) == may_know
@@ -311,7 +311,7 @@ def test_who_refuses_does_not_know(tell: Tell) -> None:
 
 
 def test_the_commits_of_a_third_history_tell_nothing(tell: Tell) -> None:
-    """It has a commit of that version, but not the one that led to that head."""
+    """It has a commit of that version, but not the one that led to that tip."""
     async def story(peers: list[Peer]) -> None:
         one, two, three = peers[:1], peers[1:2], peers[2:]
         for group in (one, two, three):
@@ -332,11 +332,11 @@ def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: T
         commit = await open_round([others[0], away, *others[1:]])
         assert commit is not None and away.id in commit.contributions
         await asyncio.sleep(1)
-        assert away.head[0] == 0 and away.averager.pending() == [100]
+        assert away.tip[0] == 0 and away.averager.pending() == [100]
         found = await fates(away, others[0], others)
         assert found.absorbed == (commit.opening.id,) and not found.lost and found.common == 0
         assert await held(away).applier.adopt(held(others[0]).ledger.state, found)
-        assert away.head == others[0].head and away.averager.pending() == [0]
+        assert away.tip == others[0].tip and away.averager.pending() == [0]
         assert held(away).ledger.recent() == {commit.opening.id: 1}
 
     tell(story)
@@ -352,7 +352,7 @@ def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
             one, other = ours.commit(version), theirs.commit(version)
             assert one is not None and other is not None and one.hash == other.hash
             assert version == 4 or ours.includes(version, theirs.since(version, limit=1)[0].opening.base)
-        assert ours.attests(4, many[0].head[1]) and ours.attests(2, theirs.since(2, limit=1)[0].opening.base)
+        assert ours.attests(4, many[0].tip[1]) and ours.attests(2, theirs.since(2, limit=1)[0].opening.base)
         assert not ours.attests(3, theirs.since(3, limit=1)[0].opening.base), "it has not had that state itself"
 
     tell(story)
@@ -368,10 +368,10 @@ def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
         state = held(many[0]).ledger.state
         applier = held(few[0]).applier
         assert not await applier.adopt(state, before)
-        assert few[0].head[0] == 2 and few[0].averager.pending() == [0], "nothing has changed"
+        assert few[0].tip[0] == 2 and few[0].averager.pending() == [0], "nothing has changed"
         now = await fates(few[0], many[0], many)
         assert await applier.adopt(state, now)
-        assert few[0].head == many[0].head and few[0].averager.pending() == [100 + 30 + 40]
+        assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 30 + 40]
         assert await applier.adopt(state, Reconciliation()), "there is nothing to do any more"
 
     tell(story)

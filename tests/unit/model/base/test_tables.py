@@ -83,7 +83,7 @@ def test_stages_and_merged_copies_work(models):
 
 def test_a_cast_keeps_a_tied_head_tied(models):
     wide, _ = models
-    embedding, head = wide.get_input_embeddings().weight, wide.get_output_embeddings().weight
-    head.data = embedding.data
+    embedding, lm_head = wide.get_input_embeddings().weight, wide.get_output_embeddings().weight
+    lm_head.data = embedding.data
     cast_frozen_parameters(wide, torch.bfloat16)
-    assert head.dtype == torch.bfloat16 and head.data_ptr() == embedding.data_ptr()
+    assert lm_head.dtype == torch.bfloat16 and lm_head.data_ptr() == embedding.data_ptr()

@@ -13,7 +13,7 @@ import torch
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
-from swarm.averaging.commits.messages import Commit, Opening
+from swarm.averaging.commits.messages import Commit, RoundProposal
 from swarm.averaging.round import reducer
 from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
@@ -52,11 +52,11 @@ def test_a_step_that_is_not_the_same_everywhere(monkeypatch: pytest.MonkeyPatch)
 def test_tokens_that_are_taken_off_and_weights_that_are_not(monkeypatch: pytest.MonkeyPatch) -> None:
     apply = Ledger.apply
 
-    def forgets(self: Ledger, state: GlobalState, opening_id: str, **options: Any) -> None:
-        contribution = self._contributions.get(opening_id)
+    def forgets(self: Ledger, state: GlobalState, proposal_id: str, **options: Any) -> None:
+        contribution = self._contributions.get(proposal_id)
         if contribution is not None and state.version == 2:
-            self._contributions[opening_id] = replace(contribution, values=torch.zeros_like(contribution.values))
-        apply(self, state, opening_id, **options)
+            self._contributions[proposal_id] = replace(contribution, values=torch.zeros_like(contribution.values))
+        apply(self, state, proposal_id, **options)
 
     monkeypatch.setattr(Ledger, "apply", forgets)
     assert "of the first weight" in outcome_of(CALM).problem
@@ -68,19 +68,19 @@ def test_a_commit_that_is_taken_for_one_without_us(monkeypatch: pytest.MonkeyPat
     assert outcome_of(CALM).problem.startswith("I2: ")
 
 
-def test_a_second_contribution_to_the_same_opening(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the first schedules found: an opening that arrived twice was contributed to twice."""
+def test_a_second_contribution_to_the_same_proposal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What the first schedules found: a proposal that arrived twice was contributed to twice."""
     take_part = Member.take_part
 
-    async def later(self: Member, opening: Opening) -> None:
+    async def later(self: Member, proposal: RoundProposal) -> None:
         await asyncio.sleep(0.5)
-        if self._is_current(opening.id):
+        if self._is_current(proposal.id):
             ledger = self._applier.ledger
-            await self._context.at_boundary(lambda: ledger.contribute(opening.id, opening.version))
+            await self._context.at_boundary(lambda: ledger.contribute(proposal.id, proposal.version))
 
-    async def twice(self: Member, opening: Opening) -> dict[str, Any]:
-        answer = await take_part(self, opening)
-        self._context.spawn(later(self, opening))
+    async def twice(self: Member, proposal: RoundProposal) -> dict[str, Any]:
+        answer = await take_part(self, proposal)
+        self._context.spawn(later(self, proposal))
         return answer
 
     monkeypatch.setattr(Member, "take_part", twice)

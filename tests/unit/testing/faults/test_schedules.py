@@ -65,11 +65,11 @@ def test_what_once_failed_holds(seed: int, places: int) -> None:
 @pytest.mark.parametrize(("seed", "liar"), [
     (183, False),  # a newcomer's friend was cut off before anybody had committed, and it trusted no other
     (87, False),  # the only contributor to a version was away while the others went on, and neither side moved
-    (117, True),  # a liar answered no opening, and was half of the swarm
+    (117, True),  # a liar answered no proposal, and was half of the swarm
     (231, True),  # it alone claimed a fragment that a peer held which had begun the run and was started again
     (351, True),  # peers distrusted each other for rounds that the liar had spoilt
     (467, True),  # histories that part at the start were taken for unrelated
-    (743, True),  # a liar's head was looked at all the time, and that of a peer from the join line never
+    (743, True),  # a liar's tip was looked at all the time, and that of a peer from the join line never
     (10049, True),  # the same, where looking at it took as long as a download
     (10116, True),  # a newcomer heard a liar first, before any other holder of a fragment
     (10338, True),  # the only one left was in the liar's rounds all the time

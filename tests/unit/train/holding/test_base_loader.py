@@ -111,8 +111,8 @@ def test_the_next_start_needs_no_source_and_holds_a_tied_table_once(start, folde
     shutil.rmtree(folder)
     for held in (first, again, start(published(first))):
         assert_same(held, first)
-        embedding, head = held.model.model.embed_tokens.weight, held.model.lm_head.weight
-        assert head.data_ptr() == embedding.data_ptr() and head.dtype == torch.bfloat16
+        embedding, lm_head = held.model.model.embed_tokens.weight, held.model.lm_head.weight
+        assert lm_head.data_ptr() == embedding.data_ptr() and lm_head.dtype == torch.bfloat16
     assert not said
 
 

@@ -20,7 +20,7 @@ from swarm.config import (
 )
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.memory import PROGRAM_BYTES
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
 from swarm.train.holding.microbatches import MAX_IN_FLIGHT
 from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, plan_holding, planner_of
@@ -48,10 +48,10 @@ def place(statuses: dict[str, Status] | None = None, *, run: RunConfig | None = 
 
 def holding(first: int, end: int, *, speed: float = 100.0) -> Status:
     run = run_with()
-    head = Head(version=1, digest="a" * 64, tokens=5)
-    heads = [head if first <= index < end else None for index in range(6)]
+    tip = Tip(version=1, digest="a" * 64, tokens=5)
+    tips = [tip if first <= index < end else None for index in range(6)]
     return Status(
-        run_id=run.run_id, name="x", role="trainer", heads=heads, pending=[0] * 6, tokens_per_s=speed,
+        run_id=run.run_id, name="x", role="trainer", heads=tips, pending=[0] * 6, tokens_per_s=speed,
         serving=[first, end],
     )
 
@@ -311,7 +311,7 @@ def test_a_frozen_base_is_planned_for_in_its_own_bits() -> None:
 def test_with_adapters_more_of_a_model_fits() -> None:
     def longest(run: RunConfig) -> int:
         planner = planner_of(run, on_gpu=False, main_bytes=PROGRAM_BYTES + 450 * MB, gpu_bytes=0)
-        return MemoryModeSelector(planner, PeerConfig(), device=CPU).roomiest().longest()
+        return MemoryModeSelector(planner, PeerConfig(), device=CPU).most_compact().longest()
 
     all_weights = RunConfig(**{**vars(lora_run()), "model": ModelConfig(config=lora_run().model.config)})
     assert longest(all_weights) == 0 < 4 <= longest(lora_run())

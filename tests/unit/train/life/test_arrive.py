@@ -13,7 +13,7 @@ from swarm.errors import PeerGone
 from swarm.network.nat import reachability
 from swarm.network.nat.rendezvous import RendezvousLinks
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.participant import arrive
 from swarm.participant.arrive import SwarmConnection, covers
 from swarm.testing.simulated_swarm import play
@@ -89,10 +89,10 @@ class Endpoint:
 
 
 def holder(serving: list[int], maddrs: list[str] | None = None) -> Status:
-    head = Head(version=1, digest="0" * 64, tokens=0)
-    heads = [head if serving[0] <= fragment < serving[1] else None for fragment in range(2)]
+    tip = Tip(version=1, digest="0" * 64, tokens=0)
+    tips = [tip if serving[0] <= fragment < serving[1] else None for fragment in range(2)]
     return Status(
-        run_id="toy-0123456789ab", name="n", role="trainer", heads=heads, serving=serving, maddrs=maddrs or []
+        run_id="toy-0123456789ab", name="n", role="trainer", heads=tips, serving=serving, maddrs=maddrs or []
     )
 
 
@@ -245,7 +245,7 @@ def test_who_is_alone_looks_for_everybody_it_ever_met_again_and_again() -> None:
     met: list[tuple[str, list[str]]] = []
     directory = SimpleNamespace(alive=dict, add_contact=lambda peer_id, maddrs: met.append((peer_id, maddrs)))
     network = SimpleNamespace(
-        peer_id="me", directory=directory, look_at_addresses=lambda: asyncio.sleep(0), rendezvous=NO_RENDEZVOUS,
+        peer_id="me", directory=directory, refresh_addresses=lambda: asyncio.sleep(0), rendezvous=NO_RENDEZVOUS,
         maddrs=["/ip4/192.168.1.5/tcp/7"], endpoint=Endpoint(()),
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(address_book=book), network)  # type: ignore[arg-type]
@@ -269,12 +269,12 @@ def test_it_is_asked_again_whether_others_get_in_when_there_is_news(monkeypatch:
     endpoint.seen = {"neighbour": "/ip4/192.168.1.7/tcp/1", "outside": "/ip4/8.8.8.8/tcp/1"}
     addresses = [["/ip4/192.168.1.5/tcp/7"]]
 
-    async def look_at_addresses() -> None:
+    async def refresh_addresses() -> None:
         network.maddrs = addresses[-1]
 
     network = SimpleNamespace(
         peer_id="me", directory=SimpleNamespace(alive=lambda: others, reach=""), endpoint=endpoint, maddrs=addresses[0],
-        look_at_addresses=look_at_addresses, rendezvous=NO_RENDEZVOUS,
+        refresh_addresses=refresh_addresses, rendezvous=NO_RENDEZVOUS,
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
 

@@ -30,12 +30,12 @@ def test_whoever_has_left_keeps_credit_and_name(tmp_path: Path) -> None:
     holds = averager({"ada": 300, "bob": 100}, {"ada": 100})
     present = {"ada": called("Ada"), "bob": called(friendly_name("bob")), "eve": called("Eve")}
     credit = {"ada": 200, "bob": 50}
-    assert book(tmp_path).look(None, present) == ({}, {}), "nothing is known yet"
+    assert book(tmp_path).poll(None, present) == ({}, {}), "nothing is known yet"
     first = book(tmp_path)
-    assert first.look(holds, present) == (credit, {"ada": "Ada"}), "Eve has trained nothing"
+    assert first.poll(holds, present) == (credit, {"ada": "Ada"}), "Eve has trained nothing"
     first.save(holds, {})
-    assert book(tmp_path).look(holds, {}) == (credit, {"ada": "Ada"})
-    assert book(tmp_path).look(holds, {"ada": called("Countess")})[1] == {"ada": "Countess"}
+    assert book(tmp_path).poll(holds, {}) == (credit, {"ada": "Ada"})
+    assert book(tmp_path).poll(holds, {"ada": called("Countess")})[1] == {"ada": "Countess"}
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "{", "[" * 5000, '{"ada": 3}'])

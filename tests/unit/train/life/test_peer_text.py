@@ -7,7 +7,7 @@ import pytest
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.errors import ConfigError
 from swarm.events import Check
-from swarm.participant.run_choice import what_friends_add
+from swarm.participant.run_choice import join_command_note
 from swarm.participant.text.text_found import check_text_found, own_shards
 from swarm.participant.text.text_watch import PassCounter, TextWatch
 from tests.unit.data.task_sets import run_over
@@ -21,8 +21,8 @@ def test_a_friend_without_text_learns_what_to_bring_or_to_ask_for():
         check_text_found(CHATS, FilesBelow(CHATS, None))
     assert all(words in caught.value.do for words in ("--data FOLDER", '{"messages": [', "--share-text"))
     assert "--fragments" not in caught.value.do, "such a peer would get no work"
-    assert what_friends_add(CHATS) == "They add --data FOLDER (chats of their own; this run shares none)"
-    assert what_friends_add(dataclasses.replace(CHATS, format=3, share_text=True)) == ""
+    assert join_command_note(CHATS) == "They add --data FOLDER (chats of their own; this run shares none)"
+    assert join_command_note(dataclasses.replace(CHATS, format=3, share_text=True)) == ""
 
 
 @pytest.mark.parametrize(("run", "name", "content", "needs"), [
@@ -55,11 +55,11 @@ def test_changed_files_are_told_while_training_at_a_restart_and_after_the_end(tm
         return watch
 
     watch = start()
-    watch.look()
+    watch.poll()
     assert events == []
     (notes / "a.txt").write_text("more words")
     (notes / "b.txt").rename(notes / "c.txt")
-    watch.look(), watch.look()
+    watch.poll(), watch.poll()
     (warning,) = events
     assert "(added c.txt; edited a.txt; removed b.txt). To train on it, stop this peer and start it" in warning.text
     start()

@@ -16,7 +16,7 @@ from tests.unit.averaging.live_swarm import OWNER, applier_of, play_live, state_
 def show(peer, recovery, loss, steps=LOSS_WINDOW_STEPS):
     for _ in range(steps):
         recovery.on_loss(loss)
-    peer.process.context.run(recovery.look, asyncio.get_running_loop().time())
+    peer.process.context.run(recovery.poll, asyncio.get_running_loop().time())
 
 
 @pytest.mark.parametrize("bad_loss", [math.nan, 9.0])

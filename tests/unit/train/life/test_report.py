@@ -9,16 +9,16 @@ import pytest
 
 from swarm.averaging.state.scaling import speed_up
 from swarm.network.wire.keys import friendly_name
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 from swarm.participant import report
 
-HEAD = Head(version=2, digest="a" * 64, tokens=7)
+TIP = Tip(version=2, digest="a" * 64, tokens=7)
 
 
 def holding(*fragments: int, loss: float | None = None, tokens_per_s: float = 0.0) -> Status:
-    heads = [HEAD if index in fragments else None for index in range(4)]
+    tips = [TIP if index in fragments else None for index in range(4)]
     return Status(
-        run_id="run-" + "0" * 12, name="x", role="trainer", heads=heads, pending=[0] * 4, loss=loss,
+        run_id="run-" + "0" * 12, name="x", role="trainer", heads=tips, pending=[0] * 4, loss=loss,
         tokens_per_s=tokens_per_s,
     )
 
@@ -107,8 +107,8 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
 
 
 def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
-    head = Head(version=1, tokens=1000, digest="a" * 64)
-    statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=[head], pending=[100], tokens_per_s=10)]
+    tip = Tip(version=1, tokens=1000, digest="a" * 64)
+    statuses = [Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=[tip], pending=[100], tokens_per_s=10)]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=80.0, peers=8)
     found, gain = report.with_outlook(now, 8 * statuses, total=9000, is_stuck=False, is_adaptive=True), speed_up(8)
     assert found.trained_tokens == 1000 + round(100 * gain) < 1800 and found.tokens_per_s == 80
@@ -116,10 +116,10 @@ def test_the_outlook_of_an_adaptive_run_is_in_progress_not_in_tokens() -> None:
 
 
 def test_tokens_that_wait_for_a_round_count_towards_the_end() -> None:
-    head = Head(version=1, tokens=1000, digest="a" * 64)
+    tip = Tip(version=1, tokens=1000, digest="a" * 64)
     statuses = [
-        Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=heads, pending=pending)
-        for heads, pending in [([head, head], [300, 300]), ([None, head], [0, 200]), ([head, None], [200, 0])]
+        Status(run_id="run-" + "0" * 12, name="", role="trainer", heads=tips, pending=pending)
+        for tips, pending in [([tip, tip], [300, 300]), ([None, tip], [0, 200]), ([tip, None], [200, 0])]
     ]
     now = report.Progress(tokens=0, swarm_tokens=1000, loss=1.0, tokens_per_s=50.0, peers=3)
     going, stuck = (report.with_outlook(now, statuses, total=2000, is_stuck=one) for one in (False, True))

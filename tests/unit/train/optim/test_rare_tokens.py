@@ -38,15 +38,15 @@ def test_the_average_of_peers_does_not_underrate_rare_tokens():
 @pytest.mark.parametrize("bits, halved", [(32, False), (8, False), (32, True)])
 def test_the_step_is_adamw_with_a_share_of_the_clipped_gradient_as_epsilon(bits, halved):
     dice = torch.Generator().manual_seed(0)
-    head, gradient = torch.nn.Parameter(torch.zeros(100, 100)), torch.randn(100, 100, generator=dice)
+    lm_head, gradient = torch.nn.Parameter(torch.zeros(100, 100)), torch.randn(100, 100, generator=dice)
     if halved:
-        split_bf16.split_parameters([head])
-    optimizer = FragmentOptimizer([head], DAMPED, bits=bits, by_token=[True])
+        split_bf16.split_parameters([lm_head])
+    optimizer = FragmentOptimizer([lm_head], DAMPED, bits=bits, by_token=[True])
     optimizer.set_gradients([gradient.clone()])
     assert optimizer.clip() > 50
     optimizer.step(0.01)
     wanted = -4 * 0.01 * ramp(1) * gradient / (gradient.abs() + gradient.square().mean().sqrt())
-    assert torch.allclose(split_bf16.read_fp32(head, 0, head.numel()), wanted.view(-1), atol=1e-6)
+    assert torch.allclose(split_bf16.read_fp32(lm_head, 0, lm_head.numel()), wanted.view(-1), atol=1e-6)
 
 
 def test_only_the_embedding_and_the_head_of_a_model_take_other_steps():

@@ -16,7 +16,7 @@ from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.sync.departure import APART_S, Departures, abandoned_tokens
 from swarm.errors import DiskFull
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import play
 from swarm.train.storage import checkpoint
 from swarm.train.storage.left_histories import LEFT_FOLDER, keep_left_history
@@ -92,7 +92,7 @@ def test_a_longer_history_that_stays_refused_is_reported_once(tmp_path: Path) ->
         departures, [applier], events = make_peer(tmp_path, state(0, 9, ann=900))
         found: Any = SimpleNamespace(commits=("a commit",))
         for seconds in range(0, int(3 * APART_S), 5):
-            departures.on_refused(applier, Head(version=30, digest="b" * 64, tokens=3000), found)
+            departures.on_refused(applier, Tip(version=30, digest="b" * 64, tokens=3000), found)
             assert len(events) == (seconds >= APART_S)
             await asyncio.sleep(5)
         assert "start again with their join line" in events[0].text

@@ -47,9 +47,9 @@ class Process:
             self.ledger.trained(10)
         return self
 
-    def send(self, opening_id: str, error: QuantisedVector | None = None) -> None:
-        offered = self.ledger.contribute(opening_id, self.ledger.state.version + 1)
-        self.ledger.mark_sent(opening_id, offered.values.clone, error)
+    def send(self, proposal_id: str, error: QuantisedVector | None = None) -> None:
+        offered = self.ledger.contribute(proposal_id, self.ledger.state.version + 1)
+        self.ledger.mark_sent(proposal_id, offered.values.clone, error)
 
     def stop(self) -> None:
         self.paused.save({0: self.ledger}, {0: self.optimizer}, POSITION)

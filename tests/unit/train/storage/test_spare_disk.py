@@ -14,7 +14,7 @@ from swarm.testing.forked import Forked
 from swarm.train.storage import spare_disk, state_file
 from swarm.train.storage.checkpoint import Checkpoint, newest_states, write_checkpoint
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
-from tests.unit.train.storage.test_state_file import head_of
+from tests.unit.train.storage.test_state_file import tip_of
 
 NUMELS = {0: 512, 1: 256, 2: 512}
 
@@ -36,26 +36,26 @@ def files(folder: Path) -> list[str]:
 
 def test_copies_come_back_after_a_new_start(tmp_path: Path) -> None:
     disk = make(tmp_path)
-    assert disk.heads() == {} and disk.read(0) is None
+    assert disk.tips() == {} and disk.read(0) is None
     assert disk.write(state(0)) and disk.write(state(2, 5)) and disk.write(state(0, 7))
     for again in (disk, make(tmp_path)):
-        assert again.heads() == {0: head_of(state(0, 7)), 2: head_of(state(2, 5))}
+        assert again.tips() == {0: tip_of(state(0, 7)), 2: tip_of(state(2, 5))}
         read = again.read(0)
         assert read is not None and torch.equal(read.weights, state(0, 7).weights)
     assert files(tmp_path) == ["fragment-000.safetensors", "fragment-002.safetensors"]
 
 
 def test_nothing_is_made_where_nothing_is_kept(tmp_path: Path) -> None:
-    assert make(tmp_path).heads() == {} and list(tmp_path.iterdir()) == []
+    assert make(tmp_path).tips() == {} and list(tmp_path.iterdir()) == []
 
 
 def test_without_memory_nothing_is_offered_and_nothing_is_lost(tmp_path: Path) -> None:
     assert make(tmp_path).write(state(0))
     disk = make(tmp_path)
-    disk.offer_nothing()
-    assert disk.room_bytes == 0 and disk.heads() == {0: head_of(state(0))}, "others may lack it"
+    disk.stop_offering_space()
+    assert disk.room_bytes == 0 and disk.tips() == {0: tip_of(state(0))}, "others may lack it"
     assert disk.write(state(1)), "a fragment that this peer lets go of, and nobody else has"
-    assert set(make(tmp_path).heads()) == {0, 1}
+    assert set(make(tmp_path).tips()) == {0, 1}
 
 
 def test_what_goes_beyond_the_room_is_not_written_and_what_is_there_stays(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ def test_what_goes_beyond_the_room_is_not_written_and_what_is_there_stays(tmp_pa
     assert disk.has_room_for(0) and disk.write(state(0, 2)), "in the place of the older one"
     assert sum(path.stat().st_size for path in (tmp_path / "spares").iterdir()) <= disk.used_bytes() <= disk.room_bytes
     disk.drop(0)
-    assert disk.write(state(2)) and set(disk.heads()) == {1, 2} and not warnings
+    assert disk.write(state(2)) and set(disk.tips()) == {1, 2} and not warnings
 
 
 def test_no_room_means_no_copy(tmp_path: Path) -> None:
@@ -78,9 +78,9 @@ def test_a_start_with_less_room_lets_go_of_the_copies_with_fewest_tokens(tmp_pat
     disk = make(tmp_path)
     for copy in (state(0, 5), state(1, 9), state(2, 7)):
         assert disk.write(copy)
-    assert set(make(tmp_path, disk.size_bytes(1) + disk.size_bytes(2)).heads()) == {1, 2}
-    assert set(make(tmp_path, disk.size_bytes(1)).heads()) == {1}
-    assert make(tmp_path, 0).heads() == {} and files(tmp_path) == []
+    assert set(make(tmp_path, disk.size_bytes(1) + disk.size_bytes(2)).tips()) == {1, 2}
+    assert set(make(tmp_path, disk.size_bytes(1)).tips()) == {1}
+    assert make(tmp_path, 0).tips() == {} and files(tmp_path) == []
 
 
 @pytest.mark.parametrize("position", [-1, 400, 2000])
@@ -92,7 +92,7 @@ def test_a_damaged_copy_is_dropped_with_a_word(tmp_path: Path, position: int) ->
     content = bytearray(path.read_bytes())
     content[position] ^= 4
     path.write_bytes(bytes(content))
-    assert disk.read(0) is None and disk.heads() == {} and not path.exists()
+    assert disk.read(0) is None and disk.tips() == {} and not path.exists()
     assert len(warnings) == 1 and "spare copy of fragment 0 is damaged and was dropped" in warnings[0]
     assert disk.write(state(0)) and disk.read(0) is not None
 
@@ -106,7 +106,7 @@ def test_a_start_finds_damage_in_what_files_say_and_leaves_what_is_not_its_own(t
     (folder / ".fragment-001.safetensors.abc.tmp").write_bytes(b"half of it")
     (folder / "notes.txt").write_bytes(b"somebody's")
     warnings: list[str] = []
-    assert set(make(tmp_path, warnings=warnings).heads()) == {1}
+    assert set(make(tmp_path, warnings=warnings).tips()) == {1}
     assert files(tmp_path) == ["fragment-001.safetensors", "notes.txt"]
     assert len(warnings) == 1 and "was dropped" in warnings[0]
 
@@ -117,7 +117,7 @@ def test_a_copy_under_another_s_name_or_of_another_run_is_dropped(tmp_path: Path
     folder = tmp_path / "spares"
     (folder / "fragment-001.safetensors").rename(folder / "fragment-002.safetensors")
     (folder / "fragment-000.safetensors").rename(folder / "fragment-099.safetensors")
-    assert make(tmp_path).heads() == {} and files(tmp_path) == []
+    assert make(tmp_path).tips() == {} and files(tmp_path) == []
 
 
 def test_a_copy_that_has_gone_is_a_word_and_no_error(tmp_path: Path) -> None:
@@ -125,7 +125,7 @@ def test_a_copy_that_has_gone_is_a_word_and_no_error(tmp_path: Path) -> None:
     disk = make(tmp_path, warnings=warnings)
     assert disk.write(state(0))
     (tmp_path / "spares" / "fragment-000.safetensors").unlink()
-    assert disk.read(0) is None and disk.heads() == {} and len(warnings) == 1
+    assert disk.read(0) is None and disk.tips() == {} and len(warnings) == 1
 
 
 def on_a_full_disk(arguments: list[str]) -> int:
@@ -153,7 +153,7 @@ def test_a_folder_that_cannot_be_made_is_a_word(tmp_path: Path) -> None:
     warnings: list[str] = []
     (tmp_path / "spares").write_text("a file")
     disk = make(tmp_path, warnings=warnings)
-    assert not disk.write(state(0)) and "was not written" in warnings[0] and disk.heads() == {}
+    assert not disk.write(state(0)) and "was not written" in warnings[0] and disk.tips() == {}
 
 
 @pytest.mark.parametrize(("free", "share"), [(50 * 10**9, 5 * 10**9), (10**13, 20 * 10**9), (0, 0)])

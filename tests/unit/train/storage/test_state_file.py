@@ -20,7 +20,7 @@ from swarm.averaging.state.credit import MAX_LISTED, OTHERS
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import HomeError, StateError
 from swarm.network.wire.keys import Keypair
-from swarm.network.wire.records import Head
+from swarm.network.wire.records import Tip
 from swarm.train.storage import state_file
 
 NUMEL = 512
@@ -32,13 +32,13 @@ def some_state(*, fragment: int = 3, version: int = 42, numel: int = NUMEL, num_
     return GlobalState(fragment, version, version * 1000, weights, tuple(buffers))
 
 
-def head_of(state: GlobalState) -> Head:
-    return Head(version=state.version, digest=state.digest, tokens=state.tokens)
+def tip_of(state: GlobalState) -> Tip:
+    return Tip(version=state.version, digest=state.digest, tokens=state.tokens)
 
 
 def read(path: Path, state: GlobalState) -> GlobalState:
     return state_file.read_state(
-        path, fragment=state.fragment, head=head_of(state), numel=state.weights.numel(), num_buffers=len(state.buffers)
+        path, fragment=state.fragment, tip=tip_of(state), numel=state.weights.numel(), num_buffers=len(state.buffers)
     )
 
 
@@ -62,7 +62,7 @@ def test_who_has_contributed_comes_back_and_one_more_or_less_is_another_state(tm
     state_file.write_state(path, state)
     again = read(path, state)
     assert again.contributor_history == listed and again.digest == state.digest
-    assert state_file.read_head(path) == (3, head_of(state))
+    assert state_file.read_tip(path) == (3, tip_of(state))
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, 1)
     with safe_open(path, framework="pt") as file:
         assert json.loads(file.metadata()["roll"]) == contributor_history.to_json(listed)
@@ -82,7 +82,7 @@ def test_credit_comes_back_and_the_longest_header_is_not_too_long(tmp_path: Path
     path = tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     assert read(path, state).credit == credit
-    assert state_file.read_head(path) == (3, head_of(state)), "peers of the first release read no more of it either"
+    assert state_file.read_tip(path) == (3, tip_of(state)), "peers of the first release read no more of it either"
     assert path.stat().st_size <= state_file.file_bytes(NUMEL, 2)
 
 
@@ -91,7 +91,7 @@ def test_credit_of_more_peers_than_the_header_has_room_for_comes_back(tmp_path: 
     tensors = torch.ones(3, NUMEL)
     state = GlobalState(3, 1, sum(credit.values()), tensors[0], (tensors[1], tensors[2]), (), credit)
     state_file.write_state(path := tmp_path / "state.safetensors", state)
-    assert read(path, state).credit == credit and state_file.read_head(path) == (3, head_of(state))
+    assert read(path, state).credit == credit and state_file.read_tip(path) == (3, tip_of(state))
 
 
 @pytest.mark.parametrize("said", [None, "{", "[]", '{"others": 7}'])
@@ -114,7 +114,7 @@ def test_other_programs_read_the_file_and_what_it_says_of_itself(tmp_path: Path)
     with safe_open(path, framework="pt") as file:
         said = file.metadata()
     assert said == {"fragment": "3", "version": "42", "tokens": "42000", "digest": state.digest}
-    assert state_file.read_head(path) == (3, head_of(state))
+    assert state_file.read_tip(path) == (3, tip_of(state))
 
 
 def test_a_state_that_was_read_stays_what_it_was_when_its_file_is_replaced_or_gone(tmp_path: Path) -> None:
@@ -154,15 +154,15 @@ def test_a_file_that_was_cut_off_is_no_state(tmp_path: Path, length: int) -> Non
         read(path, state)
 
 
-def test_another_shape_kind_or_head_is_no_state(tmp_path: Path) -> None:
+def test_another_shape_kind_or_tip_is_no_state(tmp_path: Path) -> None:
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     for numel, num_buffers in ((NUMEL - 1, 1), (NUMEL, 2)):
         with pytest.raises(StateError):
-            state_file.read_state(path, fragment=3, head=head_of(state), numel=numel, num_buffers=num_buffers)
-    for head in (head_of(some_state(version=41)), Head(version=43, digest=state.digest, tokens=state.tokens)):
+            state_file.read_state(path, fragment=3, tip=tip_of(state), numel=numel, num_buffers=num_buffers)
+    for tip in (tip_of(some_state(version=41)), Tip(version=43, digest=state.digest, tokens=state.tokens)):
         with pytest.raises(StateError):
-            state_file.read_state(path, fragment=3, head=head, numel=NUMEL, num_buffers=1)
+            state_file.read_state(path, fragment=3, tip=tip, numel=NUMEL, num_buffers=1)
     halves = {"weights": state.weights.half(), "buffer-0": state.buffers[0].half()}
     save_file(halves, path)
     with pytest.raises(StateError):
@@ -181,10 +181,10 @@ def test_a_file_that_does_not_say_what_it_is_is_refused(tmp_path: Path, said: ob
     text = json.dumps({"__metadata__": said}).encode()
     path.write_bytes(len(text).to_bytes(8, "little") + text)
     with pytest.raises(StateError, match="does not say"):
-        state_file.read_head(path)
+        state_file.read_tip(path)
     path.write_bytes(b"\xff" * 100)
     with pytest.raises(StateError, match="does not say"):
-        state_file.read_head(path)
+        state_file.read_tip(path)
 
 
 def test_where_it_cannot_be_written_the_old_file_is_whole(tmp_path: Path) -> None:

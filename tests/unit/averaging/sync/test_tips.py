@@ -1,4 +1,4 @@
-"""Which head to believe: who is asked, whose word counts, and that the silent and the liars know nothing."""
+"""Which tip to believe: who is asked, whose word counts, and that the silent and the liars know nothing."""
 
 from __future__ import annotations
 
@@ -10,20 +10,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.sync.heads import (
+from swarm.averaging.sync.tips import (
     ASK_S,
-    MAX_HEAD_QUERIES,
-    AttestedHead,
+    MAX_TIP_QUERIES,
+    AttestedTip,
     SwarmTokenCounter,
     attested_tokens,
-    choose_head,
-    peers_with_head,
-    rank_heads,
+    choose_tip,
+    peers_with_tip,
+    rank_tips,
 )
 from swarm.errors import PeerGone, PeerRefused
-from swarm.network.wire.records import MAX_TOKENS, Head, Status
+from swarm.network.wire.records import MAX_TOKENS, Status, Tip
 
-HEAD = Head(version=3, digest="a" * 64, tokens=700)
+TIP = Tip(version=3, digest="a" * 64, tokens=700)
 
 
 class Others:
@@ -50,7 +50,7 @@ class Others:
 def ask(answers: dict[str, Any], *, keep: bool = False) -> tuple[list[str], list[str]]:
     others = Others(answers, keep=keep)
     found = asyncio.run(
-        peers_with_head(others, others, answers, fragment=2, head=HEAD, keep=keep)  # type: ignore[arg-type]
+        peers_with_tip(others, others, answers, fragment=2, tip=TIP, keep=keep)  # type: ignore[arg-type]
     )
     return found, others.asked
 
@@ -64,8 +64,8 @@ def test_who_says_so_knows_it_and_nobody_else() -> None:
 
 
 def test_only_so_many_are_asked() -> None:
-    found, asked = ask({f"{number}": {"known": True} for number in range(3 * MAX_HEAD_QUERIES)})
-    assert found == asked == [f"{number}" for number in range(MAX_HEAD_QUERIES)]
+    found, asked = ask({f"{number}": {"known": True} for number in range(3 * MAX_TIP_QUERIES)})
+    assert found == asked == [f"{number}" for number in range(MAX_TIP_QUERIES)]
 
 
 def test_who_is_about_to_download_says_so() -> None:
@@ -76,44 +76,44 @@ def test_nobody_to_ask_is_no_error() -> None:
     assert ask({}) == ([], [])
 
 
-OTHER = Head(version=2, digest="b" * 64, tokens=600)
+OTHER = Tip(version=2, digest="b" * 64, tokens=600)
 
 
-def choose(holders: dict[str, Head | None], answers: dict[str, Any]) -> AttestedHead | None:
-    """`answers`: of the peers that are asked whether they know HEAD."""
-    async def ask_holders() -> dict[str, Head | None]:
+def choose(holders: dict[str, Tip | None], answers: dict[str, Any]) -> AttestedTip | None:
+    """`answers`: of the peers that are asked whether they know TIP."""
+    async def ask_holders() -> dict[str, Tip | None]:
         return holders
 
     others = Others(answers, keep=False)
-    return asyncio.run(choose_head(others, others, ask_holders, fragment=2))  # type: ignore[arg-type]
+    return asyncio.run(choose_tip(others, others, ask_holders, fragment=2))  # type: ignore[arg-type]
 
 
-def test_the_best_head_that_two_holders_know_is_chosen() -> None:
-    assert choose({"a": None, "b": HEAD, "c": None}, {"a": {"known": False}, "c": {"known": True}}) == AttestedHead(
-        HEAD, ["b", "c"], 3
+def test_the_best_tip_that_two_holders_know_is_chosen() -> None:
+    assert choose({"a": None, "b": TIP, "c": None}, {"a": {"known": False}, "c": {"known": True}}) == AttestedTip(
+        TIP, ["b", "c"], 3
     )
-    assert choose({"a": OTHER, "b": HEAD, "c": HEAD}, {"a": {"known": False}}) == AttestedHead(HEAD, ["b", "c"], 3)
+    assert choose({"a": OTHER, "b": TIP, "c": TIP}, {"a": {"known": False}}) == AttestedTip(TIP, ["b", "c"], 3)
 
 
 def test_one_holder_is_enough_where_there_is_no_other() -> None:
-    assert choose({"a": HEAD}, {}) == AttestedHead(HEAD, ["a"], 1)
+    assert choose({"a": TIP}, {}) == AttestedTip(TIP, ["a"], 1)
 
 
-def test_a_head_that_one_of_several_knows_is_taken_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.averaging.sync.heads.ATTEST_S", 0.0)
-    assert choose({"a": HEAD, "b": None}, {"b": {"known": False}}) == AttestedHead(HEAD, ["a"], 2)
+def test_a_tip_that_one_of_several_knows_is_taken_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.averaging.sync.tips.ATTEST_S", 0.0)
+    assert choose({"a": TIP, "b": None}, {"b": {"known": False}}) == AttestedTip(TIP, ["a"], 2)
     assert choose({}, {}) is None and choose({"a": None}, {}) is None
 
 
-heads = st.builds(
-    Head, version=st.integers(0, 5), digest=st.sampled_from(["a" * 64, "b" * 64, "c" * 64]), tokens=st.integers(0, 9)
+tips = st.builds(
+    Tip, version=st.integers(0, 5), digest=st.sampled_from(["a" * 64, "b" * 64, "c" * 64]), tokens=st.integers(0, 9)
 )
 
 
-@given(st.lists(heads, max_size=12))
-def test_the_order_is_the_same_for_everybody(found: list[Head]) -> None:
-    order = rank_heads(found)
-    assert order == rank_heads(found[::-1]) and set(order) == set(found) and len(order) == len(set(found))
+@given(st.lists(tips, max_size=12))
+def test_the_order_is_the_same_for_everybody(found: list[Tip]) -> None:
+    order = rank_tips(found)
+    assert order == rank_tips(found[::-1]) and set(order) == set(found) and len(order) == len(set(found))
     for one, two in zip(order, order[1:], strict=False):
         assert one.tokens > two.tokens or (one.tokens == two.tokens and one.digest <= two.digest)
 
@@ -121,13 +121,13 @@ def test_the_order_is_the_same_for_everybody(found: list[Head]) -> None:
 @pytest.mark.parametrize("more", [1, 100])
 def test_more_tokens_win_over_a_later_version(more: int) -> None:
     """Versions count rounds, and a lone half of a parted swarm makes many small ones."""
-    small, large = Head(version=90, digest="0" * 64, tokens=500), Head(version=7, digest="f" * 64, tokens=500 + more)
-    assert rank_heads([small, large])[0] == large
+    small, large = Tip(version=90, digest="0" * 64, tokens=500), Tip(version=7, digest="f" * 64, tokens=500 + more)
+    assert rank_tips([small, large])[0] == large
 
 
 def peer(*tokens: int | None) -> Status:
-    heads = [None if t is None else Head(version=1, digest="a" * 64, tokens=t) for t in tokens]
-    return Status(run_id="demo-0123456789ab", name="x", role="trainer", heads=heads)
+    tips = [None if t is None else Tip(version=1, digest="a" * 64, tokens=t) for t in tokens]
+    return Status(run_id="demo-0123456789ab", name="x", role="trainer", heads=tips)
 
 
 def test_the_most_that_two_holders_say_counts() -> None:

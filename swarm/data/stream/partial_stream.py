@@ -1,8 +1,8 @@
 """Lets training start while a long text is still being tokenised into a file, in a run with `data`.
 
-Until the file is complete, the peer trains on the beginning of the text (the *opening*), in separate epochs. It then
+Until the file is complete, the peer trains on the beginning of the text (the *prefix*), in separate epochs. It then
 switches to the whole text, at the start or at its saved position. Each batch is therefore determined by (seed, reader,
-position); timing decides only how long the opening lasts.
+position); timing decides only how long the prefix lasts.
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from swarm.data.stream.token_file import TokenFile, TokenIds
 from swarm.data.text.tokenizer import is_byte_tokenizer
 from swarm.errors import StateError
 
-OPENING_CHARS = 2**24
+PREFIX_CHARS = 2**24
 """A text with fewer tokens is tokenised before training starts, and is kept in memory"""
 REST_PATIENCE_S = 3.0
-"""How long to wait for the rest of a longer text before training starts on its opening"""
+"""How long to wait for the rest of a longer text before training starts on its prefix"""
 _ENDING = ".tokens"
 
 
-class OpeningStream:
-    """Yields batches of the opening until the whole text is tokenised."""
+class PartialTokenStream:
+    """Yields batches of the prefix until the whole text is tokenised."""
 
     may_wait = True  # to shuffle a long text takes seconds
 
-    def __init__(self, opening: ConcatenatedStream, whole: Future[ConcatenatedStream]) -> None:
-        self._opening, self._whole = opening, whole
-        self._stream = opening
+    def __init__(self, prefix: ConcatenatedStream, whole: Future[ConcatenatedStream]) -> None:
+        self._prefix, self._whole = prefix, whole
+        self._stream = prefix
         self._position: dict[str, Any] = {"pass": 0, "position": 0}
         """Position at which to resume in the whole text"""
 
@@ -53,7 +53,7 @@ class OpeningStream:
         """Raises errors from the background reader."""
         if self._whole.cancelled():
             raise TextClosed
-        if self._stream is self._opening and self._whole.done():
+        if self._stream is self._prefix and self._whole.done():
             whole = self._whole.result()
             with contextlib.suppress(StateError):  # a position in another text: from the beginning
                 whole.load_state(self._position)
@@ -61,14 +61,14 @@ class OpeningStream:
         return self._stream.next_batch(num_sequences)
 
     def state(self) -> dict[str, Any]:
-        if self._stream is self._opening:
-            return {**self._position, "opening": self._opening.state()}
+        if self._stream is self._prefix:
+            return {**self._position, "opening": self._prefix.state()}
         return self._stream.state()
 
     def load_state(self, state: dict[str, Any]) -> None:
-        self._opening.load_state(state.get("opening", {}))
+        self._prefix.load_state(state.get("opening", {}))
         self._position = {key: value for key, value in state.items() if key != "opening"}
-        self._stream = self._opening
+        self._stream = self._prefix
 
     def close(self) -> None:
         """End the reading."""
@@ -91,7 +91,7 @@ def open_data(
         parts = ((text.sample.text, text.is_first) for text in split_documents(shards, data) if not text.is_held_out)
         blocks = tokenise_parts(parts, tokenizer)
         try:
-            stream = make_stream(_collect(blocks, store, opening, whole, opening_tokens=opening_tokens))
+            stream = make_stream(_collect(blocks, store, prefix, whole, prefix_tokens=prefix_tokens))
         except BaseException as error:
             if whole.set_running_or_notify_cancel():
                 whole.set_exception(error)
@@ -106,32 +106,32 @@ def open_data(
     store = TextCache(cache, settings=settings, content=[shard.stamp for shard in shards])
     if store.path(_ENDING).exists():
         return make_stream(TokenFile(store.path(_ENDING), token_dtype(tokenizer)))
-    opening_tokens = OPENING_CHARS if is_byte_tokenizer(tokenizer) else OPENING_CHARS // 4
-    opening: Future[Any] = Future()
+    prefix_tokens = PREFIX_CHARS if is_byte_tokenizer(tokenizer) else PREFIX_CHARS // 4
+    prefix: Future[Any] = Future()
     whole: Future[Any] = Future()
     threading.Thread(target=read_all, name="text", daemon=True).start()
-    wait([opening, whole], return_when=FIRST_COMPLETED)
-    if opening.done() and not is_resumed:
+    wait([prefix, whole], return_when=FIRST_COMPLETED)
+    if prefix.done() and not is_resumed:
         wait([whole], timeout=REST_PATIENCE_S)
         if not whole.done():
-            return OpeningStream(make_stream(opening.result()), whole)
+            return PartialTokenStream(make_stream(prefix.result()), whole)
     stream: ConcatenatedStream = whole.result()
     return stream
 
 
 def _collect(
-    blocks: Iterator[np.ndarray[Any, Any]], store: TextCache, opening: Future[torch.Tensor], whole: Future[Any], *,
-    opening_tokens: int,
+    blocks: Iterator[np.ndarray[Any, Any]], store: TextCache, prefix: Future[torch.Tensor], whole: Future[Any], *,
+    prefix_tokens: int,
 ) -> TokenIds:
-    """Return all tokens: in memory if there are few, otherwise in a file. `opening` receives the first ones."""
+    """Return all tokens: in memory if there are few, otherwise in a file. `prefix` receives the first ones."""
     first: list[np.ndarray[Any, Any]] = []
-    while sum(map(len, first)) < opening_tokens:
+    while sum(map(len, first)) < prefix_tokens:
         block = next(blocks, None)
         if block is None:
             return join_tokens(first)
         first.append(block)
     tokens = join_tokens(first)
-    opening.set_result(tokens)
+    prefix.set_result(tokens)
     with store.write(_ENDING) as file:
         for block in chain([tokens.numpy()], blocks):
             if whole.cancelled():

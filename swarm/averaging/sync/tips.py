@@ -19,69 +19,69 @@ from dataclasses import dataclass
 from swarm.errors import NetworkError
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.transport.endpoint import Endpoint
-from swarm.network.wire.records import Head, Status
+from swarm.network.wire.records import Status, Tip
 
 ATTEST_S = 10.0
-"""after this time a head is taken that only one of several holders knows"""
+"""after this time a tip is taken that only one of several holders knows"""
 ASK_S = 5.0
 """deadline of one request"""
-HEAD_RETRY_S = 0.3
-MAX_HEAD_QUERIES = 8
+TIP_RETRY_S = 0.3
+MAX_TIP_QUERIES = 8
 
 
 @dataclass(frozen=True)
-class AttestedHead:
-    head: Head
+class AttestedTip:
+    tip: Tip
     peers: list[str]
-    """peers that know the head; the ones that named it come first"""
+    """peers that know the tip; the ones that named it come first"""
     num_holders: int
     """peers that could have attested it"""
 
 
-def rank_heads(heads: Iterable[Head]) -> list[Head]:
-    """Different heads of one fragment, best first: most tokens, then the lower digest, as everywhere."""
-    return sorted(set(heads), key=lambda head: (-head.tokens, head.digest, head.version))
+def rank_tips(tips: Iterable[Tip]) -> list[Tip]:
+    """Different tips of one fragment, best first: most tokens, then the lower digest, as everywhere."""
+    return sorted(set(tips), key=lambda tip: (-tip.tokens, tip.digest, tip.version))
 
 
-async def choose_head(
-    endpoint: Endpoint, directory: PeerDirectory, ask_holders: Callable[[], Awaitable[Mapping[str, Head | None]]], *,
+async def choose_tip(
+    endpoint: Endpoint, directory: PeerDirectory, ask_holders: Callable[[], Awaitable[Mapping[str, Tip | None]]], *,
     fragment: int, keep: bool = False,
-) -> AttestedHead | None:
-    """The best head that two holders attest, or one where there is no other. After `ATTEST_S` it is the best head that
+) -> AttestedTip | None:
+    """The best tip that two holders attest, or one where there is no other. After `ATTEST_S` it is the best tip that
     anybody has; None: nobody has named one.
 
-    `ask_holders` is called at each attempt. It returns the holders of the fragment, with the head that each proposes or
-    with None. `keep`: see `peers_with_head`.
+    `ask_holders` is called at each attempt. It returns the holders of the fragment, with the tip that each proposes or
+    with None. `keep`: see `peers_with_tip`.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + ATTEST_S
     while True:
         holders = await ask_holders()
         is_late = loop.time() >= deadline
-        for head in rank_heads(head for head in holders.values() if head is not None):
-            naming = [peer_id for peer_id, other in holders.items() if other == head]
+        for tip in rank_tips(tip for tip in holders.values() if tip is not None):
+            naming = [peer_id for peer_id, other in holders.items() if other == tip]
             others = [peer_id for peer_id in holders if peer_id not in naming]
             for attempt in range(2):
                 if attempt:
-                    await asyncio.sleep(HEAD_RETRY_S)  # the others may be about to apply this version
-                knowing = await peers_with_head(endpoint, directory, others, fragment=fragment, head=head, keep=keep)
-                found = AttestedHead(head, naming + knowing, len(holders))
+                    await asyncio.sleep(TIP_RETRY_S)  # the others may be about to apply this version
+                knowing = await peers_with_tip(endpoint, directory, others, fragment=fragment, tip=tip, keep=keep)
+                found = AttestedTip(tip, naming + knowing, len(holders))
                 if len(found.peers) >= min(2, len(holders)):
                     return found
             if is_late:
                 return found
         if is_late:
             return None
-        await asyncio.sleep(HEAD_RETRY_S)
+        await asyncio.sleep(TIP_RETRY_S)
 
 
-async def peers_with_head(
-    endpoint: Endpoint, directory: PeerDirectory, peers: Iterable[str], *, fragment: int, head: Head, keep: bool = False
+async def peers_with_tip(
+    endpoint: Endpoint, directory: PeerDirectory, peers: Iterable[str], *, fragment: int, tip: Tip, keep: bool = False
 ) -> list[str]:
-    """Which of these peers have the head in their history. The first `MAX_HEAD_QUERIES` peers are asked, and one that
+    """Which of these peers have the tip in their history. The first `MAX_TIP_QUERIES` peers are asked, and one that
     does not answer does not count. `keep`: asks them to keep this version, since it is about to be downloaded."""
     async def knows(peer_id: str) -> bool:
-        header = {"fragment": fragment, "version": head.version, "digest": head.digest, "keep": keep}
+        header = {"fragment": fragment, "version": tip.version, "digest": tip.digest, "keep": keep}
         try:
             answer, _ = await endpoint.call(
                 peer_id, "knows", header, deadline_s=ASK_S, maddrs=directory.maddrs(peer_id)
@@ -90,7 +90,7 @@ async def peers_with_head(
             return False
         return answer.get("known") is True
 
-    asked = list(peers)[:MAX_HEAD_QUERIES]
+    asked = list(peers)[:MAX_TIP_QUERIES]
     answers = await asyncio.gather(*(knows(peer_id) for peer_id in asked))
     return [peer_id for peer_id, known in zip(asked, answers, strict=True) if known]
 
@@ -100,8 +100,8 @@ def attested_tokens(statuses: Iterable[Status]) -> dict[int, int]:
     left out."""
     highest: dict[int, list[int]] = {}
     for status in statuses:
-        for fragment, head in status.held().items():
-            highest[fragment] = sorted([head.tokens, *highest.get(fragment, [])])[-2:]
+        for fragment, tip in status.held().items():
+            highest[fragment] = sorted([tip.tokens, *highest.get(fragment, [])])[-2:]
     return {fragment: tokens[0] for fragment, tokens in sorted(highest.items())}
 
 

@@ -28,7 +28,7 @@ class NotRunning(SwarmError):
     pass
 
 
-class OwnerSocket(socketserver.ThreadingUnixStreamServer):
+class ControlSocket(socketserver.ThreadingUnixStreamServer):
     """Answers requests until it is closed. Only the peer that holds the home folder's lock may create it."""
 
     daemon_threads = True
@@ -55,7 +55,7 @@ class OwnerSocket(socketserver.ThreadingUnixStreamServer):
 
 
 class _Request(socketserver.StreamRequestHandler):
-    server: OwnerSocket
+    server: ControlSocket
     timeout = COMMAND_S
 
     def handle(self) -> None:
