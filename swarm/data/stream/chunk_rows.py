@@ -72,6 +72,8 @@ class ChunkRows:
                 samples = self.store.samples(chunk)
                 if samples is None:
                     return None
+                for other_pass in [cached for cached in self._cache if cached[1] == chunk.digest]:
+                    del self._cache[other_pass]  # or a short text would be in memory several times
                 rng = seeded_rng(self._key, *key)
                 rows = self._packed(samples, rng) if self._is_packed else self._windows(samples, rng)
                 self._cache[key] = [rows[index] for index in rng.permutation(len(rows))]
@@ -90,4 +92,5 @@ class ChunkRows:
         tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer))).astype(np.int32)
         shape = -(-len(tokens) // self._length), self._length
         windows = np.resize(np.roll(tokens, rng.randint(len(tokens))), shape)
-        return [PackedRow(window, ((0, self._length),)) for window in windows]
+        whole = ((0, self._length),)
+        return [PackedRow(window, whole) for window in windows]
