@@ -99,7 +99,7 @@ def run_file_page() -> Iterator[str]:
         yield _table(header, rows)
     yield "## Advanced keys"
     yield (
-        "Runs from `--model` need none of these; [Tuning](../tuning.md) says when other runs do. An adaptive run\n"
+        "Runs from `--model` work without edits to these keys; see [Tuning](../tuning.md). An adaptive run\n"
         "chooses the keys marked * by itself, and refuses a file that sets them."
     )
     yield _table(header, advanced)
