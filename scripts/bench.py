@@ -1,39 +1,8 @@
 #!/usr/bin/env python3
 """Benchmarks: each prints a table and writes a JSON file with figures, spread, machine and commit.
 
-    scripts/bench.py speed-up DATA   how much sooner 1 to 16 peers reach the score of one tuned process (hours)
-    scripts/bench.py loss       held-out loss by bits on the wire (about 20 minutes)
-    scripts/bench.py yardstick  loss and right answers of a list of ideas for averaging, beside one process (hours)
-    scripts/bench.py step       tokens a second of an inner step, beside a plain loop or an older commit (minutes)
-    scripts/bench.py throughput DATA   tokens per CPU-second of the default fine-tune, beside TRL (ten minutes)
-    scripts/bench.py wan        tokens per second over WAN links, against the same peers with networking off
-    scripts/bench.py traffic    bytes a token, against data parallelism in bf16, and the loss that it costs
-    scripts/bench.py round      seconds of a round, against what the lines allow
-    scripts/bench.py large      the same of 300 M parameters between two peers, and their memory (10 minutes, 20 GB)
-    scripts/bench.py overlap    a peer's inner steps while a round is under way, against those without
-    scripts/bench.py join       seconds until a newcomer's tokens count
-    scripts/bench.py memory     a model that fits on no peer: each one's peak of memory against its plan
-    scripts/bench.py gpu        on a stand-in GPU: plan against peak, and the work of a step beside PEFT (minutes)
-    scripts/bench.py large-base   an 8B model with LoRA in 8 GB of GPU and main memory; time of a resume (minutes)
-    scripts/bench.py churn      speed and tokens that are kept while peers die, freeze and lose each other
-    scripts/bench.py soak       digests, memory and disk of four real peers with faults and amendments (two hours)
-    scripts/bench.py placement  efficiency of rules by which peers choose fragments (simulated)
-    scripts/bench.py pipeline   a model in stages: speed, churn, loss
-    scripts/bench.py objectives   tokens a second of causal, prefix-LM, UL2 and UL2R examples, with packing
-    scripts/bench.py text       memory and seconds that text files take (minutes for each GB)
-    scripts/bench.py shared-text   seconds and memory that friends need for 1 GB of shared text (minutes)
-    scripts/bench.py codec      GB a CPU-second, error and bytes of values by bits on the wire (a minute)
-    scripts/bench.py crowd      one round of hundreds of holders of whom some die (simulated, minutes)
-    scripts/bench.py count      the monitor's count of 1,000 to 40,000 peers, and the DHT's busiest key (simulated)
-    scripts/bench.py seats      20 rounds of up to 40,000 peers of which some die and some lie (simulated, minutes)
-    scripts/bench.py many       64 real peers on this machine, several to a process: do rounds lose anybody?
-    scripts/bench.py poison     loss with poisoners among the peers, with and without the defence (an hour)
-    scripts/bench.py liars      loss and credit when 30 % of the keys lie, through real rounds (simulated, minutes)
-    scripts/bench.py recipe     GPT-JT's recipe in small, in a swarm of four, against causal only (about 20 minutes)
-    scripts/bench.py finetune   right answers after a chat fine-tune, by three peers and by one process (half an hour)
-    scripts/bench.py first-tune DATA   README's fine-tune with one and three real peers, beside PEFT (an hour)
-    scripts/bench.py post-training DATA grpo|dpo   held-out scores after rewards or preferences, beside TRL (hours)
-    scripts/bench.py first-minutes   seconds from a fresh clone to an exported model, with a recording
+The figures are in docs/benchmarks.md and scripts/benches/README.md. Most benchmarks take minutes, and those that train
+take up to hours; --quick only checks that one works.
 """
 
 from __future__ import annotations
@@ -52,7 +21,7 @@ from benches.gpu import compare as gpu
 from benches.large_base import bench as large_base
 from benches.links import churn, count, join, large, overlap, traffic, wan
 from benches.links import round as rounds
-from benches.parts import codec, objectives, shared_text, step, text
+from benches.parts import codec, step, text
 from benches.quality import liars, loss, poison, yardstick
 from benches.scale import crowd, many, seats
 from benches.soak import bench as soak
@@ -65,14 +34,9 @@ from swarm.host.program import guarded, start
 BENCHES = {
     bench.NAME: bench
     for bench in (
-        seats,
-        count,
-        post_training,
-        loss, wan, traffic, rounds, join, churn, placement, pipeline, memory, objectives, recipe, codec, poison,
-        overlap, crowd, many, large, text, finetune, first_minutes, first_tune, yardstick, step, shared_text, speed_up,
-        throughput,
-        gpu, large_base,
-        soak, liars,
+        speed_up, first_tune, throughput, post_training, gpu, large_base, seats, count, many, soak, liars,
+        loss, yardstick, recipe, finetune, poison, wan, traffic, rounds, large, overlap, join, churn, crowd,
+        pipeline, placement, memory, step, codec, text, first_minutes,
     )
 }
 
@@ -96,7 +60,7 @@ def run(options: argparse.Namespace) -> int:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    names = parser.add_subparsers(dest="name", required=True)
+    names = parser.add_subparsers(dest="name", required=True, metavar="NAME")
     for name, bench in BENCHES.items():
         sub = names.add_parser(name, help=bench.HELP)
         sub.add_argument("--quick", action="store_true", help="small, to see that it works")

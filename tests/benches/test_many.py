@@ -9,7 +9,7 @@ def measure(options):
     return many.measure(bench.make_parser().parse_args(["many", *options.split()]))
 
 
-@pytest.mark.slow
+@pytest.mark.ci
 def test_peers_beyond_the_seats_stand_by():
     found = measure("--peers 7 --processes 2 --demo-fragments 2 --seats 3 --versions 8 --round-s 2")
     assert found["settled"] and found["heads"] == found["truths_of_a_version"] == 1
