@@ -54,6 +54,8 @@ MAX_HEARTBEATS = 32
 MAX_CHOSEN, MAX_CHOSEN_HOLDERS = 16, 12
 """Peers that get heartbeats besides those of `keep_linked`, and how many of them are preferred for their fragments"""
 UNUSED_LINK_S = 60.0
+GOSSIP_DRAWS = 4
+"""peers that are examined for each address in a heartbeat"""
 
 log = logging.getLogger(__name__)
 
@@ -201,16 +203,19 @@ class PeerDirectory(PeerTable):
         return not can_dial(self.reach, known.reach) and not can_dial(known.reach, self.reach)
 
     def _my_heartbeat(self, to: str) -> dict[str, Any]:
-        others = {p: self._known[p].maddrs for p in self.alive() if p != to}
-        news = self._beats.news(to, {
-            p: maddrs for p, maddrs in others.items() if maddrs or self._known[p].reach == OUTBOUND
-        })
-        newcomer = to not in self._known or self._known[to].status is None
-        chosen = self._rng.sample(news, min(len(news), MAX_GOSSIP if newcomer else 2))
         status = self._my_status()
         if self._endpoint.newest_format(to) < 2:
             status = status.as_format_1()
-        return self._beats.encode(to, status, self.contacts(chosen))
+        return self._beats.encode(to, status, self.contacts(self._gossip_for(to)))
+
+    def _gossip_for(self, to: str) -> list[str]:
+        """Living peers whose addresses are news to `to`. Only a sample is examined, so that the cost of a heartbeat
+        does not grow with the swarm."""
+        most = 2 if to in self._spoken else MAX_GOSSIP
+        others = [peer_id for peer_id in self._known if peer_id in self._spoken and peer_id != to]
+        drawn = filter(self._is_alive, self._rng.sample(others, min(len(others), GOSSIP_DRAWS * most)))
+        named = {p: known.maddrs for p in drawn if (known := self._known[p]).maddrs or known.reach == OUTBOUND}
+        return self._beats.news(to, named)[:most]
 
     async def _on_status(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         beat = records.parse(Heartbeat, header)

@@ -99,7 +99,7 @@ class PeerTable:
         since = self._alive_since()
         return {
             peer_id: known.status for peer_id, known in list(self._known.items())
-            if known.status is not None and self._heard_at(peer_id, known) > since
+            if known.status is not None and self._was_heard(peer_id, known, since)
         }
 
     def silent(self) -> dict[str, Status]:
@@ -114,15 +114,14 @@ class PeerTable:
     def _alive_since(self) -> float:
         return self._clock() - ALIVE_S * self._slowness()
 
-    def _heard_at(self, peer_id: str, known: KnownPeer) -> float:
+    def _was_heard(self, peer_id: str, known: KnownPeer, since: float) -> bool:
         """Anything that arrives is a sign of life, because heartbeats are late if a line is full. After its link has
         closed only a status is one: the rest may come from a new process."""
-        is_new = known.heard_at == float("-inf")
-        return known.heard_at if is_new else max(known.heard_at, self._last_heard(peer_id))
+        return known.heard_at > since or (known.heard_at != float("-inf") and self._last_heard(peer_id) > since)
 
     def _is_alive(self, peer_id: str) -> bool:
         known = self._known.get(peer_id)
-        return known is not None and known.status is not None and self._heard_at(peer_id, known) > self._alive_since()
+        return known is not None and known.status is not None and self._was_heard(peer_id, known, self._alive_since())
 
     def _slowness(self) -> float:
         """How many times longer heartbeats and time limits are than in a swarm of up to `FEW` peers. At most 4, which
@@ -175,7 +174,7 @@ class PeerTable:
         if known.status is None:
             known.reach, known.hearsay_at = reach, now
         is_new = peer_id not in self._known
-        is_full = len(self._known) >= MAX_PEERS or sum(k.status is None for k in self._known.values()) >= MAX_HEARSAY
+        is_full = len(self._known) >= MAX_PEERS or len(self._known) - len(self._spoken) >= MAX_HEARSAY
         is_kept = self._is_kept(peer_id)
         if peer_id == self._me or (is_new and is_full and not is_kept) or self._is_alive(peer_id):
             return
