@@ -115,9 +115,8 @@ class PeerDirectory(PeerTable):
             return
         known.tried_at = asyncio.get_running_loop().time()
         try:
-            answer, _ = await self._endpoint.call(
-                peer_id, "status", self._my_heartbeat(peer_id), deadline_s=ALIVE_S, maddrs=known.maddrs
-            )
+            beat, deadline_s = self._my_heartbeat(peer_id), ALIVE_S * self._slowness()
+            answer, _ = await self._endpoint.call(peer_id, "status", beat, deadline_s=deadline_s, maddrs=known.maddrs)
             self._hear(peer_id, records.parse(Heartbeat, answer))
         except NetworkError as error:
             known.has_failed, known.lost_at = True, float("-inf")  # it was asked, so the loss is certain
@@ -315,9 +314,9 @@ class PeerDirectory(PeerTable):
         heartbeat_s = HEARTBEAT_S * self._slowness()
 
         def pause_s(peer_id: str, known: KnownPeer) -> float:
-            return heartbeat_s if peer_id in alive else min(
-                max(3 * HEARTBEAT_S, (now - known.last_news_at) / 4), SILENT_RETRY_S
-            )
+            """Longer for a silent peer, or a swarm that is overloaded would send more heartbeats and never recover."""
+            retry_s = min(max(3 * heartbeat_s, (now - known.last_news_at) / 4), SILENT_RETRY_S)
+            return heartbeat_s if peer_id in alive else retry_s
 
         return [
             peer_id for peer_id, known in self._known.items()
