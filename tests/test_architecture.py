@@ -179,3 +179,14 @@ def test_what_is_imported_is_declared():
     imported = {module.split(".")[0] for modules in imports().values() for module in modules}
     others = imported - sys.stdlib_module_names - {"swarm"}
     assert {{"yaml": "pyyaml"}.get(name, name) for name in others} - declared == set()
+
+
+def test_no_two_modules_answer_the_same_request():
+    """An endpoint keeps only the handler that was registered last."""
+    modules = collections.defaultdict(set)
+    for path, text in PACKAGE.items():
+        if part_of(path) != "testing":
+            for method in re.findall(r'register_handler\(\s*"(\w+)"', text):
+                modules[method].add(name_of(path))
+    assert {"notice", "roster_notice", "status"} <= modules.keys()
+    assert {method: names for method, names in modules.items() if len(names) > 1} == {}

@@ -81,7 +81,8 @@ class RequestHandlers:
         endpoint.register_handler("knows", self._on_knows, rate=each_part)
         endpoint.register_handler("credit", self._on_credit, rate=each_part)
         if rules_of(run).has_seats:
-            endpoint.register_handler("notice", self._on_notice, rate=CallRate(run.fragments, burst=4 * run.fragments))
+            notices = CallRate(run.fragments, burst=4 * run.fragments)
+            endpoint.register_handler("roster_notice", self._on_notice, rate=notices)
 
     def _index(self, header: dict[str, Any]) -> int:
         index = header.get("fragment")

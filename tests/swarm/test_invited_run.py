@@ -30,7 +30,8 @@ def make():
 @pytest.fixture(scope="module")
 def owner(make, tmp_path_factory):
     folder = tmp_path_factory.mktemp("run")
-    peer = make(folder / "owner", new_swarm=True, run=str(write_run(folder, access={"join": "invite"})), name="owner")
+    file = write_run(folder, format=3, access={"join": "invite"})
+    peer = make(folder / "owner", new_swarm=True, run=str(file), name="owner")
     peer.participant.join()
     peer.participant.start()
     return peer

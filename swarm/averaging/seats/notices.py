@@ -175,7 +175,7 @@ class RosterWatch:
         async def ask(peer_id: str) -> RosterNotice | None:
             try:
                 _, body = await self._context.endpoint.call(
-                    peer_id, "notice", {"fragment": self.fragment}, deadline_s=NOTICE_S,
+                    peer_id, "roster_notice", {"fragment": self.fragment}, deadline_s=NOTICE_S,
                     max_answer=MAX_ROSTER_NOTICE_BYTES, maddrs=self._context.directory.maddrs(peer_id),
                 )
                 notice = records.parse(RosterNotice, frames.parse_json(body))

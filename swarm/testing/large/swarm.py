@@ -188,7 +188,7 @@ class LargeSwarm:
 
     def ask_record(self, peer_id: str, method: str) -> Answer:
         row = self._rows.get(peer_id)
-        if method == "notice" and row is not None:
+        if method == "roster_notice" and row is not None:
             encoded = self._forged if self._lies[row] else self.surplus.encoded.get(int(self.surplus.versions[row]))
             if encoded is not None:
                 return {}, encoded
