@@ -7,8 +7,8 @@ With them the invariants can be checked exactly, at each commit and at the end (
         a commit's tokens are those that its contributors offered to that very proposal, and its result, where nothing
         is quantised, is their average. Only a peer that changes history after a fork longer than it remembers may
         lose tokens, and even then it counts none twice
-        no peer leaves a long history for one with fewer tokens that fewer peers have worked on, and a peer keeps on its
-        disk every history that it leaves
+        no peer leaves a long history for one with fewer tokens unless more peers have worked on that, and a peer keeps
+        on its disk every history that it leaves
         a rollback discards drifts; what is trained after it is accounted for exactly again
 
 Of peers that lie, only the offers and commits are noted.
@@ -223,15 +223,15 @@ class Books:
         new, name = ledger.state, peer.account
         before, after = self._path_to(left.digest), self._path_to(new.digest)
         abandoned = before.keys() - after.keys()
-        ours, theirs = [before[key] for key in abandoned], [after[key] for key in after.keys() - before.keys()]
+        ours, theirs = [before[key] for key in abandoned], [after[key] for key in after if key not in before]
         self.say(peer, (
             f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits"
         ))
         if (
             rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS
-            and new.tokens < left.tokens and len(self._workers(theirs)) < len(self._workers(ours))
+            and new.tokens < left.tokens and len(self._workers(theirs)) <= len(self._workers(ours))
         ):
-            raise Broken(f"{name} goes back from version {left.version} to {new.version}, which fewer have worked on")
+            raise Broken(f"{name} goes back from version {left.version} to {new.version}, which no more have worked on")
         if self._workers(ours) and theirs and not self._workers(theirs):
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
         if abandoned and not any(abandoned & digests for digests in peer.disk.left):
@@ -240,6 +240,8 @@ class Books:
         # of a contribution that was used in part, that part of its quantised values returns to the drift
         peer.has_estimated_drift |= any(offer.held_back is not None for offer in mine)
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
+        for commit in theirs[:remembered]:
+            self._check_kept(peer, commit)
         is_forgotten = max(len(ours), len(theirs)) >= remembered or len(mine) > (ledger._absorbed.maxlen or 0)
         is_forgotten |= bool(mine) and peer.account != peer.process.name  # a pause keeps no committed contributions
         discarded_at = self.discarded_at.get((name, new.fragment), -1)
@@ -251,7 +253,7 @@ class Books:
         return {peer_id for commit in commits for peer_id in commit.contributions} - self.liars
 
     def _path_to(self, digest: str) -> dict[str, Commit]:
-        """Digest -> the commit that made it, of all versions up to this one."""
+        """Digest -> the commit that made it, of all versions up to this one, the newest first."""
         path = {}
         while (step := self.steps.get(digest)) is not None:
             path[digest], digest = step.commit, step.base
@@ -266,6 +268,7 @@ class Books:
         ))
         if state.version <= self.discarded_at.get((peer.account, applier.fragment), -1) + 1:
             self._write_off(peer, applier.ledger)  # the commit may have a contribution from before the discard
+        self._check_kept(peer, commit)
         self.check(peer, applier.fragment)
 
     def _step(self, peer: Peer, commit: Commit, base: GlobalState, state: GlobalState) -> Step:
@@ -320,23 +323,20 @@ class Books:
                 f"I2: {peer.process.name} has trained {trained} tokens; {committed} are in its history at version "
                 f"{ledger.state.version}, {ledger.pending_tokens} pending"
             )
-        if weights:
-            self._check_kept(peer, ledger.state)
         is_whitened = peer.around.run.averaging.adaptive  # then what is sent is not what was learnt
         is_discarded = (peer.account, fragment) in self.discarded_at
         if weights and forgone is None and not (peer.has_estimated_drift or is_whitened or is_discarded):
             self._check_weights(peer, fragment, step)
 
-    def _check_kept(self, peer: Peer, state: GlobalState) -> None:
+    def _check_kept(self, peer: Peer, commit: Commit) -> None:
         """What reducers did not use of a contribution is still in the drift, unless they used none for many rounds."""
-        for commit in self._path_to(state.digest).values():
-            share = commit.contributions.get(peer.id)
-            offer = self.offers[share.opening, peer.id] if share is not None else None
-            if offer is not None and offer.process == peer.process.name and offer.kept is not None:
-                used = {one for one in commit.kept_of(peer.id) if 0 < one.share < 1}
-                if used != {one for one in offer.kept if 0 < one.share < 1}:
-                    version = commit.opening.version
-                    raise Broken(f"I2: {offer.process} has taken more off its drift than version {version} has used")
+        share = commit.contributions.get(peer.id)
+        offer = self.offers[share.opening, peer.id] if share is not None else None
+        if offer is not None and offer.process == peer.account and offer.kept is not None:
+            used = {one for one in commit.kept_of(peer.id) if 0 < one.share < 1}
+            if used != {one for one in offer.kept if 0 < one.share < 1}:
+                version = commit.opening.version
+                raise Broken(f"I2: {offer.process} has taken more off its drift than version {version} has used")
 
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:
         """What was learnt = what commits have said of it + what the next contribution would say."""

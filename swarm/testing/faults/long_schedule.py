@@ -2,7 +2,8 @@
 
 Peers keep 12 commits and 48 digests instead of 256 and 1,024, so a minute or two of simulated time passes every limit.
 One peer starts the run and the others join through it, as in a real swarm. A round costs its members times its parts,
-so most swarms are small and most fragments have two blocks.
+so most swarms are small and most fragments have two blocks. Some small swarms have fewer places or reducers than peers,
+as large ones do.
 """
 
 from __future__ import annotations
@@ -65,10 +66,22 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
         ends_with_stop=is_amended and dice.random() < 0.5, adaptive=format == 3 and dice.random() < 0.4,
     )
     if not is_crowd:
-        return schedule
+        return _scaled_down(schedule, random.Random(f"scale {seed}"), has_insiders=lie in LIES)
     if count < MAX_PEERS:  # all are members, and the fragment has parts for eight of them
         return replace(schedule, rows=(104,), round_s=CROWD_ROUND_S)
     return replace(schedule, places=8, kept_contributors=16, round_s=CROWD_ROUND_S)  # like 320 peers with 64 places
+
+
+def _scaled_down(schedule: Schedule, dice: random.Random, *, has_insiders: bool) -> Schedule:
+    """Gives some schedules the proportions of a large swarm, and starts half of the partitions at the worst moment."""
+    count = len(schedule.holds)
+    faults = [replace(one, at_commit=dice.random() < 0.5) if isinstance(one, Cut) else one for one in schedule.faults]
+    schedule = replace(schedule, faults=tuple(faults))
+    if has_insiders or count < 3 or dice.random() < 0.6:
+        return schedule
+    if count >= 4 and dice.random() < 0.7:
+        return replace(schedule, places=count // 2)
+    return replace(schedule, reducers=1, rows=(24,))
 
 
 def _episode(dice: random.Random, count: int, at_s: float, for_s: float, *, has_insiders: bool) -> list[Fault]:
@@ -78,8 +91,8 @@ def _episode(dice: random.Random, count: int, at_s: float, for_s: float, *, has_
         away = {0, *sorted(away)[1:]}
     side = tuple(sorted(away))
     kind = dice.choice(("partition", "partition", "off", "paused", "paused", "asleep", "storm"))
-    if has_insiders and dice.random() < 0.4:  # they make a history of their own, or join the smaller side
-        return [Cut(at_s, dice.choice(((), side)), for_s, with_insiders=True)]
+    if has_insiders and dice.random() < 0.6:  # they make a history of their own, or join the smaller side
+        return [Cut(at_s, dice.choice(((), side, side)), for_s, with_insiders=True)]
     if kind == "partition":
         return [Cut(at_s, side, for_s)]
     if kind == "storm":  # rounds fail half-way as the partition begins

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from swarm.averaging.commits.history import KEPT_COMMITS
 from swarm.averaging.state.contributor_history import MAX_ENTRIES
-from swarm.averaging.state.policy import MAX_MEMBERS
+from swarm.averaging.state.policy import FEW_REDUCERS, MAX_MEMBERS
 
 QUIET_S = 2.0
 """after the last fault has been drawn"""
@@ -46,6 +46,8 @@ class Cut:
     for_s: float | None
     with_insiders: bool = False
     """all insiders are on this side; otherwise they are with the others"""
+    at_commit: bool = False
+    """it begins while the next commit is on its way, so that one side has contributed to it and does not hear of it"""
 
 
 @dataclass(frozen=True)
@@ -103,6 +105,8 @@ class Schedule:
     faults: tuple[Fault, ...]
     places: int = MAX_MEMBERS
     """in a round"""
+    reducers: int = FEW_REDUCERS
+    """the most that a round has"""
     large: bool = False
     """peers have room for the results of a single round, as where the model is large"""
     protected: bool = False
@@ -156,6 +160,8 @@ class Schedule:
             what.append(f"  p{number} holds fragment {fragments}, takes a step every {every_s} s{keeps}")
         if self.places < len(self.holds):
             what.append(f"  rounds have {self.places} places")
+        if self.reducers < len(self.holds):
+            what.append(f"  rounds have at most {self.reducers} reducers")
         if self.large:
             what.append("  all have room for the results of one round")
         if self.protected:

@@ -116,7 +116,9 @@ class Story:
         self.disks = [Disk() for _ in schedule.holds]
         self.insiders: list[Insider] = []
         self.owner = Owner(run, KEYS[0], self.disks[0], self.dice)
-        self.books.on_step = self.owner.check_step
+        self.books.on_step = self.on_step
+        self.next_cuts: list[tuple[Cut, set[str]]] = []
+        """partitions that begin with the next commit, and their sides"""
 
     # -- a swarm and its faults -------------------------------------------------------------------------------------
 
@@ -185,8 +187,11 @@ class Story:
         elif isinstance(fault, Cut):
             side = {KEYS[number].peer_id for number in fault.side}
             side |= {insider.id for insider in self.insiders if fault.with_insiders}
-            self.books.say(None, f"{fault}")
-            self.network.cut(side)
+            if fault.at_commit:
+                self.next_cuts.append((fault, side))
+                self.loop.call_later(2 * self.schedule.round_s, self.begin_next_cuts)  # there may be no commit
+            else:
+                self.cut(fault, side)
             if fault.for_s is not None:
                 self.loop.call_later(fault.for_s, self.heal, side)
         elif isinstance(fault, Storm):
@@ -199,6 +204,18 @@ class Story:
                 return
             act = partial(self.crash, fault) if isinstance(fault, Crash) else partial(self.freeze, fault)
             peer.process.at_step(fault.steps, lambda: act(peer))
+
+    def on_step(self, base: GlobalState, state: GlobalState) -> None:
+        self.owner.check_step(base, state)
+        self.begin_next_cuts()
+
+    def begin_next_cuts(self) -> None:
+        while self.next_cuts:
+            self.cut(*self.next_cuts.pop())
+
+    def cut(self, fault: Cut, side: set[str]) -> None:
+        self.books.say(None, f"{fault}")
+        self.network.cut(side)
 
     def heal(self, side: set[str]) -> None:
         self.books.say(None, "the line is mended")
@@ -388,6 +405,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
 
     with (
         mock.patch.object(policy, "MAX_MEMBERS", schedule.places),
+        mock.patch.object(policy, "FEW_REDUCERS", schedule.reducers),
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
         mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
