@@ -36,6 +36,7 @@ Block = Annotated[int, Field(ge=0, le=2**40)]
 Tokens = Annotated[int, Field(ge=1, le=2**40)]
 BUSY_REASON = "busy"
 """the answer of a peer that is already in the round of a better-ranked opener"""
+_canonical_json = json.JSONEncoder(sort_keys=True, separators=(",", ":")).encode
 
 
 class Part(Hashed):
@@ -304,6 +305,12 @@ class Commit(Hashed):
             raise BadMessage("a commit with a contribution of too many tokens", why=f"the limit is {max_claim}")
         if len(self.results) != len(proposal.parts):
             raise BadMessage("a commit without a result for each part")
+        self._is_signed  # noqa: B018 - cached, since a commit is checked when it is fetched and when it is applied
+
+    @cached_property
+    def _is_signed(self) -> Literal[True]:
+        """Raises BadMessage if a signature is missing or wrong."""
+        proposal = self.opening
         for index, (result, part) in enumerate(zip(self.results, proposal.parts, strict=True)):
             if not result.fits(proposal, len(self.contributors)):
                 raise BadMessage("a commit with a result whose kept shares do not match its contributors")
@@ -315,6 +322,7 @@ class Commit(Hashed):
         message = commit_message(proposal.id, self.contributors, self.results)
         if not verify(proposal.opener, message, bytes.fromhex(self.signature)):
             raise BadMessage("a commit that its opener did not sign")
+        return True
 
     def _check_signatures(self) -> None:
         tokens = {contributor.member: contributor.tokens for contributor in self.contributors}
@@ -342,7 +350,7 @@ class Commit(Hashed):
 
 def canonical_bytes(message: Hashed) -> bytes:
     """The canonical encoding of a message, so that all peers compute the same hash."""
-    return json.dumps(message.document, sort_keys=True, separators=(",", ":")).encode()
+    return _canonical_json(message.document).encode()
 
 
 def member_message(proposal_id: str, tokens: int, endorsed: int = 0) -> bytes:
@@ -392,4 +400,4 @@ def make_commit(
 
 
 def _signed(kind: str, *content: object) -> bytes:
-    return f"swarm {kind}\0".encode() + json.dumps(content, sort_keys=True, separators=(",", ":")).encode()
+    return f"swarm {kind}\0".encode() + _canonical_json(content).encode()

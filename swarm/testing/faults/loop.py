@@ -11,6 +11,7 @@ import asyncio
 import contextvars
 import heapq
 import random
+from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any
 
@@ -31,6 +32,24 @@ def running() -> str:
     return process.name if process is not None else ""
 
 
+class Step:
+    """A callback that is due, or a timer. It replaces asyncio's handles, which took a fifth of a schedule's time."""
+
+    __slots__ = ("arguments", "context", "function")
+
+    def __init__(
+        self, function: Callable[..., object], arguments: tuple[Any, ...], context: contextvars.Context | None
+    ) -> None:
+        self.function: Callable[..., object] | None = function
+        self.arguments, self.context = arguments, contextvars.copy_context() if context is None else context
+
+    def cancel(self) -> None:
+        self.function, self.arguments = None, ()
+
+    def __lt__(self, other: Step) -> bool:
+        return False  # timers of the same moment have no order
+
+
 class Process:
     """One run of a peer's program. Create it with `StepLoop.process`."""
 
@@ -40,7 +59,9 @@ class Process:
         self.context.run(_RUNNING.set, self)
         self._loop = loop
         self.tasks: list[asyncio.Task[Any]] = []
-        self.waiting: list[asyncio.Handle] = []
+        self.max_tasks = 100
+        """beyond this number, finished tasks are removed from `tasks`"""
+        self.waiting: list[Step] = []
         self.on_step: dict[int, Callable[[], None]] = {}
         """the number of a step -> what is done to the process just before it"""
 
@@ -84,10 +105,11 @@ class StepLoop(asyncio.BaseEventLoop):
         super().__init__()
         self._now = START_S
         self._dice = dice
+        self._due: deque[Step] = deque()
+        self._timers: list[tuple[float, Step]] = []
         self.processes: list[Process] = []
         self.problems: list[str] = []
         """Exceptions that were never retrieved"""
-        self.set_task_factory(_make_task)  # type: ignore[arg-type]
         self.set_exception_handler(_note)
 
     def time(self) -> float:
@@ -97,8 +119,37 @@ class StepLoop(asyncio.BaseEventLoop):
         self.processes.append(Process(self, name))
         return self.processes[-1]
 
-    def resume(self, handles: list[asyncio.Handle]) -> None:
-        self._ready.extend(handles)  # type: ignore[attr-defined]
+    def resume(self, steps: list[Step]) -> None:
+        self._due.extend(steps)
+
+    def call_soon(  # type: ignore[override]
+        self, function: Callable[..., object], *arguments: Any, context: contextvars.Context | None = None
+    ) -> Step:
+        self._due.append(step := Step(function, arguments, context))
+        return step
+
+    call_soon_threadsafe = call_soon  # type: ignore[assignment]
+
+    def call_at(  # type: ignore[override]
+        self, when: float, function: Callable[..., object], *arguments: Any, context: contextvars.Context | None = None
+    ) -> Step:
+        heapq.heappush(self._timers, (when, step := Step(function, arguments, context)))
+        return step
+
+    def call_later(  # type: ignore[override]
+        self, delay_s: float, function: Callable[..., object], *arguments: Any,
+        context: contextvars.Context | None = None,
+    ) -> Step:
+        heapq.heappush(self._timers, (self._now + delay_s, step := Step(function, arguments, context)))
+        return step
+
+    def create_task(self, work: Any, **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = asyncio.Task(work, loop=self, **options)
+        if (process := _RUNNING.get()) is not None:
+            process.tasks.append(task)
+            if len(process.tasks) > process.max_tasks:
+                process.max_tasks = 100 + 2 * len(process.left())
+        return task
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, function: Callable[..., Any], *arguments: Any
@@ -119,47 +170,33 @@ class StepLoop(asyncio.BaseEventLoop):
         self.call_later(delay_s, finish)
         return future
 
-    def _write_to_self(self) -> None:
-        """Wakes up a loop that sleeps; this one does not."""
-
     def _run_once(self) -> None:
-        ready, timers = self._ready, self._scheduled  # type: ignore[attr-defined]
-        while timers and timers[0]._cancelled:
-            heapq.heappop(timers)._scheduled = False
-        if not ready:
+        due, timers = self._due, self._timers
+        while timers and timers[0][1].function is None:
+            heapq.heappop(timers)
+        if not due:
             if not timers:
                 raise RuntimeError("deadlock: all tasks are waiting, and no timer is set")
-            self._now = max(self._now, timers[0]._when)
-        while timers and timers[0]._when <= self._now:
-            timer = heapq.heappop(timers)
-            timer._scheduled = False
-            ready.append(timer)
-        for _ in range(len(ready)):
-            handle = ready.popleft()
-            if handle._cancelled:
+            self._now = max(self._now, timers[0][0])
+        while timers and timers[0][0] <= self._now:
+            due.append(heapq.heappop(timers)[1])
+        for _ in range(len(due)):
+            step = due.popleft()
+            if step.function is None:
                 continue
-            process = handle._context.get(_RUNNING)
+            process = step.context.get(_RUNNING)
             if process is not None and not process.dead:
+                if not process.frozen:
+                    process.steps += 1
+                    if process.on_step and (happens := process.on_step.pop(process.steps, None)) is not None:
+                        happens()
                 if process.frozen:
-                    process.waiting.append(handle)
+                    process.waiting.append(step)
                     continue
-                process.steps += 1
-                if process.on_step and (happens := process.on_step.pop(process.steps, None)) is not None:
-                    happens()
-                    if process.frozen:
-                        process.waiting.append(handle)
-                        continue
-            handle._run()
-
-
-def _make_task(loop: StepLoop, work: Coroutine[Any, Any, Any], **more: Any) -> asyncio.Task[Any]:
-    task: asyncio.Task[Any] = asyncio.Task(work, loop=loop, **more)
-    process = _RUNNING.get()
-    if process is not None:
-        process.tasks.append(task)
-        if len(process.tasks) > 100:
-            process.left()
-    return task
+            try:
+                step.context.run(step.function, *step.arguments)
+            except Exception as error:
+                self.problems.append(f"Exception in callback {step.function!r}: {error!r}")
 
 
 def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
