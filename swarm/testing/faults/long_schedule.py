@@ -75,12 +75,18 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
 def _scaled_down(schedule: Schedule, dice: random.Random, *, has_insiders: bool) -> Schedule:
     """Gives some schedules the proportions of a large swarm, and starts half of the partitions at the worst moment."""
     count = len(schedule.holds)
-    faults = [replace(one, at_commit=dice.random() < 0.5) if isinstance(one, Cut) else one for one in schedule.faults]
-    schedule = replace(schedule, faults=tuple(faults))
+    slowest = max(range(count), key=schedule.every_s.__getitem__)
+
+    def worsened(cut: Cut) -> Cut:
+        side = (slowest,) if cut.with_insiders and len(cut.side) == 1 else cut.side  # they back the shortest history
+        return replace(cut, side=side, at_commit=dice.random() < 0.5)
+
+    faults = tuple(worsened(fault) if isinstance(fault, Cut) else fault for fault in schedule.faults)
+    schedule = replace(schedule, faults=faults)
     if has_insiders or count < 3 or dice.random() < 0.6:
         return schedule
     if count >= 4 and dice.random() < 0.7:
-        return replace(schedule, places=count // 2)
+        return replace(schedule, places=count // 2, steady_versions=4)
     return replace(schedule, reducers=1, rows=(24,))
 
 

@@ -125,6 +125,8 @@ class Schedule:
     """the swarm trains the tokens of a round in about this time"""
     step_tokens: int = 100
     adaptive: bool = False
+    steady_versions: int = 0
+    """that must follow after the recovery, once all peers vote again"""
     has_owner: bool = False
     ends_with_stop: bool = False
     """the owner stops the run once it has recovered from all faults"""
