@@ -163,7 +163,7 @@ def _invariants(swarm: LargeSwarm) -> dict[str, int]:
     views = [peer.watch.view for peer in honest]
     return {
         "histories": 1 + len({state.digest for state in states if state.digest not in history}),
-        "lost_tokens": sum(peer.trained[0] - own.get(peer.account, 0) for peer in honest) - pending,
+        "lost_tokens": sum(peer.trained_in[0] - own.get(peer.account, 0) for peer in honest) - pending,
         "misled": sum(view is not None and view.version > swarm.state().version for view in views),
     }
 

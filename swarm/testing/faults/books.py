@@ -207,7 +207,7 @@ class Books:
             self._write_off(peer, ledger)
 
         def noted_tokens(tokens: int, gradients: Any = None) -> None:
-            peer.trained[fragment] += tokens == 1  # the opener of a rollback makes up one token
+            peer.trained_in[fragment] += tokens == 1  # the opener of a rollback makes up one token
             trained(tokens, gradients)
 
         ledger.discard_drift, ledger.trained = noted_discard, noted_tokens  # type: ignore[method-assign]
@@ -216,8 +216,8 @@ class Books:
         """Whatever is missing now is lost for a good reason. Tokens that count twice still break `check`."""
         step, fragment = self.steps.get(ledger.state.digest), ledger.state.fragment
         counted = ledger.pending_tokens + (step.own.get(peer.account, 0) if step is not None else 0)
-        if counted < peer.trained[fragment] or (peer.account, fragment) in self.forgone:
-            self.forgone[peer.account, fragment] = max(0, peer.trained[fragment] - counted)
+        if counted < peer.trained_in[fragment] or (peer.account, fragment) in self.forgone:
+            self.forgone[peer.account, fragment] = max(0, peer.trained_in[fragment] - counted)
 
     def _moved(self, peer: Peer, ledger: Ledger, left: GlobalState) -> None:
         new, name = ledger.state, peer.account
@@ -316,7 +316,7 @@ class Books:
         if step is None and ledger.state.version:
             raise Broken(f"I1: {peer.process.name} is at {ledger.state.digest[:6]}, which no commit leads to")
         committed = step.own.get(peer.account, 0) if step is not None else 0
-        trained = peer.trained[fragment]
+        trained = peer.trained_in[fragment]
         forgone = self.forgone.get((peer.account, fragment))
         if committed + ledger.pending_tokens + (forgone or 0) != trained:
             raise Broken(
@@ -372,8 +372,8 @@ class Books:
             step = self.steps.get(digest)
             for process, tokens in (step.own if step is not None else {}).items():
                 [peer] = [peer for peer in self.peers if peer.process.name == process]
-                if tokens > peer.trained[fragment]:
-                    raise Broken(f"I2: {tokens} tokens of {process} count, and it had trained {peer.trained[fragment]}")
+                if tokens > peer.trained_in[fragment]:
+                    raise Broken(f"I2: {tokens} tokens of {process} count, of {peer.trained_in[fragment]} trained")
         for peer in holders:
             self.check(peer, fragment, weights=True)
             self._check_credit(peer, fragment)

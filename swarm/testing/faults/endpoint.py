@@ -26,7 +26,8 @@ class Endpoint:
     def __init__(self, loop: StepLoop, network: Network, peer_id: str, process: Process) -> None:
         self.id, self.process, self.network = peer_id, process, network
         self._loop = loop
-        self._methods: dict[str, tuple[Handler, int]] = {}
+        self.methods: dict[str, Handler] = {}
+        self._max_body: dict[str, int] = {}
         self._asking: dict[asyncio.Future[Answer], Link] = {}
         self._serving: dict[object, list[asyncio.Task[None]]] = {}
 
@@ -37,7 +38,7 @@ class Endpoint:
         self, method: str, handler: Handler, *, rate: CallRate | None = None, max_body: int = 0
     ) -> None:
         """Rate limits are not simulated."""
-        self._methods[method] = handler, max_body
+        self.methods[method], self._max_body[method] = handler, max_body
 
     def is_linked(self, peer_id: str) -> bool:
         return self.network.is_linked(self, peer_id)
@@ -120,17 +121,17 @@ class Endpoint:
         self, asker: str, method: str, header: dict[str, Any], body: bytes,
         answer: Callable[[Answer | NetworkError], None],
     ) -> None:
-        handler, max_body = self._methods.get(method, (None, 0))
+        handler, max_body = self.methods.get(method), self._max_body.get(method, 0)
         try:
             if handler is None or len(body) > max_body:
                 raise PeerRefused("no such method, or a body that is too long")
-            answer(await handler(_Caller(asker), header, body))  # type: ignore[arg-type]
+            answer(await handler(Caller(asker), header, body))  # type: ignore[arg-type]
         except NetworkError as error:
             answer(PeerRefused(str(error)))
 
 
 @dataclass(frozen=True)
-class _Caller:
+class Caller:
     """What a handler sees of a link."""
 
     peer_id: str

@@ -65,8 +65,12 @@ class Network:
         self._sides.append(side)
         self._later(STALL_S, self._stall)
 
-    def heal(self, side: set[str]) -> None:
-        self._sides.remove(side)
+    def heal(self, side: set[str] | None = None) -> None:
+        """End the partition of this side, or all partitions."""
+        if side is None:
+            self._sides.clear()
+        else:
+            self._sides.remove(side)
         under_way, self._under_way = self._under_way, []
         now = self._loop.time()
         for link, sender, deliver in under_way:

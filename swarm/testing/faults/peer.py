@@ -92,7 +92,7 @@ class Environment:
 
 
 class Peer(Endpoint):
-    reach = ""
+    reach, formats = "", SPOKEN_FORMATS
     is_honest = True
 
     def __init__(
@@ -107,7 +107,7 @@ class Peer(Endpoint):
         self.events: list[Event] = []
         self.account = process.name
         """under which the books count its tokens; a process that continues after a pause takes over the one before"""
-        self.trained = dict.fromkeys(holds, 0)
+        self.trained_in = dict.fromkeys(holds, 0)
         """tokens of that account, by fragment"""
         self.has_estimated_drift = False
         """its drift is right only up to a quantisation error, as after a pause in the middle of a round"""
@@ -117,8 +117,9 @@ class Peer(Endpoint):
         self.training = True
         self.boundaries: set[asyncio.Future[Any]] = set()
         self._tokens, self._every_s, self._newcomer = tokens, every_s, newcomer
-        self._heard: dict[str, tuple[Status, float]] = {}
-        self._spoke: dict[str, Status] = {}
+        self.heard: dict[str, tuple[Status, float]] = {}
+        self._gone: dict[str, Status] = {}
+        """the last status of peers whose link has ended"""
         self._lost_at: dict[str, float] = {}
         self.register_handler("status", self._on_status)
         self.process.context.run(self._build, keep)
@@ -141,9 +142,10 @@ class Peer(Endpoint):
         self.disk.trusted = self.disk.trusted or frozenset(begins_run | self.disk.known)
         layouts = {index: around.layouts[index] for index in self.holds}
         states = {index: self.disk.states.get(index, around.starts[index]) for index in self.holds}
+        self._weights = {index: state.weights.clone() for index, state in states.items()}
         self.parameters = {
-            name: torch.nn.Parameter(values.clone(), requires_grad=False)
-            for index, layout in layouts.items() for name, values in layout.views(states[index].weights)
+            name: torch.nn.Parameter(values, requires_grad=False)
+            for index, layout in layouts.items() for name, values in layout.views(self._weights[index])
         }
         context = Context(
             around.run, self.key, self, self, self.at_boundary, self.events.append, retention=keep,  # type: ignore[arg-type]
@@ -161,7 +163,7 @@ class Peer(Endpoint):
 
     def _resume(self, before: Peer, unfinished: dict[int, UnfinishedWork]) -> None:
         self.account, self.learns = before.account, before.learns
-        self.trained, self.steps = before.trained, before.steps
+        self.trained_in, self.steps = before.trained_in, before.steps
         self.has_estimated_drift = before.has_estimated_drift or any(w.open_contributions for w in unfinished.values())
         for index, ledger in self.averager.ledgers().items():
             ledger.resume(unfinished[index])
@@ -188,24 +190,29 @@ class Peer(Endpoint):
             self._spawn(self._keep_amendments_forever())
         self.averager.start()
         self._spawn(self._save_forever())
+        await self._train_forever()
+
+    async def _train_forever(self) -> None:
         dice = random.Random(f"{self.id}/{self.process.name}")
         while True:
             await asyncio.sleep(self._every_s * dice.uniform(0.5, 1.5))
             if self.training and not self.averager.changes().is_stopped:
-                self._train(dice.choice(self.holds))
+                self._step(dice)
+
+    def _step(self, dice: random.Random) -> None:
+        self._train(dice.choice(self.holds))
 
     def is_unanswered(self) -> bool:
         """Whether it is joining, and has not heard from any peer yet."""
-        return self._newcomer and not self._heard
+        return self._newcomer and not self.heard
 
     def _covered(self) -> bool:
         held = {index for status in self.alive().values() for index in status.held()}
         return held.issuperset(range(self.around.run.fragments))
 
     def _train(self, fragment: int) -> None:
-        for name, values in self.around.layouts[fragment].views(self.learns[fragment]):
-            self.parameters[name].sub_(values)
-        self.trained[fragment] += self._tokens
+        self._weights[fragment].sub_(self.learns[fragment])
+        self.trained_in[fragment] += self._tokens
         self.steps[fragment] += 1
         self.averager.trained_fragment(fragment, self._tokens)
 
@@ -291,17 +298,19 @@ class Peer(Endpoint):
     # -- in place of the directory ----------------------------------------------------------------------------------
 
     def status(self) -> Status:
+        spares = self.averager.spares
         return Status(
             run_id=self.around.run.run_id, name=self.name, role="trainer", heads=self.averager.tips(),
-            pending=self.averager.pending(), leaving=self.averager.leaving, formats=list(SPOKEN_FORMATS),
+            pending=self.averager.pending(), leaving=self.averager.leaving, formats=list(self.formats),
             abstains=self.averager.abstains(), caught=self.averager.context.reputation.caught(),
             tokens_per_s=self._tokens / self._every_s if self.training else 0.0,
+            spares=spares.announced() if spares else [], spare_room_bytes=spares.room_bytes if spares else 0,
         )
 
     async def _beat_forever(self) -> None:
         network = self.around.network
         while True:
-            for peer_id in sorted(self._heard.keys() - self.alive().keys()):
+            for peer_id in sorted(self.heard.keys() - self.alive().keys()):
                 self.mark_silent(peer_id)
             status, known = self.status(), sorted(self.disk.known)
             told = self.around.dice.sample(known, min(GOSSIP, len(known)))
@@ -317,8 +326,8 @@ class Peer(Endpoint):
 
     def hear(self, peer_id: str, status: Status, told: Iterable[str] = ()) -> None:
         self.disk.known |= {peer_id, *told} - {self.id}
-        self._heard[peer_id] = (status, self.around.loop.time())
-        self._spoke[peer_id] = status
+        self.heard[peer_id] = (status, self.around.loop.time())
+        self._gone.pop(peer_id, None)
         self._lost_at.pop(peer_id, None)
         self.on_status(peer_id, status)
 
@@ -327,14 +336,14 @@ class Peer(Endpoint):
 
     def alive(self) -> dict[str, Status]:
         now = self.around.loop.time()
-        return {peer_id: status for peer_id, (status, at) in self._heard.items() if now - at < ALIVE_S}
+        return {peer_id: status for peer_id, (status, at) in self.heard.items() if now - at < ALIVE_S}
 
     def silent(self) -> dict[str, Status]:
         alive = self.alive()
-        return {peer_id: status for peer_id, status in self._spoke.items() if peer_id not in alive}
+        return self._gone | {peer_id: status for peer_id, (status, _) in self.heard.items() if peer_id not in alive}
 
     def is_responsive(self, peer_id: str) -> bool:
-        return self.is_linked(peer_id) and (peer_id in self.alive() or peer_id not in self._heard)
+        return self.is_linked(peer_id) and (peer_id in self.alive() or peer_id not in self.heard)
 
     def is_confirming_loss(self) -> bool:
         now = self.around.loop.time()
@@ -353,7 +362,8 @@ class Peer(Endpoint):
         return {"status": self.status()}, b""
 
     def lost(self, peer_id: str) -> None:
-        if self._heard.pop(peer_id, None) is not None:
+        if peer_id in self.heard:
+            self._gone[peer_id], _ = self.heard.pop(peer_id)
             self._lost_at[peer_id] = self.around.loop.time()
             self._spawn(self.exchange_status(peer_id))
 
@@ -374,5 +384,4 @@ class Peer(Endpoint):
             self.add_contact(contact.peer_id, contact.maddrs)
 
     async def contact_by_id(self, peer_ids: Iterable[str], *, source: str) -> None:
-        for peer_id in peer_ids:
-            self.add_contact(peer_id, [])
+        self.disk.known |= set(peer_ids) - {self.id}

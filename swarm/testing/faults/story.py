@@ -12,31 +12,32 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from unittest import mock
 
+import torch
+
 from swarm.averaging.commits import history
 from swarm.averaging.state import contributor_history, outer_step, policy
-from swarm.averaging.state.global_state import GlobalState, initial_state
-from swarm.averaging.state.layout import FragmentLayout, fragment_layout
+from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
-from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
 from swarm.testing.faults.books import BROKEN, Books, Broken
+from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
 from swarm.testing.faults.liar import Liar
 from swarm.testing.faults.long_schedule import MAX_PEERS
-from swarm.testing.faults.loop import START_S, StepLoop, play, running
+from swarm.testing.faults.loop import START_S, StepLoop, play
 from swarm.testing.faults.network import Network
+from swarm.testing.faults.outcome import Notes, Outcome
 from swarm.testing.faults.owner import Owner
 from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import Amend, Crash, Cut, Fault, Freeze, Infiltrate, Join, Schedule, Storm
 from swarm.testing.faults.shortcuts import shortcuts
-from swarm.testing.simulated_swarm import start_of
 
 MAX_ROUND_S = 8.0
 GO_ON_S = 60.0
@@ -44,44 +45,9 @@ SETTLE_S = 120.0
 QUIET_S = 70.0
 """The longest timeout that an idle peer may still have, for a contribution that is not needed any more"""
 LOOK_S = 1.0
-
-
-def layouts_with(rows: tuple[int, ...]) -> tuple[FragmentLayout, ...]:
-    return tuple(
-        fragment_layout(FragmentSpec(index, (index, index + 1), (
-            TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
-            TensorSpec(f"{index}.matrix", (count, 40), needs_more_bits=False),
-        ))) for index, count in enumerate(rows)
-    )
-
-
-def starts_of(layouts: tuple[FragmentLayout, ...], num_buffers: int = 1) -> tuple[GlobalState, ...]:
-    return tuple(initial_state(index, start_of(layout), num_buffers) for index, layout in enumerate(layouts))
-
-
 LAYOUTS = layouts_with(Schedule.rows)
 STARTS = starts_of(LAYOUTS)
 KEYS = [Keypair(bytes([number]) * 32) for number in range(1, MAX_PEERS + 1)]
-
-
-@dataclass
-class Outcome:
-    schedule: Schedule
-    problem: str = ""
-    """which invariant does not hold; empty: all do"""
-    commits: int = 0
-    versions: int = 0
-    """of the fragment that has most"""
-    tokens_trained: int = 0
-    tokens_lost: int = 0
-    """died with killed processes, or stayed in a history that was left"""
-    left_histories: int = 0
-    """times that a peer kept a history on its disk and moved to another"""
-    simulated_s: float = 0.0
-    going_on_s: float = 0.0
-    """until the last process had a new commit, after the last fault"""
-    settling_s: float = 0.0
-    log: list[str] = field(default_factory=list)
 
 
 class Story:
@@ -138,6 +104,8 @@ class Story:
             peer.process.thaw()
         self.network.loss = self.network.twice = 0.0
         await self.advance()
+        if self.schedule.steady_versions:
+            await self.advance_steadily()
         if self.schedule.ends_with_stop:
             await self.stop_run()
         await self.settle()
@@ -291,6 +259,17 @@ class Story:
             what=lambda: f"a new commit at {sorted(self.tips().keys() - moved)}, a join, or an amendment",
         )
 
+    async def advance_steadily(self) -> None:
+        """Peers abstain after a fault, which hides rounds that cannot get a majority."""
+        def versions() -> list[int]:
+            return [state.version for peer in self.alive() for state in peer.averager.states()]
+
+        await self.wait(
+            lambda: not any(peer.averager.abstains() for peer in self.alive()), limit_s=GO_ON_S, what=lambda: "a vote"
+        )
+        goal = max(versions()) + self.schedule.steady_versions
+        await self.wait(lambda: min(versions()) >= goal, limit_s=GO_ON_S, what=lambda: f"version {goal}: {versions()}")
+
     async def stop_run(self) -> None:
         self.happens(Amend(0.0, "stop"))
         await self.wait(
@@ -365,17 +344,6 @@ class Story:
         )
 
 
-class Notes(logging.Handler):
-    """Copies the product's log messages to the story's log."""
-
-    def __init__(self, story: Story) -> None:
-        super().__init__()
-        self._story = story
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self._story.books.note(running(), f"  ({record.getMessage()})")
-
-
 def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     """Play a schedule. A broken invariant is reported in the outcome; only bugs of the simulation raise an exception.
     `notes`: include the product's log messages."""
@@ -386,10 +354,10 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     async def told(loop: StepLoop) -> None:
         story = Story(loop, schedule, outcome)
         stories.append(story)
-        handler, log = Notes(story), logging.getLogger("swarm")
-        level = log.level
+        handler, log = Notes(story.books), logging.getLogger("swarm")
+        level, handlers = log.level, log.handlers
         if notes:
-            log.addHandler(handler)
+            log.handlers = [handler]
             log.setLevel(logging.INFO)
         try:
             await story.tell()
@@ -400,7 +368,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
                 f"{peer.process.name} waits in {place}" for peer in story.alive() for place in peer.waits_in()
             ]
         finally:
-            log.removeHandler(handler)
+            log.handlers = handlers
             log.setLevel(level)
 
     with (
@@ -409,7 +377,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
         mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
-        wrong_reducers(), shortcuts(),
+        wrong_reducers(), shortcuts(), torch.inference_mode(),
     ):
         loop = play(told, random.Random(f"loop {schedule.seed}"))
     [story] = stories
@@ -420,7 +388,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     outcome.commits, outcome.simulated_s = len(books.steps), loop.time() - START_S
     outcome.versions = max((state.version for state in states), default=0)
     outcome.left_histories = sum(len(disk.left) for disk in story.disks)
-    trained = {peer.account: sum(peer.trained.values()) for peer in books.peers if peer.is_honest}
+    trained = {peer.account: sum(peer.trained_in.values()) for peer in books.peers if peer.is_honest}
     outcome.tokens_trained = sum(trained.values())
     newest = {state.fragment: books.steps.get(state.digest) for state in sorted(states, key=lambda one: one.tokens)}
     committed = sum(step.own.get(account, 0) for step in newest.values() if step is not None for account in trained)

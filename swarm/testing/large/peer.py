@@ -112,13 +112,14 @@ class SeatPeer(Peer):
         loop = self.around.loop
         while True:
             now = loop.time()
-            for peer_id in [peer_id for peer_id, (_, at) in self._heard.items() if now - at > SILENT_S]:
+            for peer_id in [peer_id for peer_id, (_, at) in self.heard.items() if now - at > SILENT_S]:
                 self.mark_silent(peer_id)
-                del self._heard[peer_id], self._alive[peer_id]
+                self._gone[peer_id] = self._alive.pop(peer_id)
+                del self.heard[peer_id]
             needed = self.disk.known if self._needed is None else self.disk.known.intersection(self._needed)
             status = self.status()
             for peer_id in sorted(needed.union(self._swarm.neighbours(self))):
-                if peer_id not in self._heard or now - self._heard[peer_id][1] >= BEAT_S:
+                if peer_id not in self.heard or now - self.heard[peer_id][1] >= BEAT_S:
                     self._beat(peer_id, status, wants_answer=True)
             await asyncio.sleep(HEARTBEAT_S * self.around.dice.uniform(0.8, 1.2))
 

@@ -18,10 +18,10 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.testing.faults.books import BROKEN, Books, Broken
 from swarm.testing.faults.endpoint import Answer
+from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment
-from swarm.testing.faults.story import layouts_with, starts_of
 from swarm.testing.large.liars import FORGED_VERSION, LIES, forged_notice
 from swarm.testing.large.peer import BEAT_S, STEP_TOKENS, SeatPeer
 from swarm.testing.large.surplus import Surplus
@@ -162,7 +162,7 @@ class LargeSwarm:
             for row in {*wins.nonzero().flatten().tolist(), *self._stay_real} - self.peers.keys():
                 self.start(row)
             for row, peer in list(self.peers.items()):
-                is_idle = peer.duty == "waiting" and not any(peer.trained.values()) and surplus.versions[row] > 0
+                is_idle = peer.duty == "waiting" and not any(peer.trained_in.values()) and surplus.versions[row] > 0
                 if is_idle and not wins[row] and row not in self._stay_real:
                     self.peers.pop(row).kill()
                     surplus.is_real[row] = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -25,6 +25,7 @@ from swarm.averaging.state.layout import FragmentLayout, fragment_layout
 from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.network.wire.keys import Keypair
+from swarm.testing.faults.shortcuts import shortcuts
 from tests.unit.averaging.four_peers import Tell, play_four
 
 torch.set_num_threads(1)
@@ -100,9 +101,11 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
+def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Reducers have several parts, as in a large model."""
     monkeypatch.setattr(policy, "MIN_PART_BLOCKS", 1)
+    with shortcuts():  # parts multiply the messages
+        yield
 
 
 @pytest.fixture

@@ -15,7 +15,8 @@ from swarm.averaging.fragment import Lifecycle
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Caller, Peer, play
+from swarm.testing.faults.endpoint import Caller
+from swarm.testing.simulated_swarm import Peer, play
 from tests.unit.averaging.partial import LAYOUTS, fragment_of, make_world, tip_in
 
 MakeRun = Callable[..., RunConfig]

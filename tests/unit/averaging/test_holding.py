@@ -14,7 +14,8 @@ from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.config import RunConfig
 from swarm.errors import PeerGone, StateError
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import Peer, World, play, start_of
+from swarm.testing.faults.fragments import start_of
+from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import seeds
 from tests.unit.averaging.partial import (
     LAYOUTS,
@@ -95,6 +96,12 @@ def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, ke
         await asyncio.sleep(20)
         before = [peers[0].tip_of(1)[0], peers[3].tip_of(2)[0]]
         began = asyncio.get_running_loop().time()
+        for donor in peers[2:]:
+            async def slowly(*arguments: object, chunk=donor.methods["chunk"]) -> object:
+                await asyncio.sleep(8)  # longer than a round
+                return await chunk(*arguments)
+
+            donor.methods["chunk"] = slowly
         await add(peers[0], 2)
         await until(lambda: peers[0].trained_in[2] > 0)
         await remove(peers[0], 0)
@@ -124,10 +131,12 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
 
         peers[2].methods["chunk"] = watched  # type: ignore[assignment]
         peers[3].methods["chunk"] = watched  # type: ignore[assignment]
+        version = min(peer.tip_of(2)[0] for peer in peers[2:])
         await add(newcomer, 2)
         assert seen and set(map(repr, seen)) == {repr(([0], None, 0))}
         assert newcomer.averager.pending()[2] == 0, "what was counted before was of no use"
-        assert tip_in(newcomer, 2) in [tip_in(peers[2], 2), tip_in(peers[3], 2)]
+        tip = tip_in(newcomer, 2)
+        assert tip.version >= version > 0 and fragment_of(peers[2], 2).applier.history.includes(tip.version, tip.digest)
 
     play(story())
 

@@ -70,7 +70,7 @@ def test_tokens_that_come_with_zeros_count_for_nothing(honest_count, keys, token
         await asyncio.sleep(20)
         state = await swarm.settle()
         assert set(state.credit) == {peer.id for peer in honest}
-        assert state.tokens == sum(peer.trained[0] for peer in honest)
+        assert state.tokens == sum(peer.trained_in[0] for peer in honest)
         assert not applier_of(honest[0]).voters.accept(state, [peer.id for peer in liars])
 
     play_live(story, total_tokens=100_000)
@@ -101,7 +101,7 @@ def test_a_lone_peer_is_joined_by_a_fast_one_and_slow_ones(join):
         assert state.version > 8 and fast.id in reducers_since(fast, state.version - 4)
         assert not any(peer.averager.context.reputation.caught() for peer in swarm.peers)
         if join == "invite":
-            assert state.tokens == sum(peer.trained[0] for peer in swarm.peers)
+            assert state.tokens == sum(peer.trained_in[0] for peer in swarm.peers)
 
     play_live(story, join=join)
 

@@ -51,15 +51,15 @@ def test_surplus_peers_hand_in_their_work_stand_by_and_follow_the_run_by_notices
     async def story(swarm):
         await swarm.advance(3)
         dormant = with_duty(swarm, "waiting", "applying")
-        before = {peer: (peer.trained[0], peer.averager.states()[0].version) for peer in dormant}
+        before = {peer: (peer.trained_in[0], peer.averager.states()[0].version) for peer in dormant}
         await swarm.advance(2)
         await asyncio.sleep(9)
         state, roster = swarm.state(), swarm.roster()
         assert {peer.id for peer in with_duty(swarm, "training")} == set(roster.committee) and len(dormant) == 3
         assert {peer.id for peer in with_duty(swarm, "following")} == set(roster.with_role("reserve"))
         for peer in dormant:
-            assert (peer.trained[0], peer.averager.states()[0].version) == before[peer]
-            assert state.credit[peer.id] == peer.trained[0] > 0
+            assert (peer.trained_in[0], peer.averager.states()[0].version) == before[peer]
+            assert state.credit[peer.id] == peer.trained_in[0] > 0
             assert peer.watch.view.version >= state.version - 1
             assert peer.averager.states()[0].tokens < peer.averager.swarm_tokens() <= state.tokens
             assert "for a seat: 4 peers train" in standby_activity(peer.averager).text

@@ -33,6 +33,7 @@ from swarm.config import SPOKEN_FORMATS, RunConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
+from swarm.testing.faults.endpoint import Endpoint
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import some
 
@@ -69,20 +70,19 @@ class Stranger(Peer):
         )
 
 
-class Idle:
+class Idle(Endpoint):
     """A key that says of itself what it must to be invited, and answers nothing."""
 
-    dead = False
-
     def __init__(self, world: World, number: int) -> None:
-        self.id = Keypair(hashlib.sha256(bytes([number])).digest()).peer_id
-        self.methods = {"open": self._be_silent}
-        world.peers[self.id] = self  # type: ignore[assignment]
+        loop, key = world.around.loop, Keypair(hashlib.sha256(bytes([number])).digest())
+        super().__init__(loop, world, key.peer_id, loop.process("idle"))
+        self.register_handler("open", self._be_silent)
+        world.arrives(self)
 
     async def _be_silent(self, *_: object) -> None:
         await asyncio.Event().wait()
 
-    def hear(self, peer_id: str, status: Status) -> None:
+    def hear(self, *_: object) -> None:
         """It does not care."""
 
 

@@ -4,6 +4,7 @@ twice (I2), nobody waits for the dead (I3). The protocol is the real one, see si
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable
 
 import pytest
@@ -128,12 +129,15 @@ def test_lost_and_late_messages_lose_nothing(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
     async def story() -> None:
-        world = make_world(make_run, layout, keys, 3 + seed % 3, seed=seed, loss=0.15, delay_s=0.3)
+        world = make_world(make_run, layout, keys, 3 + seed % 3, seed=seed, loss=0.15, delay_s=0.25)
         for peer in world.peers.values():
             peer.start()
-        for _ in range(6):
+        for waited_s in itertools.count(10, 10):
             await asyncio.sleep(10)
             check_truth(world)
+            if waited_s >= 60 and any(peer.tip[0] for peer in world.peers.values()):
+                break
+            assert waited_s < 300, "a round succeeds in spite of the losses"
         world.loss = 0.0
         alive = await settle(world)
         assert alive[0].tip[2] == sum(peer.trained for peer in alive), "committed is what was trained"

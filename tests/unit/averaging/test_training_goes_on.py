@@ -8,7 +8,8 @@ from swarm.averaging.commits import context
 from swarm.averaging.state import contribution, outer_step
 from swarm.codec import compress, quantise
 from swarm.network.wire.keys import Keypair
-from swarm.testing.simulated_swarm import JumpingLoop, Peer, World, play
+from swarm.testing.faults.loop import StepLoop
+from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
     (contribution, "whitened"), (compress, "compress_and_dequantise"), (compress, "decompress_values"),
@@ -19,7 +20,7 @@ ARITHMETIC = [
 def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_training(make_run, layout, monkeypatch):
     run = replace(make_run({"total_tokens": 10**6}, tokens_per_round=200, whiten=True), format=2)
     seen, faults, workers, peers = set(), [], [], []
-    run_in_executor = JumpingLoop.run_in_executor
+    run_in_executor = StepLoop.run_in_executor
 
     def on_worker(*arguments):
         workers.append(True)
@@ -55,7 +56,7 @@ def test_whitening_coding_and_the_outer_step_run_on_workers_and_hold_no_lock_of_
         await asyncio.sleep(10)
         assert min(peer.tip[0] for peer in peers) >= 2
 
-    monkeypatch.setattr(JumpingLoop, "run_in_executor", on_worker)
+    monkeypatch.setattr(StepLoop, "run_in_executor", on_worker)
     monkeypatch.setattr(context, "INLINE_VALUES", 0)
     for module, name in ARITHMETIC:
         monkeypatch.setattr(module, name, beside_a_step(name, getattr(module, name)))

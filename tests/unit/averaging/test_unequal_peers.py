@@ -12,7 +12,8 @@ from swarm.averaging.state import scaling
 from swarm.config import AccessConfig
 from swarm.errors import BadMessage
 from swarm.events import Warning
-from swarm.testing.simulated_swarm import Peer, World, play, start_of
+from swarm.testing.faults.fragments import start_of
+from swarm.testing.simulated_swarm import Peer, World, play
 from tests.unit.averaging.four_peers import learn, meet, open_round
 
 STEP = 0.001

@@ -132,7 +132,7 @@ def proposal_id(peers: list[Peer]) -> str:
 
 def test_quick_members_say_nothing_but_their_answer(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
-        heard = []
+        heard, peers[0].world.delay_s = [], 0.01  # a late message would make the opener try again
 
         async def coming(link: Any, header: dict[str, Any], _: bytes) -> Any:
             heard.append(link.peer_id)

@@ -41,9 +41,12 @@ def test_all_that_was_learnt_is_in_the_commit_and_everybody_has_it(tell: Tell) -
 
 def test_members_learn_from_the_proposal_how_to_reach_each_other(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
+        met: dict[str, dict[str, list[str]]] = {peer.id: {} for peer in peers}
+        for peer in peers:
+            peer.add_contact = met[peer.id].__setitem__
         assert await open_round(peers) is not None
         everybody = {peer.id: peer.maddrs(peer.id) for peer in peers}
-        assert all(peer.met == everybody for peer in peers[1:]) and peers[0].met == {}
+        assert all(met[peer.id] == everybody for peer in peers[1:]) and met[peers[0].id] == {}
 
     tell(story)
 

@@ -251,7 +251,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
         newcomer, witness = many
         only_downloaded(newcomer)
         away, now = few[0], asyncio.get_running_loop().time()
-        away.heard = {newcomer.id: (newcomer.status(), now + ABSENT_RETRY_S), witness.id: (Status(**JOINING), now - 60)}
+        away.heard = {newcomer.id: (newcomer.status(), now + 200), witness.id: (Status(**JOINING), now - 60)}
         learnt = 100 + 2 * 30
         with pytest.raises(StateError, match="cannot tell yet") as error:
             await fates(away, newcomer, [newcomer])

@@ -1,0 +1,41 @@
+"""What is recorded of a story: its figures and its log."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+
+from swarm.testing.faults.books import Books
+from swarm.testing.faults.loop import running
+from swarm.testing.faults.schedule import Schedule
+
+
+@dataclass
+class Outcome:
+    schedule: Schedule
+    problem: str = ""
+    """which invariant does not hold; empty: all do"""
+    commits: int = 0
+    versions: int = 0
+    """of the fragment that has most"""
+    tokens_trained: int = 0
+    tokens_lost: int = 0
+    """died with killed processes, or stayed in a history that was left"""
+    left_histories: int = 0
+    """times that a peer kept a history on its disk and moved to another"""
+    simulated_s: float = 0.0
+    going_on_s: float = 0.0
+    """until the last process had a new commit, after the last fault"""
+    settling_s: float = 0.0
+    log: list[str] = field(default_factory=list)
+
+
+class Notes(logging.Handler):
+    """Copies the product's log messages to the story's log."""
+
+    def __init__(self, books: Books) -> None:
+        super().__init__()
+        self._books = books
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self._books.note(running(), f"  ({record.getMessage()})")
