@@ -17,8 +17,11 @@ a process (I2), and that no peer waits for ever (I3), whichever peers died (I5).
 from __future__ import annotations
 
 import argparse
+import gc
+import importlib
 import multiprocessing
 import os
+import signal
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -26,10 +29,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError
-from swarm.host.program import guarded, start
+from swarm.host.program import guarded, quiet_libraries, start
 
 if TYPE_CHECKING:
-    from swarm.testing.faults.story import Outcome
+    from swarm.testing.faults.outcome import Outcome
 
 PROGRESS_S = 10.0
 MOST_PLACES = 64
@@ -49,6 +52,7 @@ class Played:
     simulated_s: float
     going_on_s: float
     settling_s: float
+    cpu_s: float = 0.0
 
 
 @dataclass
@@ -60,6 +64,7 @@ class Sum:
     tokens_trained: int = 0
     tokens_lost: int = 0
     simulated_s: float = 0.0
+    cpu_s: float = 0.0
     going_on_s: list[float] = field(default_factory=list)
     settling_s: list[float] = field(default_factory=list)
     failed: list[Played] = field(default_factory=list)
@@ -70,6 +75,7 @@ class Sum:
         self.tokens_trained += one.tokens_trained
         self.tokens_lost += one.tokens_lost
         self.simulated_s += one.simulated_s
+        self.cpu_s += one.cpu_s
         if one.problem:
             self.failed.append(one)
         else:
@@ -108,10 +114,14 @@ def _outcome(seed: int, *, places: int, protected: bool, liar: bool, long: bool,
 def play_one(
     seed: int, *, places: int = MOST_PLACES, protected: bool = False, liar: bool = False, long: bool = False
 ) -> Played:
-    outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long)
+    began = time.process_time()
+    try:
+        outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long)
+    except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
+        return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
         seed, outcome.problem, outcome.commits, outcome.tokens_trained, outcome.tokens_lost, outcome.simulated_s,
-        outcome.going_on_s, outcome.settling_s,
+        outcome.going_on_s, outcome.settling_s, time.process_time() - began,
     )
 
 
@@ -122,22 +132,26 @@ def play_many(
     total = Sum()
     context = multiprocessing.get_context("spawn")
     play = partial(play_one, places=places, protected=protected, liar=liar, long=long)
-    with context.Pool(processes, initializer=_quiet) as pool:
-        for one in pool.imap_unordered(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
-            total.add(one)
-            if one.problem:
-                print(f"seed {one.seed}: {one.problem}", flush=True)
-                again = f"--seed {one.seed}" + (f" --places {places}" if places < MOST_PLACES else "")
-                again += " --long" if long else ""
-                again += " --liar" if liar else " --protected" if protected else ""
-                print(f"  see it again: scripts/faults.py {again}", flush=True)
-            if time.monotonic() - said > PROGRESS_S:
-                said = time.monotonic()
-                print(f"{total.played} of {count}, {len(total.failed)} failed, {said - began:.0f} s", flush=True)
-        pool.close()
-        pool.join()  # who is terminated leaves semaphores behind, and Python complains
-    print(total.text())
-    print(f"{time.monotonic() - began:.0f} s on {processes} cores")
+    flags = (f" --places {places}" if places < MOST_PLACES else "") + (" --long" if long else "")
+    flags += " --liar" if liar else " --protected" if protected else ""
+    try:
+        with context.Pool(processes, initializer=_start_worker) as pool:
+            for one in pool.imap(play, range(first, first + count), chunksize=1 if long else AT_ONCE):
+                total.add(one)
+                if one.problem:
+                    print(f"seed {one.seed}: {one.problem}")
+                    print(f"  see it again: scripts/faults.py --seed {one.seed}{flags}", flush=True)
+                if time.monotonic() - said > PROGRESS_S:
+                    said = time.monotonic()
+                    print(f"{total.played} of {count}, {len(total.failed)} failed, {said - began:.0f} s", flush=True)
+            pool.close()
+            pool.join()  # a terminated worker leaves semaphores behind, and Python complains
+    finally:
+        print(total.text())
+        print(f"{time.monotonic() - began:.0f} s on {processes} cores, {total.cpu_s:.0f} s of CPU time")
+        if total.played < count:
+            rest = f"--first {first + total.played} --count {count - total.played}{flags}"
+            print(f"stopped early; to continue: scripts/faults.py {rest}")
     return 1 if total.failed else 0
 
 
@@ -170,6 +184,14 @@ def _quiet() -> None:
     import torch
 
     torch.set_num_threads(1)
+
+
+def _start_worker() -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the main process handles Ctrl+C
+    quiet_libraries(False)
+    _quiet()
+    importlib.import_module("swarm.testing.faults.story")
+    gc.freeze()  # or the collector would visit all objects of torch again and again
 
 
 def main(argv: Sequence[str] | None = None) -> int:
