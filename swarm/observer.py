@@ -111,7 +111,7 @@ class Observer:
     # -- who is there -----------------------------------------------------------------------------------------------
 
     def ask_everybody(self, *, at_least: int = 1, wait_s: float = 8.0) -> None:
-        """Ask all peers that anybody knows of. Returns when all have answered and `at_least` of them are alive, or
+        """Query all known peers. Returns when all have answered and `at_least` of them are alive, or
         after `wait_s`. From then on peers send their status every second."""
         self._network.run(self._ask_everybody(at_least, wait_s))
 
@@ -138,8 +138,8 @@ class Observer:
         """Count the run's peers from the DHT's records. The first call waits for that, at most 30 s; later ones return
         the newest count and renew it in the background.
 
-        Records outlive their peers by a minute or more, and peers that reach nobody directly have none. So an exact
-        count is corrected by what this observer hears itself."""
+        Records outlive their peers by a minute or more, and peers without a direct link have none. So an exact
+        count is corrected by the statuses that this observer receives."""
         if self._counting is None:
             self._counting = self._network.submit(self._count_records())
             self._counting.result()
@@ -159,7 +159,7 @@ class Observer:
         self._recount_at = time.monotonic() + (RECOUNT_LARGE_S if is_large else RECOUNT_S)
 
     def credit(self) -> Credit:
-        """Who has trained how much of the model, as its holders say. They are asked again every half minute."""
+        """Tokens trained by each contributor, as reported by the holders. Refreshed every half minute."""
         self._network.run(self._credit.refresh({}))
         return self._credit.of_model({})
 

@@ -47,11 +47,11 @@ def run(options: argparse.Namespace) -> int:
             shutil.rmtree(old)
         clock = Clock()
 
-        def hear(peer: LocalPeer, event: dict[str, Any]) -> None:
+        def on_event(peer: LocalPeer, event: dict[str, Any]) -> None:
             if event["event"] == "check" and event["name"] == "page":
                 clock.say(event["text"])
 
-        with LocalSwarm(root, threads=1, on_event=hear) as swarm:
+        with LocalSwarm(root, threads=1, on_event=on_event) as swarm:
             try:
                 agree = train(swarm, options, clock, total)
             except KeyboardInterrupt:

@@ -124,8 +124,8 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
     folder = home.run_folder(config.run_id)
     files = noted_files(config, folder)
     named = [noted_folder(folder), *(pattern for one in config.named_sources().values() for pattern in one.files)]
-    places = {Path(name).expanduser().resolve() for name in named if name}
-    is_same_text = options.data is None or Path(options.data).expanduser().resolve() in places
+    paths = {Path(name).expanduser().resolve() for name in named if name}
+    is_same_text = options.data is None or Path(options.data).expanduser().resolve() in paths
     return (config, files) if config.model.source == source and files is not None and is_same_text else None
 
 
@@ -135,7 +135,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     from swarm.errors import ConfigError
     from swarm.evaluation import held_out_evaluation, lm_eval_harness, raft_benchmark, task_accuracy
 
-    began, tell = time.monotonic(), progress_printer(options.interval)
+    began, report = time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
     found: dict[str, Any] = dict(asked.metadata)
     if asked.run is None and options.tasks:
@@ -151,7 +151,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     if asked.run is not None and not options.no_held_out:
         found |= held_out_evaluation.held_out_report(
             asked.run, asked.model, asked.tokenizer, vocabulary=asked.vocabulary, objectives=options.objectives,
-            sequences=options.sequences, files=text_files(asked, options.data), on_progress=tell,
+            sequences=options.sequences, files=text_files(asked, options.data), on_progress=report,
         )
     if asked.run is not None and options.tasks:
         files = text_files(asked, options.data)
@@ -162,15 +162,15 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
                 f"{asked.run.run_id} has no held-out examples of tasks",
                 why="its sources are plain text, or hold nothing out", do="leave out --tasks",
             )
-        scores = task_accuracy.ask_tasks(asked, examples, on_progress=tell)
-        scores += task_accuracy.ask_chats(asked, chats, on_progress=tell)
+        scores = task_accuracy.ask_tasks(asked, examples, on_progress=report)
+        scores += task_accuracy.ask_chats(asked, chats, on_progress=report)
         found["tasks"] = [dataclasses.asdict(score) for score in scores]
     if options.raft is not None:
         require("datasets", "--raft")
         from swarm.evaluation import raft_benchmark_files
 
         tasks = raft_benchmark_files.read_tasks(options.raft, names=options.raft_tasks, say=warnings.append)
-        scores = task_accuracy.ask_raft(asked, tasks, questions_max=options.questions, on_progress=tell)
+        scores = task_accuracy.ask_raft(asked, tasks, questions_max=options.questions, on_progress=report)
         found["raft"] = [dataclasses.asdict(score) for score in scores]
         found["raft_average"] = task_accuracy.average(scores)
         warnings += raft_notes(scores, options.questions)
@@ -229,13 +229,13 @@ def progress_printer(interval_s: float) -> Callable[[str, int, int], None]:
     """Prints the progress to stderr, at most once in `interval_s` seconds."""
     shown = time.monotonic()
 
-    def tell(what: str, done: int, total: int) -> None:
+    def report(what: str, done: int, total: int) -> None:
         nonlocal shown
         if time.monotonic() - shown > interval_s:
             shown = time.monotonic()
             _print_stderr(f"{what}: {done} of {total}")
 
-    return tell
+    return report
 
 
 def _print_stderr(text: str) -> None:

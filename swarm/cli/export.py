@@ -155,7 +155,7 @@ def sample(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, prompt: s
 
 
 def quoted(text: str) -> list[str]:
-    """Lines for a terminal: strangers trained the model, so what it writes could be anything."""
+    """Lines for a terminal: the model's output is untrusted, so control characters are replaced."""
     from swarm.units import printable
 
     return [f"  | {printable(line.expandtabs(), max_chars=110)}".rstrip() for line in text.rstrip().splitlines()]

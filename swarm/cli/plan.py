@@ -38,13 +38,13 @@ DEFAULT_MEMORY = ("6GB+28GB", "8GB+28GB", "12GB+28GB", "24GB+56GB")
 """GPU + main memory that a peer may use, on computers with 32 and 64 GB. A GPU sold as 6 GB has 6 GiB, of which its
 context and the screen take about 0.4 GB."""
 MAIN_MEMORY_BY_GPU = ((16, "28GB"), (24, "56GB"), (math.inf, "120GB"))
-"""(GPU memory in GB up to which it holds, main memory that a peer may use beside such a GPU)"""
+"""(upper bound on GPU memory in GB, main memory assumed for a peer with such a GPU)"""
 SMALLEST_BYTES = 100_000_000
 REPLICAS = 4
 PRICE_KWH = 0.3
 """an assumption: about what homes in Europe pay, in euros"""
 THIN_STEPS, THIN_BITS = 73, 2
-"""Inner steps a round and bits a value that cost no quality in a run from trained weights (four peers, 35 rounds)."""
+"""Inner steps per round and bits per value that cost no quality in a fine-tune (four peers, 35 rounds)."""
 KNOWN_SHAPES: dict[str, dict[str, Any]] = {
     "eleutherai/gpt-j-6b": {
         "model_type": "gptj", "n_layer": 28, "n_embd": 4096, "n_head": 16, "rotary_dim": 64, "n_positions": 2048,
@@ -117,12 +117,12 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def has_seats(run: RunConfig, path: str | Path) -> bool:
-    """Of a new run from this file, which gets the newest format unless the file names one."""
+    """Whether a new run from this file has seats. It gets the newest format unless the file names one."""
     return run.averaging.mode == "local" and (run.format >= 3 or "format" not in load_yaml(Path(path)))
 
 
 def check_plan_options(options: argparse.Namespace) -> None:
-    """Options that are wrong for any run. Raises ConfigError."""
+    """Raise ConfigError for options that are invalid for any run."""
     if options.replicas is not None and options.replicas < 1:
         raise ConfigError("--replicas must be 1 or more", why=f"got {options.replicas}")
     if options.line and options.topology:
@@ -229,13 +229,13 @@ def describe_machine(need: FewestMachines, costs: Costs, *, replicas: int) -> di
     from swarm.forecast.needs import traffic_of
 
     peers = []
-    for place in need.holding_plans:
-        traffic = traffic_of(costs, place.fragment_span, replicas=replicas)
+    for holding in need.holding_plans:
+        traffic = traffic_of(costs, holding.fragment_span, replicas=replicas)
         peers.append({
-            "fragments": list(place.fragment_span), "settings": place.planner.memory_mode.description,
-            "in_flight": place.max_in_flight,
-            "gpu_bytes": place.memory_plan.gpu_bytes, "main_bytes": place.memory_plan.main_bytes,
-            "table": place.memory_plan.table(),
+            "fragments": list(holding.fragment_span), "settings": holding.planner.memory_mode.description,
+            "in_flight": holding.max_in_flight,
+            "gpu_bytes": holding.memory_plan.gpu_bytes, "main_bytes": holding.memory_plan.main_bytes,
+            "table": holding.memory_plan.table(),
             "averaging_bytes": traffic.averaging_bytes, "pipeline_bytes": traffic.pipeline_bytes,
             "sent_bytes": traffic.total_bytes,
         })  # fmt: skip
@@ -255,29 +255,30 @@ def describe_forecast(
 
     if need.too_large or not need.holding_plans:
         return None
-    seen = forecast_run(
+    result = forecast_run(
         costs, need.holding_plans, computer, found, run.averaging, buffers=outer_step.num_buffers(run),
         cores=options.cores
     )
-    slowest = min(seen.chains, key=lambda chain: chain.tokens_per_s)
-    longest = max(seen.rounds, key=lambda one: one.total_s)
-    sparest = min(need.holding_plans, key=lambda place: place.max_in_flight)
+    slowest = min(result.chains, key=lambda chain: chain.tokens_per_s)
+    longest = max(result.rounds, key=lambda one: one.total_s)
+    fullest = min(need.holding_plans, key=lambda holding: holding.max_in_flight)
     halved = need.holding_plans[0].planner.memory_mode.uses_bf16
     return {
-        "machines": seen.machines, "computer": computer.name, "flop_per_s": computer.flop_per_s(halved=halved),
-        "watts": computer.watts, "tokens_per_s": seen.tokens_per_s,
-        "chains": [{"tokens_per_s": chain.tokens_per_s, "bound_by": chain.bound_by} for chain in seen.chains],
-        "bound_by": slowest.bound_by, "least_in_flight": sparest.max_in_flight,
+        "machines": result.machines, "computer": computer.name, "flop_per_s": computer.flop_per_s(halved=halved),
+        "watts": computer.watts, "tokens_per_s": result.tokens_per_s,
+        "chains": [{"tokens_per_s": chain.tokens_per_s, "bound_by": chain.bound_by} for chain in result.chains],
+        "bound_by": slowest.bound_by, "least_in_flight": fullest.max_in_flight,
         **{
-            f"{what}_tokens_per_s": _finite(sum(getattr(chain, what) for chain in seen.chains))
+            f"{what}_tokens_per_s": _finite(sum(getattr(chain, what) for chain in result.chains))
             for what in ("computing", "line", "memory")
         },
-        "rounds": [{"seconds": one.total_s, **dataclasses.asdict(one)} for one in seen.rounds],
+        "rounds": [{"seconds": one.total_s, **dataclasses.asdict(one)} for one in result.rounds],
         "round_s": longest.total_s, "sending_s": longest.sending_s, "wire_bytes": longest.wire_bytes,
-        "due_s": seen.due_s, "wanted_s": seen.wanted_s, "period_s": seen.period_s, "num_rounds": seen.num_rounds,
-        "opened_by_time": seen.opened_by_time, "round_share": seen.round_share, "core_share": seen.core_share,
-        "hidden": seen.hidden, "sent_bytes": seen.sent_bytes, "seconds": seen.seconds, "kwh": seen.kwh,
-        "electricity": seen.price(per_kwh=options.price_kwh), "rent": seen.price(per_hour=options.price_gpu_hour),
+        "due_s": result.due_s, "wanted_s": result.wanted_s, "period_s": result.period_s,
+        "num_rounds": result.num_rounds, "opened_by_time": result.opened_by_time, "round_share": result.round_share,
+        "core_share": result.core_share, "hidden": result.hidden, "sent_bytes": result.sent_bytes,
+        "seconds": result.seconds, "kwh": result.kwh,
+        "electricity": result.price(per_kwh=options.price_kwh), "rent": result.price(per_hour=options.price_gpu_hour),
     }  # fmt: skip
 
 

@@ -75,7 +75,7 @@ MAX_MAGNITUDE = 1e30
 """of a unit and of an fp32 value, so that sums of received values stay finite"""
 SHORT_SCALES = (1, 2, 3)
 """with these bits, scales are rounded to 2 binary places. Then one of their two bytes is zero, and an error of up to an
-eighth hardly matters beside so few integers"""
+eighth hardly matters with this few quantisation levels"""
 UNIT_BYTES = 4
 SCALE_BYTES = 2
 

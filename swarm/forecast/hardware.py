@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from swarm.errors import ConfigError
 
 UTILISATION = 0.3
-"""Share of the peak rate that training reaches: an assumption. INTELLECT-1 reached 0.36 to 0.41 on H100 (arXiv
+"""Assumed model FLOPs utilisation (MFU) in training. INTELLECT-1 reached 0.36 to 0.41 on H100 (arXiv
 2412.01152); code that is not tuned for one card reaches less."""
 REST_WATTS = 100.0
-"""drawn by the rest of a machine with a GPU: an assumption"""
+"""Assumed power draw of a machine apart from its GPU"""
 GIB = 2**30
 
 
@@ -33,7 +33,7 @@ class HardwareSpec:
     utilisation: float = UTILISATION
 
     def flop_per_s(self, *, halved: bool) -> float:
-        """The rate that training reaches. `halved`: with products in bfloat16."""
+        """The FLOP/s reached in training. `halved`: with matrix products in bfloat16."""
         return self.utilisation * (self.bf16_flops if halved else self.fp32_flops)
 
 
@@ -60,8 +60,8 @@ def hardware_spec(
     gpu: str | None, *, gpu_bytes: int, flops: float | None = None, utilisation: float = UTILISATION,
     watts: float | None = None,
 ) -> HardwareSpec:
-    """The GPU called `gpu`, or else the smallest known one with at least `gpu_bytes` of memory; other arguments replace
-    its figures. `flops`: the rate that it reaches in training, in any precision. Raises ConfigError."""
+    """The GPU called `gpu`, or else the smallest known one with at least `gpu_bytes` of memory; the other arguments
+    override its figures. `flops`: the FLOP/s reached in training, in any precision. Raises ConfigError."""
     if flops is not None and not 0 < flops < math.inf:
         raise ConfigError("--flops must be over 0", why=f"got {flops:g}", do="write 20T for 20 TFLOP/s, for example")
     if not 0 < utilisation <= 1:

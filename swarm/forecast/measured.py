@@ -1,4 +1,4 @@
-"""How fast this machine computes, found out in less than a second."""
+"""Estimates this machine's training speed in less than a second."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from swarm.forecast.hardware import UTILISATION, HardwareSpec, hardware_spec
 SIZE = 1024
 MEASURE_S = 0.3
 CPU_UTILISATION = 0.5
-"""Share of the rate of a matrix product that training reaches on a CPU"""
+"""Training FLOP/s on a CPU, as a fraction of the FLOP/s of a plain matrix product"""
 
 
 def measure_hardware(device: torch.device) -> HardwareSpec:
-    """The speed of training on this device, from the speed of a matrix product."""
+    """Estimate the training speed of a device by timing a matrix product."""
     matrix = torch.randn(SIZE, SIZE, device=device)
     share = CPU_UTILISATION if device.type == "cpu" else UTILISATION
     return hardware_spec(None, gpu_bytes=0, flops=share * 2 * SIZE**3 * _products_per_s(matrix))
 
 
 def _products_per_s(matrix: torch.Tensor) -> float:
-    """The first product is not measured, since libraries prepare themselves in it."""
+    """Matrix products per second, after one untimed warm-up product."""
     _ = (matrix @ matrix)[0, 0].item()
     began, count = time.monotonic(), 0
     while time.monotonic() - began < MEASURE_S:

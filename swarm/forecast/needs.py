@@ -1,9 +1,8 @@
-"""What a run needs: how many machines of a kind, what each of them holds, and what each sends over the whole run.
+"""Estimates a run's requirements: the number of machines, the fragments that each holds, and its total traffic.
 
-Memory is planned as peers plan it for themselves (train/holding/planner.py), with as few peers as can hold the whole
-model; traffic follows from the sizes that the codecs encode to. Nothing is trained, measured or sent. Not counted:
-heartbeats and DHT (about 2 kB/s), downloads by new peers, and TCP's headers (3 %). For speed, time and money see
-outlook.py.
+Memory comes from the peers' own planner (train/holding/planner.py), for the fewest peers that can hold the model.
+Traffic follows from the codecs' encoded sizes. Nothing is trained, measured or sent. Not counted: heartbeats and DHT
+(about 2 kB/s), downloads by new peers, and TCP headers (3 %). For speed, duration and cost see outlook.py.
 """
 
 from __future__ import annotations
@@ -29,8 +28,7 @@ from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, MemoryP
 from swarm.train.optim import muon
 
 PUBLISHED_DDP_BYTES, PUBLISHED_BYTES = 633e12, 12.7e12
-"""Bytes that a machine sent for GPT-JT, as published (Together, 29 November 2022): with data parallelism, and as it was
-trained"""
+"""Published bytes sent per machine for GPT-JT (Together, 29 November 2022): with data parallelism, and as trained"""
 DDP_VALUE_BYTES = 2
 
 
@@ -50,7 +48,7 @@ class FewestMachines:
 
     machine: MachineMemory
     holding_plans: tuple[HoldingPlan, ...]
-    """one a machine, in the order of the model"""
+    """one per machine, in layer order"""
     too_large: tuple[int, ...] = ()
     """fragments that do not fit into such a machine even alone: larger machines must hold them"""
     too_large_table: str = ""
@@ -71,30 +69,30 @@ class Traffic:
 
 @dataclass(frozen=True)
 class Costs:
-    """Sizes and amounts of work of a run, from which traffic and speed are computed."""
+    """Message sizes and FLOP counts of a run, from which traffic and speed are computed."""
 
     total_tokens: int
     rounds: int
-    """of each fragment"""
+    """per fragment"""
     round_bytes: tuple[int, ...]
-    """encoded size of a contribution, of each fragment"""
+    """encoded size of a contribution, by fragment"""
     forward_bytes: float
-    """a token, from one stage to the next"""
+    """activation bytes per token between two stages"""
     back_bytes: float
-    """a token, of the gradient on its way back"""
+    """gradient bytes per token between two stages"""
     parameters: int
-    """trained ones only"""
+    """trainable parameters"""
     step_tokens: int
-    """in one inner step of one peer"""
+    """tokens in one inner step of one peer"""
     round_values: tuple[int, ...] = ()
     """values in each fragment's flat vector, padding included"""
     forward_flop: tuple[float, ...] = ()
-    """to take one token through each fragment"""
+    """FLOPs of the forward pass per token, by fragment"""
     passes: int = 3
     """work of a training step, in forward passes: the backward pass counts as two, or one where the base is frozen"""
     microbatch_tokens: int = 0
     step_flop: tuple[float, ...] = ()
-    """of Muon's optimizer step, for each fragment; empty with AdamW, whose step is negligible"""
+    """FLOPs of Muon's step, by fragment; empty with AdamW, whose step is negligible"""
 
 
 def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMachines:
@@ -110,9 +108,9 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
         fast_bf16=on_gpu,
     )
     num_fragments = len(planner.sizes)
-    everything = selector.best((0, num_fragments), "alone")
-    if everything.memory_plan.fits:
-        return FewestMachines(machine, (everything,))
+    whole_model = selector.best((0, num_fragments), "alone")
+    if whole_model.memory_plan.fits:
+        return FewestMachines(machine, (whole_model,))
     most_compact, first = selector.most_compact(), 0
     holding_plans: list[HoldingPlan] = []
     too_large: list[int] = []
@@ -134,8 +132,7 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
 
 
 def scaled_to(run: RunConfig, replicas: int) -> RunConfig:
-    """The run with the tokens that this many equal peers really train, in all and between two rounds. Only those of an
-    adaptive run depend on the peers."""
+    """The run with its total tokens and tokens per round scaled to `replicas` equal peers. Only adaptive runs scale."""
     if not run.averaging.adaptive:
         return run
     total, efficiency = run.train.total_tokens, scaling.efficiency(replicas)
@@ -183,8 +180,8 @@ def costs_of(run: RunConfig) -> Costs:
 def block_flop(model: CausalModel, *, length: int) -> list[float]:
     """FLOP of one token's forward pass through each block of a model without adapters, in a sequence of `length`.
 
-    Two for each weight of a matrix (the last block includes the output head), and four for each hidden unit and token
-    attended to. Embeddings cost nothing. All experts of a mixture count, which is too much."""
+    Two per matrix weight (the last block includes the LM head), and four per hidden unit and attended token.
+    Embeddings are free. All experts of a mixture are counted, which overestimates."""
     config = model.config.get_text_config()
     attention = 4.0 * length * config.hidden_size
     return [
@@ -194,7 +191,7 @@ def block_flop(model: CausalModel, *, length: int) -> list[float]:
 
 
 def traffic_of(costs: Costs, part: tuple[int, int], *, replicas: int) -> Traffic:
-    """Of a peer that holds the fragments `part`, where `replicas` peers hold each fragment and share the tokens.
+    """Traffic of a peer that holds the fragments `part`, if `replicas` peers hold each fragment and share the tokens.
 
     In a round with K members, each sends the others' parts of its contribution, and the result of its own part to all:
     2 (K - 1) / K of a contribution."""

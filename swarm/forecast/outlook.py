@@ -1,11 +1,11 @@
-"""Forecast of a run on given machines and lines: speed and what limits it, time of rounds, days, and cost.
+"""Forecasts a run on given machines and lines: throughput, bottleneck, round times, duration and cost.
 
-The forecast is for K identical chains, each of the machines that hold every fragment once (needs.py). All machines of
-chain k have the k-th line. The slowest of these limits the speed of a chain:
+The forecast is for K identical chains (pipelines). A chain is a set of machines that holds every fragment once
+(needs.py), and all machines of chain k have the k-th line. A chain's throughput is the minimum of three bounds:
 
-    computing      the time of its slowest stage: `passes` forward passes a token, and one more with recomputation
+    computing      the time of its slowest stage: `passes` forward passes per token, and one more with recomputation
     the line       hidden states and gradients, in the share of the line's time that rounds leave free
-    memory         microbatches that a stage has room for, over the time until their gradients are back
+    memory         the microbatches that a stage can keep in flight, divided by the time until their gradients return
 
 A round is opened when a fragment has enough tokens, or earlier after `max_round_s`, and runs beside training. Where
 lines cannot keep up, rounds come later and cover more tokens. Not counted: peers that join and leave, the smaller
@@ -28,7 +28,7 @@ from swarm.train.holding.planner import HoldingPlan
 STREAM_SHARE = 0.75
 """Share of a line's rate that streaming microbatches reach: 0.70 and 0.79 were measured on home-100
 (scripts/benches/README.md, models in parts)."""
-MOST_FOR_ROUNDS = 0.5
+MAX_ROUND_SHARE = 0.5
 """The largest share of a line that rounds take while microbatches need it too: TCP divides it between both."""
 KWH_JOULES = 3.6e6
 COMPUTING, LINE, MEMORY = "computing", "lines", "memory for microbatches"
@@ -36,19 +36,19 @@ COMPUTING, LINE, MEMORY = "computing", "lines", "memory for microbatches"
 
 @dataclass(frozen=True)
 class StageForecast:
-    """What one machine of a chain can do, and sends."""
+    """Compute speed and traffic of one machine in a chain."""
 
     fragment_span: tuple[int, int]
     compute_tokens_per_s: float
     sent_bytes: float
-    """a token, TCP's headers included"""
+    """per token, including TCP headers"""
     received_bytes: float
     in_flight: int
 
 
 @dataclass(frozen=True)
 class ChainForecast:
-    """Tokens a second that each limit alone would allow a chain."""
+    """The tokens per second that each bound alone would allow a chain."""
 
     computing: float
     line: float
@@ -69,21 +69,21 @@ class RunForecast:
     machines: int
     chains: tuple[ChainForecast, ...]
     rounds: tuple[RoundTime, ...]
-    """of each fragment"""
+    """per fragment"""
     due_s: float
-    """time in which a fragment gets the tokens of a round"""
+    """time to train the tokens of one round"""
     wanted_s: float
     """planned time between two rounds of a fragment: `due_s`, or `max_round_s` where that is less"""
     period_s: float
     """actual time between two rounds of a fragment, which is at least what a round takes"""
     round_share: float
-    """of the time, in which rounds of a machine's fragments fill the slowest line, the busiest machine's"""
+    """fraction of the time for which the busiest machine's rounds saturate the slowest line"""
     core_share: float
-    """of one core, for the arithmetic of rounds, likewise"""
+    """fraction of one core that the busiest machine spends on rounds"""
     num_rounds: int
-    """of each fragment"""
+    """per fragment"""
     sent_bytes: float
-    """by the machine that sends most, in the whole run, TCP's own bytes included"""
+    """total of the machine that sends most, including TCP headers"""
     seconds: float
     kwh: float
 
@@ -102,21 +102,20 @@ class RunForecast:
         return self.wanted_s < self.due_s and self.period_s < self.due_s
 
     def price(self, *, per_kwh: float = 0.0, per_hour: float = 0.0) -> float:
-        """Of electricity at `per_kwh`, and of machines that each cost `per_hour`."""
+        """The cost of electricity at `per_kwh`, plus the rent at `per_hour` per machine."""
         return self.kwh * per_kwh + self.machines * self.seconds / 3600 * per_hour
 
 
 def forecast_run(
-    costs: Costs, places: Sequence[HoldingPlan], computer: HardwareSpec, lines: LineTopology,
-    averaging: AveragingConfig, *,
-    buffers: int, cores: float = 1.0,
+    costs: Costs, plans: Sequence[HoldingPlan], computer: HardwareSpec, lines: LineTopology,
+    averaging: AveragingConfig, *, buffers: int, cores: float = 1.0,
 ) -> RunForecast:
-    """`places`: of the machines of one chain; `lines`: one for each chain. `buffers`, `cores`: see `round_time`."""
+    """`plans`: one per machine of a chain; `lines`: one per chain. `buffers`, `cores`: see `round_time`."""
     rounds = tuple(
         round_time(lines, round_bytes=size, num_values=values, buffers=buffers, cores=cores)
         for size, values in zip(costs.round_bytes, costs.round_values, strict=True)
     )
-    stages = [forecast_stage(costs, place, computer) for place in places]
+    stages = [forecast_stage(costs, plan, computer) for plan in plans]
     line_s = max(sum(one.line_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
     cpu_s = max(sum(one.cpu_s for one in rounds[slice(*stage.fragment_span)]) for stage in stages)
 
@@ -125,7 +124,7 @@ def forecast_run(
 
     def chains_at(tokens_per_s: float) -> tuple[ChainForecast, ...]:
         share = line_s / min(due_s(tokens_per_s), averaging.max_round_s)
-        free = 1 - min(share, MOST_FOR_ROUNDS)
+        free = 1 - min(share, MAX_ROUND_SHARE)
         return tuple(
             forecast_chain(
                 stages, line, free=free, microbatch_tokens=costs.microbatch_tokens,
@@ -151,39 +150,39 @@ def forecast_run(
     )
 
 
-def forecast_stage(costs: Costs, place: HoldingPlan, computer: HardwareSpec) -> StageForecast:
-    first, end = place.fragment_span
-    settings = place.planner.memory_mode
+def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec) -> StageForecast:
+    first, end = plan.fragment_span
+    settings = plan.planner.memory_mode
     flop = sum(costs.forward_flop[first:end]) * (costs.passes + settings.recompute)
     flop += sum(costs.step_flop[first:end]) / costs.step_tokens
     on, back = end < len(costs.round_bytes), first > 0
     return StageForecast(
-        place.fragment_span, computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
+        plan.fragment_span, computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
-        TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on), max(1, place.max_in_flight),
+        TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on), max(1, plan.max_in_flight),
     )
 
 
 def forecast_chain(
     stages: Sequence[StageForecast], line: Line, *, free: float, microbatch_tokens: int, crossing_bytes: float
 ) -> ChainForecast:
-    """Of machines that all have the line `line`; microbatches may use it for the share `free` of the time.
-    `crossing_bytes`: of one token, from a stage to the next and back."""
+    """The bounds of a chain whose machines all have `line`, which microbatches may use for the fraction `free` of the
+    time. `crossing_bytes`: per token, from a stage to the next and back."""
     up, down = (STREAM_SHARE * free * (rate or math.inf) / 8 for rate in (line.up_bits_per_s, line.down_bits_per_s))
-    through = [min(up / stage.sent_bytes, down / stage.received_bytes) for stage in stages if stage.sent_bytes]
-    roomy, back_s = [], 0.0
+    line_bounds = [min(up / stage.sent_bytes, down / stage.received_bytes) for stage in stages if stage.sent_bytes]
+    memory_bounds, back_s = [], 0.0
     for stage in reversed(stages):  # back_s: until a microbatch's gradient is back from the later stages
         back_s += microbatch_tokens / stage.compute_tokens_per_s
-        roomy.append(stage.in_flight * microbatch_tokens / back_s)
+        memory_bounds.append(stage.in_flight * microbatch_tokens / back_s)
         back_s += 4 * line.latency_s + microbatch_tokens * crossing_bytes / min(up, down)
     return ChainForecast(
-        min(stage.compute_tokens_per_s for stage in stages), min(through, default=math.inf),
-        min(roomy) if len(stages) > 1 else math.inf,
+        min(stage.compute_tokens_per_s for stage in stages), min(line_bounds, default=math.inf),
+        min(memory_bounds) if len(stages) > 1 else math.inf,
     )
 
 
 def _fixed_point(speed_at: Callable[[float], float]) -> float:
-    """The rate x with speed_at(x) = x, by bisection. `speed_at` falls: a faster swarm has more rounds, which take more
+    """The rate x with speed_at(x) = x, by bisection. `speed_at` is decreasing: a faster swarm has more rounds, which take more
     of its lines."""
     low, high = 0.0, speed_at(1e-9)
     for _ in range(60):

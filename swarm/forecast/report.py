@@ -1,4 +1,4 @@
-"""The text that `python -m swarm.plan` prints, from the same figures as its JSON."""
+"""Formats the output of `swarm plan` from the figures of its JSON."""
 
 from __future__ import annotations
 
@@ -86,11 +86,11 @@ def _outlooks(result: dict[str, Any]) -> list[str]:
 
 def _speed(outlook: dict[str, Any]) -> list[str]:
     bounds = {what: outlook[f"{what}_tokens_per_s"] for what in ("computing", "line", "memory")}
-    said = ", ".join(f"{what} {_rate(rate)}" for what, rate in bounds.items() if rate is not None)
+    listed = ", ".join(f"{what} {_rate(rate)}" for what, rate in bounds.items() if rate is not None)
     few = f", {outlook['least_in_flight']} at once in the fullest stage" if "memory" in outlook["bound_by"] else ""
     return [
         f"{_rate(outlook['tokens_per_s'])} tokens/s, bound by {outlook['bound_by']}{few}",
-        f"  (each bound alone would allow: {said})",
+        f"  (each bound alone would allow: {listed})",
     ]
 
 
@@ -141,7 +141,7 @@ def _traffic(result: dict[str, Any]) -> list[str]:
 
 
 def _grouped(peers: list[dict[str, Any]]) -> list[list[dict[str, Any]]]:
-    """Neighbours with equally many fragments and the same memory and settings: one line of the report."""
+    """Group consecutive peers with the same number of fragments, memory and settings into one line of the report."""
     groups: list[list[dict[str, Any]]] = []
     for peer in peers:
         def kind(one: dict[str, Any]) -> tuple[Any, ...]:

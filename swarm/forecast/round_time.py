@@ -1,10 +1,10 @@
-"""How long a round takes, from its opening until the last of its K members has applied the result.
+"""Estimates the duration of a round, from its proposal until the last of its K members has applied the result.
 
-    legs          four messages one after the other (opening, push, result, commit), each at the latency of the two
+    legs          four messages one after the other (proposal, push, result, commit), each at the latency of the two
                   members that are furthest apart
     sending       2 (K - 1) / K of the encoded fragment up each line, and as much down, with TCP's headers, over the
-                  slowest line or path. After a pause TCP starts again with ten packets a connection, and doubles them
-                  each round trip (RFC 5681, 6928); there is a pause before every round
+                  slowest line or path. Connections are idle before a round, so each begins in TCP slow start: ten
+                  packets, doubled every round trip (RFC 5681, 6928)
     arithmetic    encoding, reduction, decoding, outer step and hashes. A fragment travels in parts, so most of the work
                   before the result overlaps with sending; the outer step does not
 
@@ -21,15 +21,15 @@ from swarm.codec.quantise import BLOCK_VALUES
 from swarm.forecast.topology import Line, LineTopology
 
 LEGS = 4
-"""opening, push, result and commit"""
+"""proposal, push, result and commit"""
 TCP_OVER_PAYLOAD = 1.036
 """Bytes on the wire for each byte of payload: packets of 1500 bytes carry 1448. Encryption is not counted."""
 ROUND_LINE_SHARE = 0.56
 """Share of the lines' rate that is reached while all members send to all others, in both directions."""
-FIRST_BYTES = 10 * 1448
-"""what one connection sends in the first round trip after a pause"""
-MAX_UNDER_WAY_BYTES = 3.5e6
-"""The most that one connection has in flight, by Linux's default buffers: 280 Mbit/s at a round trip of 100 ms."""
+INITIAL_WINDOW_BYTES = 10 * 1448
+"""TCP's initial congestion window, which applies again after an idle period"""
+MAX_WINDOW_BYTES = 3.5e6
+"""Limit on a connection's bytes in flight with Linux's default buffers: 280 Mbit/s at a round trip of 100 ms."""
 CONTRIBUTE_NS, ENCODE_NS, REDUCE_NS, DECODE_NS = 10.0, 11.0, 12.0, 4.0
 """CPU time for each value of the fragment, on one core of an EPYC with 10 M values: copy the drift; encode it and keep
 the error; decode, compare, add up and encode all members' values of this member's own parts; decode the results"""
@@ -39,18 +39,18 @@ APPLY_NS, BUFFER_NS = 16.0, 8.5
 
 @dataclass(frozen=True)
 class RoundTime:
-    """Seconds."""
+    """The parts of a round's duration, and its traffic."""
 
     legs_s: float
     sending_s: float
     line_s: float
-    """time for which the slowest line is full: `sending_s` without TCP's slow start, which leaves room for others"""
+    """time for which the slowest line is saturated: `sending_s` without TCP's slow start"""
     arithmetic_s: float
     """only what does not overlap with sending"""
     wire_bytes: float
     """sent by each member"""
     cpu_s: float
-    """time of one core, at each member"""
+    """CPU time at each member"""
 
     @property
     def total_s(self) -> float:
@@ -60,8 +60,8 @@ class RoundTime:
 def round_time(
     lines: LineTopology, *, round_bytes: int, num_values: int, buffers: int = 1, cores: float = 1.0
 ) -> RoundTime:
-    """Of one fragment with `num_values` values, encoded in `round_bytes`, among members with these lines. `buffers`:
-    vectors of outer momentum. `cores`: share of a core that each member has for rounds beside training, at most one."""
+    """Estimate a round of a fragment with `num_values` values, encoded in `round_bytes`, with one member per line.
+    `buffers`: number of outer momentum vectors. `cores`: CPU cores available for rounds; at most one is used."""
     count, slow = len(lines), 1e-9 * num_values / min(1.0, cores)
     before = (CONTRIBUTE_NS + ENCODE_NS + REDUCE_NS) * slow
     after = (DECODE_NS + APPLY_NS + BUFFER_NS * buffers) * slow
@@ -90,13 +90,13 @@ def send_s(size: float, rate: float, *, rtt_s: float, connections: int = 1) -> f
     """Seconds to send `size` bytes at `rate` bytes/s, divided among `connections` that start after a pause."""
     if rtt_s <= 0:
         return size / rate
-    most = min(rate * rtt_s, connections * MAX_UNDER_WAY_BYTES)
-    window, seconds = min(float(connections * FIRST_BYTES), most), 0.0
-    while window < min(size, most):
+    limit = min(rate * rtt_s, connections * MAX_WINDOW_BYTES)
+    window, seconds = min(float(connections * INITIAL_WINDOW_BYTES), limit), 0.0
+    while window < min(size, limit):
         size -= window
         seconds += rtt_s
-        window = min(2 * window, most)
-    return seconds + size / (most / rtt_s)
+        window = min(2 * window, limit)
+    return seconds + size / (limit / rtt_s)
 
 
 def _loads(lines: LineTopology, each: float) -> list[tuple[float, float, float, int]]:

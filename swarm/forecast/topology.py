@@ -1,4 +1,4 @@
-"""Lines of home machines, as people know them ("20 up, 100 down, 30 ms") or from a topology file.
+"""Internet connections (lines) of machines, given by their rates ("20 up, 100 down, 30 ms") or from a topology file.
 
 A line connects a machine to the core of the network; the latency between two machines is the sum of both lines'. A
 topology file may override that for a pair (the format: scripts/wanlab/README.md). The WAN lab reads the same files with
@@ -21,9 +21,9 @@ from swarm.host.presets import preset_path
 from swarm.units import RATE_UNITS, TIME_UNITS, parse_quantity
 
 MAX_LINES = 64
-"""the most hosts of a lab, and members of a round"""
+"""limit on the hosts of a lab and on the members of a round"""
 DEFAULT_LATENCY_S = 0.01
-"""one way, of a host whose latency is not given"""
+"""one-way latency of a host that specifies none"""
 TOPOLOGY_KEYS = {"network", "seed", "defaults", "hosts", "pairs", "sysctls"}
 LINE_EXAMPLE = "20/100/30ms: Mbit/s up, Mbit/s down, round-trip time to another peer"
 
@@ -36,18 +36,18 @@ class Line:
     up_bits_per_s: float = 0.0
     down_bits_per_s: float = 0.0
     latency_s: float = DEFAULT_LATENCY_S
-    """one way, to the core"""
+    """one-way latency to the core"""
 
 
 @dataclass(frozen=True)
 class PairOverride:
-    """Settings of the path between two machines, in both directions, instead of what follows from their lines."""
+    """Overrides the path between two machines, in both directions."""
 
     between: tuple[str, str]
     latency_s: float | None = None
     """one way; None: the sum of both lines'"""
     bits_per_s: float = 0.0
-    """of the path itself; 0: only the lines limit it"""
+    """rate limit of the path; 0: only the lines limit it"""
 
 
 def parse_link_rate(value: Any) -> float:
@@ -85,17 +85,16 @@ class LineTopology:
         return len(self.lines)
 
     def latency_s(self, a: Line, b: Line) -> float:
-        """One way."""
+        """The one-way latency between two machines."""
         special = self._pair(a, b).latency_s
         return a.latency_s + b.latency_s if special is None else special
 
     def bits_per_s(self, a: Line, b: Line) -> float:
-        """Of the path between them; 0: unlimited."""
+        """The rate limit of the path between two machines; 0: unlimited."""
         return self._pair(a, b).bits_per_s
 
     def first(self, count: int) -> LineTopology:
-        """The first `count` lines; a single line is repeated `count` times. Raises ConfigError where there are too few.
-        """
+        """The first `count` lines; a single line is repeated `count` times. Raises ConfigError if there are too few."""
         if len(self.lines) == 1 and count > 1:
             [line] = self.lines
             return replace(self, lines=tuple(replace(line, name=f"{line.name} ({i + 1})") for i in range(count)))
@@ -126,7 +125,7 @@ def parse_line(text: str) -> Line:
 
 
 def read_topology(name_or_file: str) -> LineTopology:
-    """A topology that comes with the program, by its name, or a file. Raises ConfigError."""
+    """Read a preset topology by its name, or a file. Raises ConfigError."""
     path, document = read_topology_file(name_or_file)
     try:
         return replace(parse_topology(document), name=path.stem)
@@ -136,12 +135,12 @@ def read_topology(name_or_file: str) -> LineTopology:
 
 
 def ready_made() -> list[str]:
-    """Names of the topologies that come with the program."""
+    """The names of the preset topologies."""
     return sorted(file.stem for file in preset_path("topologies/home-100.yaml").parent.glob("*.yaml"))
 
 
 def read_topology_file(name_or_file: str) -> tuple[Path, Any]:
-    """Where the file is, and its YAML document. Raises ConfigError."""
+    """The file's path and its YAML document. Raises ConfigError."""
     path = Path(name_or_file)
     if name_or_file in ready_made():
         path = preset_path(f"topologies/{name_or_file}.yaml")
@@ -163,8 +162,7 @@ def parse_topology(document: Any) -> LineTopology:
 
 
 def parse_hosts(document: Any, settings: Settings) -> dict[Any, dict[str, Any]]:
-    """Name of each host -> its fields, with the file's defaults where it has no setting of its own. Raises ValueError.
-    """
+    """Map each host's name to its fields, with the file's defaults filled in. Raises ValueError."""
     top = _check_keys(document, "a topology", TOPOLOGY_KEYS)
     defaults, hosts = _parse_fields(top.get("defaults"), "defaults", settings), top.get("hosts")
     if not isinstance(hosts, dict) or not 1 <= len(hosts) <= MAX_LINES:
@@ -173,7 +171,7 @@ def parse_hosts(document: Any, settings: Settings) -> dict[Any, dict[str, Any]]:
 
 
 def parse_pairs(document: Any, names: Collection[str], settings: Settings) -> dict[tuple[str, str], dict[str, Any]]:
-    """Both hosts of each pair -> its fields. `names`: of all hosts. Raises ValueError."""
+    """Map each pair of hosts to its fields. `names`: all host names. Raises ValueError."""
     entries = _check_keys(document, "a topology", TOPOLOGY_KEYS).get("pairs") or []
     if not isinstance(entries, list):
         raise ValueError("pairs: it is not a list: begin each with `- between: [a, b]`")

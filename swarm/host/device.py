@@ -114,7 +114,7 @@ def _cpu() -> str:
 
 
 def device_name(device: torch.device) -> str:
-    """Of a GPU."""
+    """The product name of a GPU."""
     if device.type != "cuda":
         return "Apple GPU"
     return torch.cuda.get_device_name(device) + (", with ROCm, which is not supported" if torch.version.hip else "")

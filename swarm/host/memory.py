@@ -1,7 +1,7 @@
 """How much memory a stage needs, row by row, and whether it fits.
 
 Counts what training and averaging keep, and what they take for a moment: weights, gradients, the inner optimizer's
-state, global weights with outer momentum, error feedback, old states (retention.py), a round under way, and the
+state, global weights with outer momentum, error feedback, old states (retention.py), a running round, and the
 activations of the microbatches in flight. What a block keeps is measured (train/holding/block_memory.py); where that
 is not possible, an upper bound over the usual families takes its place.
 """

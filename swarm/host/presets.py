@@ -1,4 +1,4 @@
-"""Where the ready-made configs (`peers/` in the source) are on this computer.
+"""Where the preset configs (`peers/` in the source) are on this computer.
 
 In a checkout, also one installed with `pip install -e`, they are beside the package. In a wheel they are inside it, as
 `swarm/presets` (package_dir in setup.cfg). So `python -m swarm.peer --new-swarm` always finds its demo run.
@@ -14,7 +14,7 @@ _PACKAGE = Path(__file__).resolve().parent.parent
 
 
 def run_file(name_or_file: str | Path | None) -> Path:
-    """The run config that a user asks for: a file, or the name of a ready-made one, such as gpt-jt, or its path in the
+    """The run config that a user asks for: a file, or the name of a preset, such as gpt-jt, or its path in the
     source, peers/runs/gpt-jt.yaml. None: the demo run. Raises ConfigError for an unknown name."""
     demo = preset_path("runs/demo.yaml")
     if name_or_file is None:

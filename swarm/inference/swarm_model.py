@@ -29,7 +29,7 @@ MAX_MICROBATCHES = 4
 
 
 class SwarmModel:
-    """The model of an observer's swarm. Its methods raise StateError if nobody holds a fragment, and NetworkError if
+    """The model of an observer's swarm. Its methods raise StateError if no peer holds a fragment, and NetworkError if
     the holders do not answer."""
 
     def __init__(self, observer: Observer) -> None:

@@ -45,7 +45,7 @@ T = TypeVar("T")
 
 WATCH_S = 0.5
 REQUESTS_SHARE = 1 / 8
-"""of the memory, for the bodies of other peers' requests"""
+"""share of the memory that may hold the bodies of incoming requests"""
 STEP_S = 5.0
 """how long each part may take to stop"""
 _PARTS = (
@@ -215,7 +215,7 @@ class Network:
         self.directory.start()
 
     def _takes_part(self, peer_id: str) -> bool:
-        """Is that a peer of the run, as far as this one knows?"""
+        """Whether that peer is known to take part in the run."""
         return hasattr(self, "directory") and self.directory.has_sent_status(peer_id)
 
     async def _find_maddrs(self, peer_id: str, maddrs: list[str]) -> list[str]:

@@ -1,7 +1,7 @@
 """Decides which fragments a peer holds, and when it moves to others. Every peer runs this rule for itself.
 
 There is no coordinator: each peer decides from the statuses of all. A newcomer takes the stage that raises the swarm's
-`placement_value` (throughput.py) most. Later a peer moves when another stage would be worth so much more that it pays
+`placement_value` (throughput.py) most. Later a peer moves when another stage would gain enough to pay
 for the download, and then one peer at a time:
 
 - A move must be the best one in two decisions in a row. The figures are noisy, and needless moves cost downloads

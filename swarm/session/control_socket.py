@@ -45,7 +45,7 @@ class ControlSocket(socketserver.ThreadingUnixStreamServer):
         threading.Thread(target=self.serve_forever, args=(0.1,), name="control", daemon=True).start()
 
     def server_activate(self) -> None:
-        self._file.chmod(0o600)  # before anybody can connect
+        self._file.chmod(0o600)  # before the first connection
         super().server_activate()
 
     def close(self) -> None:

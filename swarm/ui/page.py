@@ -90,17 +90,17 @@ class _Server(ThreadingHTTPServer):
         server."""
         TCPServer.server_bind(self)
         self.server_name, self.server_port = HOST, self.server_address[1]
-        self._places = threading.Semaphore(MAX_BROWSER_CONNECTIONS)
+        self._slots = threading.Semaphore(MAX_BROWSER_CONNECTIONS)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return not ipaddress.ip_address(client_address[0]).is_global and self._places.acquire(blocking=False)
+        return not ipaddress.ip_address(client_address[0]).is_global and self._slots.acquire(blocking=False)
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
             with contextlib.suppress(OSError):  # the browser has closed the connection
                 super().finish_request(request, client_address)
         finally:
-            self._places.release()
+            self._slots.release()
 
 
 def _listen(host: str, port: int | None, handler: type[BaseHTTPRequestHandler]) -> _Server:

@@ -157,11 +157,11 @@ def held_out_lines(status: UiState, wall_time: float | None = None) -> list[str]
         return []
     first, newest = status.validations[0], status.validations[-1]
 
-    def place(result: Validation) -> str:
+    def position(result: Validation) -> str:
         return f"at {format_count(result.swarm_tokens)} tokens" if result.swarm_tokens else "at the start"
 
-    when = ", ".join(filter(None, [place(newest), age_of(newest, wall_time)]))
-    before = [] if first is newest else [f"held out {place(first)}: {validation_line(first)}"]
+    when = ", ".join(filter(None, [position(newest), age_of(newest, wall_time)]))
+    before = [] if first is newest else [f"held out {position(first)}: {validation_line(first)}"]
     return [f"held out {when}: {validation_line(newest)}", *before]
 
 

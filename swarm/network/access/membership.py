@@ -78,7 +78,7 @@ class Membership:
         self.ticket, self._clock = ticket, clock
         self._run_id = ""
         self.is_open = True
-        """nobody needs a ticket"""
+        """no ticket is required"""
         self.owner: str | None = None
         """None if the run has none, or is not known yet"""
         self.notice: Notice | None = None
@@ -130,7 +130,7 @@ class Membership:
         return "say hello first" if not greeted else self._removal(peer_id)
 
     def admit(self, peer_id: str, word: object) -> str:
-        """May a peer that shows this ticket take part? Empty: yes; otherwise the reason why it may not."""
+        """The reason to refuse a peer that presents this ticket; empty if it is admitted."""
         if self.is_open:
             return self._removal(peer_id)
         if not isinstance(word, str) or not word:
@@ -156,7 +156,7 @@ class Membership:
 
     @staticmethod
     def is_guest(word: object) -> bool:
-        """Is that the ticket of a command that only looks at the run?"""
+        """Whether this is the ticket of a command that only observes the run."""
         try:
             return isinstance(word, str) and decode(word)[0].chain[-1:] == ("guest",)
         except BadMessage:
@@ -164,7 +164,7 @@ class Membership:
 
     def reason_to_leave(self, me: str, *, is_alone: bool) -> str:
         """Why this peer does not belong to the run any more. Empty if it does. The owner's notice is signed; a refusal
-        by another peer is not, so it counts only if nobody else is there."""
+        by another peer is not, so it counts only if no other peer is present."""
         if self.notice is not None and (reason := self.admit(me, self.ticket)):
             return reason
         return REMOVED if is_alone and self.removed_by else ""

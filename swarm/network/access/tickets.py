@@ -116,7 +116,7 @@ class Ticket(Strict):
 
 
 def encode(ticket: Ticket, secret: bytes = b"") -> str:
-    """The ticket as a word. `secret`: the 32 bytes of the key, of an invitation that nobody has used yet."""
+    """The ticket as a word. `secret`: the 32 bytes of the key, of an unused invitation."""
     run_id = ticket.run_id.encode()
     data = bytes([_VERSION, len(run_id)]) + run_id + key_of_peer_id(ticket.owner) + b"".join(
         _packed(grant.kind, grant.key, grant.date, grant.uses) + grant.signature for grant in ticket.grants

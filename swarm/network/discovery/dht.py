@@ -92,7 +92,7 @@ class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
         ) is not None
 
     def is_of_member(self, peer_id: object, data: bytes) -> bool:
-        """Does the signer of a record take part in the run? True for a malformed record, which `validate` finds out."""
+        """Whether a record's signer takes part in the run. True for a malformed record, which `validate` rejects."""
         value = _plain(data, bytes)
         try:
             ticket = frames.parse_json(value or b"").get("ticket", "")
@@ -121,7 +121,7 @@ class Dht:
         self._node, self._keypair, self._clock, self.initial_peers = node, keypair, clock, initial_peers
         self._membership = membership
         self.depth_hint: Callable[[], int] = lambda: 0
-        """the depth at which other peers say that the records of the run's peers are"""
+        """the depth of the run's peer records, as reported by other peers"""
         self._record_trees: dict[str, RecordTree] = {}
 
     @classmethod
@@ -150,7 +150,7 @@ class Dht:
         return cls(node, keypair, clock, initial_peers=answered, membership=membership)
 
     def knows(self, peer_id: str) -> bool:
-        """Is that peer in the routing table?"""
+        """Whether that peer is in the routing table."""
         return PeerID.from_base58(peer_id) in self._node.protocol.routing_table
 
     async def add_to_routing_table(self, peer_id: str) -> None:
@@ -256,7 +256,7 @@ _EXT_TUPLE, _EXT_DICTIONARY = 0x40, 0x50
 
 def _bound_hivemind() -> None:
     """Limit the depth of hivemind's msgpack decoder and the size of its storage. The decoder recurses through nested
-    tuples without limit: 200 levels, a value of 1.2 kB from any stranger, overflow the C stack and end the process."""
+    tuples without limit: 200 levels, a value of 1.2 kB from any sender, overflow the C stack and end the process."""
 
     def decode(type_code: int, data: bytes) -> Any:
         level = getattr(_depth, "level", 0)

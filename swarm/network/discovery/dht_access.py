@@ -23,7 +23,7 @@ _validate_dictionary = DHTProtocol._validate_dictionary
 
 
 class CallTickets(AuthorizerBase):  # type: ignore[misc] # hivemind is not typed
-    """Signs this peer's calls, and refuses those of strangers."""
+    """Signs this peer's calls, and refuses those of non-members."""
 
     def __init__(self, keypair: Keypair, membership: Membership, clock: Callable[[], float]) -> None:
         self._keypair, self._membership, self._clock = keypair, membership, clock

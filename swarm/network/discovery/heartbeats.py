@@ -50,7 +50,7 @@ class Heartbeat(Strict):
 
 @dataclass(frozen=True)
 class HashedStatus:
-    """A status in three forms that say the same. None of them is ever changed."""
+    """A status in three equivalent forms. None of them is ever changed."""
 
     status: Status
     document: dict[str, Any]
@@ -69,7 +69,7 @@ class Heartbeats:
         self._received: dict[str, dict[str, HashedStatus]] = {}
         """peer id -> hash -> status that it has sent, the newest last"""
         self._have: dict[str, str] = {}
-        """peer id -> hash of this peer's status that it says it has"""
+        """peer id -> hash of the status of this peer that it has acknowledged"""
         self._passed_on: dict[str, dict[str, tuple[list[str], float]]] = {}
         """peer id -> third peer whose address it was sent -> (addresses, when)"""
 

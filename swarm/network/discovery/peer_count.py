@@ -27,7 +27,7 @@ MAX_COUNT_LOOK_UPS = 2 * NUM_PATHS - 1 + NUM_PATHS * (MAX_DEPTH - COVERED_DEPTH)
 PARALLEL_LOOK_UPS = 24
 COUNT_S = 30.0
 MIN_PATHS = 8
-"""fewer complete paths say too little about their own spread"""
+"""minimum number of complete paths for an estimate of their variance"""
 
 ReadPeers = Callable[[str], Awaitable[Collection[str] | None]]
 """Returns the ids of the peers with a record under a key, or None if the look-up failed."""

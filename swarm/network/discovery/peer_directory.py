@@ -4,7 +4,7 @@ Peers send each other their status directly every 1.5 s, or less often if there 
 contact, at the start and every minute. With its heartbeats each peer passes on the addresses of a few others, so the
 swarm holds together when the DHT or its first peer is gone.
 
-By default a peer exchanges heartbeats with every peer that it hears of. After `keep_linked` it does so only with the
+By default a peer exchanges heartbeats with every peer that it learns of. After `keep_linked` it does so only with the
 peers named there and a few others, so that its links do not grow with the swarm.
 """
 
@@ -67,7 +67,7 @@ class PeerDirectory(PeerTable):
         self, endpoint: Endpoint, dht: Dht, *, run_id: str, my_status: Callable[[], Status], rng: random.Random,
         is_guest: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
-        """`is_guest`: does that peer only look at the run, whatever it says of itself?"""
+        """`is_guest(peer_id)`: whether that peer only observes the run, regardless of the role that it reports."""
         self._loop = asyncio.get_running_loop()
         super().__init__(endpoint.peer_id, self._loop.time, endpoint.last_heard)
         self._endpoint, self._dht, self._run_id, self._my_status, self._rng = endpoint, dht, run_id, my_status, rng
@@ -123,7 +123,7 @@ class PeerDirectory(PeerTable):
             log.debug("no status from %s: %s", peer_id, error)
 
     async def exchange_all_statuses(self) -> None:
-        """Exchange statuses with everybody now, and refresh the DHT's copy."""
+        """Exchange statuses with all peers now, and refresh the DHT's copy."""
         await asyncio.gather(*(self.exchange_status(peer_id) for peer_id in self.alive()), self._publish())
 
     async def addresses_to_dial(self, peer_id: str, maddrs: list[str]) -> list[str]:
@@ -191,11 +191,11 @@ class PeerDirectory(PeerTable):
                 self.add_record(contact.peer_id, contact.maddrs, contact.reach)
 
     def is_crowded(self) -> bool:
-        """Are there more peers than fit into one record of the DHT?"""
+        """Whether there are more peers than fit into one DHT record."""
         return self._dht.peer_records(self._run_id).depth > 0
 
     def is_out_of_reach(self, peer_id: str) -> bool:
-        """Do others name this peer, while neither it nor this one can dial the other directly?"""
+        """Whether other peers report this peer, but neither side can dial the other directly."""
         known = self._known.get(peer_id)
         if known is None or known.status is not None:
             return False
@@ -328,7 +328,7 @@ class PeerDirectory(PeerTable):
         return (self.may_be_dialled(peer_id) and self._should_dial(known)) or self._endpoint.is_linked(peer_id)
 
     def _should_dial(self, known: KnownPeer) -> bool:
-        """A public peer needs no forwarder as long as every peer dials all that it hears of: it will be dialled."""
+        """A public peer needs no forwarder as long as every peer dials all that it learns of: it will be dialled."""
         will_be_dialled = self.reach == PUBLIC and self._kept is None
         return can_dial(self.reach, known.reach) or (bool(known.forwarded) and not will_be_dialled)
 

@@ -22,7 +22,7 @@ FEW = 16
 process is still noticed at once, because its link closes"""
 MAX_SLOWNESS = 4.0
 UNSURE_S = 2.0
-"""how long a peer whose link has closed may take to say that it is still there"""
+"""how long a peer whose link has closed may take to confirm that it is alive"""
 ALIVE_S = 4.5
 """A peer that is silent for longer than this, three heartbeats, is not alive, and nothing waits for it. If the
 opener of a round loses its power, the round stands still for this long"""
@@ -42,11 +42,11 @@ NAMES = CallRate(0.5, burst=64)
 
 @dataclass(frozen=True)
 class Hearsay:
-    """Where others say that a peer is, which counts for one dial."""
+    """Addresses of a peer as reported by other peers. They allow one dial."""
 
     maddrs: list[str]
     seen: str | None
-    """host that the connection comes from over which this was said; None if unknown"""
+    """source host of the connection over which they were reported; None if unknown"""
 
 
 @dataclass
@@ -54,28 +54,28 @@ class KnownPeer:
     """What is known of one other peer. Times are on this peer's clock."""
 
     maddrs: list[str]
-    """as it says itself or, before its first status, as the user says"""
+    """as reported by the peer or, before its first status, given by the user"""
     last_news_at: float
     """when it last sent a status or, before the first one, when another peer named it first"""
     reach: str = ""
-    """as it says itself or, before its first status, as others say"""
+    """as reported by the peer or, before its first status, by other peers"""
     status: Status | None = None
     """the newest that it has sent; None if it has sent none"""
     heard_at: float = float("-inf")
     """when that status came; -inf if its link has closed since"""
     seen: str | None = None
-    """host that its connection came from when it said so; `THIS_MACHINE`: the user did"""
+    """source host of the connection over which it reported them; `THIS_MACHINE`: the user gave them"""
     hearsay_at: float = float("-inf")
     """when another peer last named it"""
     hearsay: Hearsay | None = None
-    """None if nobody has named it, or it was dialled since"""
+    """None if no peer has reported it, or it was dialled since"""
     hearsay_dialled_at: float = float("-inf")
     tried_at: float = float("-inf")
     """when it was last sent a heartbeat"""
     lost_at: float = float("-inf")
     """when its link closed; -inf once the peer has answered or failed to"""
     forwarded: list[str] = field(default_factory=list)
-    """its addresses through forwarders, as it says itself or, while it is not alive, as others say"""
+    """its addresses through forwarders, as reported by the peer or, while it is not alive, by other peers"""
     has_failed: bool = False
     """the last request for its status has failed"""
     is_direct: bool = False
@@ -146,8 +146,8 @@ class PeerTable:
         }
 
     def heard_of_outbound(self) -> bool:
-        """Has this peer heard in the last `HEARSAY_S` of one that nobody can dial, and that it perhaps cannot talk
-        to?"""
+        """Whether a peer that cannot be dialled, and may be unreachable from here, was reported in the last
+        `HEARSAY_S`."""
         now = self._clock()
         return any(
             known.reach == OUTBOUND and now - max(known.last_news_at, known.hearsay_at) < HEARSAY_S
@@ -201,7 +201,7 @@ class PeerTable:
         return vouched_for or bool(known.forwarded) or known.hearsay is not None
 
     def _take_hearsay(self, peer_id: str) -> Hearsay | None:
-        """Where others say that this peer is, for one dial."""
+        """Consume the addresses that other peers have reported for this peer."""
         known = self._known[peer_id]
         hearsay, known.hearsay = known.hearsay, None
         if hearsay is not None:
@@ -209,7 +209,7 @@ class PeerTable:
         return hearsay
 
     def has_sent_status(self, peer_id: str) -> bool:
-        """Has that peer sent a status, which is remembered for some minutes after it has left?"""
+        """Whether that peer has sent a status. This is remembered for some minutes after it has left."""
         return peer_id in self._spoken
 
     def known(self) -> list[str]:
@@ -224,7 +224,7 @@ class PeerTable:
         ]
 
     def is_confirming_loss(self) -> bool:
-        """Has a link closed a moment ago whose peer has not yet answered whether it is still there?"""
+        """Whether a link has just closed, and its peer has not yet confirmed that it is alive."""
         return any(self._clock() - known.lost_at < UNSURE_S for known in self._known.values())
 
     def _note(self, peer_id: str, status: Status, *, seen: str | None = None) -> bool:

@@ -29,13 +29,13 @@ LOOK_UP_S = 5.0
 
 
 def reaches_as_far(host: str, *, seen: str | None) -> bool:
-    """Does the IP address `host` reach at least as far as `seen`, the source of the connection over which it was named?
+    """Whether the IP address `host` has at least the scope of `seen`, the source of the connection that named it.
     If `seen` is None, `host` must be on the internet."""
     return host_scope(host) >= (3 if seen is None else host_scope(seen))
 
 
 def allowed_maddrs(maddrs: Iterable[str], *, seen: str | None, own: Sequence[IpAddress]) -> list[str]:
-    """Those that may be dialled. `own`: this machine's addresses."""
+    """The addresses that may be dialled. `own`: this machine's addresses."""
     return [maddr for maddr in maddrs if (place := host_and_port(maddr)) is not None and _is_allowed(*place, seen, own)]
 
 

@@ -150,7 +150,7 @@ def _socket_at(port: int, host: str) -> socket.socket:
 
 
 def _place(header: dict[str, Any]) -> tuple[str, int]:
-    """(IP address, port) from a stranger's header. Raises BadMessage."""
+    """(IP address, port) from an untrusted header. Raises BadMessage."""
     host, port = header.get("host"), header.get("port")
     try:
         ip = ipaddress.ip_address(str(host)[:60])

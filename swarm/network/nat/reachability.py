@@ -43,7 +43,7 @@ class Sighting:
     """it could connect"""
     host: str
     port: int
-    """the source address of this peer's connection, as it sees it; port 0 if it does not say"""
+    """the source address of this peer's connection, as it sees it; port 0 if not reported"""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
 
 
 def can_dial(mine: str, theirs: str) -> bool:
-    """Can a peer whose own reachability is `mine` dial one whose reachability is `theirs`?"""
+    """Whether a peer with reachability `mine` can dial one with reachability `theirs`."""
     if theirs == OUTBOUND:
         return False
     return not (mine == OUTBOUND and theirs == PUNCHED)
@@ -106,7 +106,7 @@ def serve(endpoint: Endpoint) -> None:
 
 
 async def dial(host: str, port: int) -> bool:
-    """Does libp2p answer at host:port within `PROBE_S`?"""
+    """Whether libp2p answers at host:port within `PROBE_S`."""
     writer = None
     try:
         reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port), PROBE_S)
@@ -142,7 +142,7 @@ async def _sighting(endpoint: Endpoint, peer_id: str, port: int) -> Sighting | N
 
 
 def _address(seen: object) -> str:
-    """A stranger's text is shown only if it is an IP address."""
+    """Untrusted text is shown only if it is an IP address."""
     try:
         return str(ipaddress.ip_address(str(seen)[:60]))
     except ValueError:

@@ -38,11 +38,11 @@ class BandwidthEstimator:
 
     def __init__(self) -> None:
         self.bytes_per_s = 0.0
-        """what the line carries, as far as it was ever full; 0 if unknown"""
+        """the highest throughput measured on the saturated connection; 0 if unknown"""
         self._rates: deque[float] = deque(maxlen=WINDOWS)
         self._last = float("-inf")
         self._bytes, self._busy_s = 0, 0.0
-        """of the measurement that is under way"""
+        """of the current measurement"""
         self._burst_bytes, self._burst_s = 0, 0.0
         self._brought: dict[Hashable, tuple[float, float]] = {}
         """stream -> (bytes weighted by age, at this time)"""

@@ -34,7 +34,7 @@ class BodyBudget:
     def __init__(
         self, *, limit: int = MAX_BYTES, is_known: Callable[[str], bool] = lambda peer_id: False
     ) -> None:
-        """`limit`: bytes of all bodies together. `is_known(peer_id)`: does that peer take part in the run?"""
+        """`limit`: bytes of all bodies together. `is_known(peer_id)`: whether that peer takes part in the run."""
         self.used, self._limit, self._is_known = 0, limit, is_known
         self._held: Counter[BodySender] = Counter()
         self._unfinished: Counter[str] = Counter()
@@ -53,7 +53,7 @@ class BodyBudget:
         self._unfinished[link.peer_id] = unfinished
 
     def finish(self, link: BodySender, size: int) -> None:
-        """A body of `size` bytes has arrived as a whole, or no more of it will come."""
+        """Release a body of `size` bytes that is complete or was abandoned."""
         self._unfinished[link.peer_id] -= size
         if not self._unfinished[link.peer_id]:
             del self._unfinished[link.peer_id]

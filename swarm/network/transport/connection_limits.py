@@ -21,7 +21,7 @@ ROOMY = MAX_STRANGERS // 2
 """the limit per network applies only from this many links of unknown peers"""
 MAX_OF_ONE_NETWORK = 8
 PREFIX_BITS = {4: 24, 6: 48}
-"""of an address, by the version of IP: what one home or company usually has"""
+"""prefix length that identifies one home or company network, by IP version"""
 
 IpNetwork = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -37,7 +37,7 @@ class PeerAddress(Protocol):
 
 
 def has_capacity(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_known: Callable[[str], bool]) -> bool:
-    """May that peer, whose connection comes from `maddr`, have one more link beside these?"""
+    """Whether that peer, connecting from `maddr`, may open one more link in addition to `links`."""
     links = list(links)
     if len(links) >= MAX_LINKS or sum(link.peer_id == peer_id for link in links) >= MAX_LINKS_OF_ONE_PEER:
         return False

@@ -98,7 +98,7 @@ class Daemon:
         return cls(p2p, process, runtime)
 
     def is_alive(self) -> bool:
-        """Is p2pd running, and does hivemind's client still read its answers? The watchdog ends with p2pd, so its death
+        """Whether p2pd is running and hivemind's client reads its answers. The watchdog ends with p2pd, so its death
         is seen within a moment."""
         return self._process.poll() is None and is_client_reading(self.p2p)
 

@@ -153,7 +153,7 @@ class Endpoint:
         return self._best_link(peer_id) is not None
 
     def is_responsive(self, peer_id: str) -> bool:
-        """Is there a link on which something has come recently?"""
+        """Whether a link to that peer has received data recently."""
         return any(
             link.greeted and not link.closed.is_set() and not link.is_silent for link in self._links.get(peer_id, ())
         )
@@ -183,7 +183,7 @@ class Endpoint:
         return formats[-1] if formats else 1
 
     def is_guest(self, peer_id: str) -> bool:
-        """Is that peer a command of a member, which only looks at the run?"""
+        """Whether that peer is a member's command that only observes the run."""
         return any(self.membership.is_guest(link.ticket) for link in self._links.get(peer_id, ()))
 
     def links_to_end(self) -> list[Link]:

@@ -29,7 +29,7 @@ def patch_client(p2p: P2P) -> None:
 
 
 def is_client_reading(p2p: P2P) -> bool:
-    """Does the client still read what p2pd sends?"""
+    """Whether the client still reads what p2pd sends."""
     reading: asyncio.Task[None] = p2p._client.control._read_task
     return not reading.done()
 
@@ -59,7 +59,7 @@ class _Connector(DaemonConnector):  # type: ignore[misc]
 
 
 class _Calls(dict[Any, "asyncio.Future[Any]"]):
-    """Says that a cancelled call is not in it, so that the client ignores its answer."""
+    """Hides cancelled calls, so that the client ignores their answers."""
 
     def __contains__(self, call_id: object) -> bool:
         waiting = self.get(call_id)

@@ -159,7 +159,7 @@ class IncomingRequests:
             request.timer = loop.call_at(ends, self._watch, call)
 
     def _end_body(self, request: _Request) -> None:
-        """It is complete, or no more of it will come."""
+        """Called when a body is complete or was abandoned."""
         if request.timer is not None:
             request.timer.cancel()
         self._budget.finish(self._link, len(request.body))

@@ -64,18 +64,18 @@ class Link:
         self.observed_maddr = observed_maddr
         self.is_forwarded = is_forwarded(observed_maddr)
         self.hints: dict[str, int] = {}
-        """what the other side has said of itself in its hello (greeting.py)"""
+        """the hints in the other side's hello (greeting.py)"""
         self.bytes_sent = self.bytes_received = 0
         self.greeted = False
-        """both sides have said hello; until then the other one may send no other request"""
+        """both sides have sent hello; until then no other request is accepted"""
         self.ticket: object = ""
-        """what the other side has shown as its ticket"""
+        """the ticket that the other side has presented"""
         self.format = 1
-        """the newest one that both sides speak, once they have said hello"""
+        """the newest format that both sides support; set by the greeting"""
         self.session = ""
         self.last_heard = self.last_body_at = asyncio.get_running_loop().time()
         self.is_silent = False
-        """nothing has come for so long that no call waits for this peer; it may send again, as after a freeze"""
+        """no data has arrived for too long, so calls fail immediately; the peer may recover, as after a freeze"""
         self._reader, self._writer = reader, writer
         up, self._down = lines or (BandwidthEstimator(), BandwidthEstimator())
         self._outbox = SendQueue(up, throttle or Throttle())

@@ -1,8 +1,8 @@
-"""Limits how many bytes of tensors a link has under way, so that a heartbeat behind them is not late.
+"""Limits how many bytes of tensors a link has in flight, so that a heartbeat behind them is not late.
 
 Bytes that are written to a link wait in libp2p, in the kernel and in the home router until the uplink has sent them,
 and later ones wait behind them: up to several megabytes, which take seconds on 10 Mbit/s. Without a limit, peers count
-as dead while they send. So the receiver reports how much has arrived, and when. The sender keeps only as much under way
+as dead while they send. So the receiver reports how much has arrived, and when. The sender keeps only as much in flight
 as keeps the delay within `TARGET_S` of the smallest one that was seen: LEDBAT (RFC 6817), applied to a window as in TCP
 Vegas. Only the delay towards the receiver counts. Its reports come back behind its own bodies, so with round trips as
 the measure, two peers that send to each other each take the other's queue for their own, and both lines are half empty.
@@ -97,7 +97,7 @@ class Pacing:
         self.is_steady = False
         """the bodies that are sent now follow each other for hours"""
         self.told_share = 0.0
-        """share of the receiver's line in bytes a second, as the receiver says; 0 if it does not know"""
+        """share of the receiver's line in bytes a second, as reported by the receiver; 0 if unknown"""
         self.sent = self.arrived = 0
         self.progress_at = float("-inf")
         """when something arrived last, or when bytes were sent after a pause"""

@@ -1,4 +1,4 @@
-"""Coroutines that nobody waits for and whose failure changes nothing, such as notices to peers that may be gone."""
+"""Coroutines that are not awaited and whose failure is ignored, such as notices to peers that may be gone."""
 
 from __future__ import annotations
 

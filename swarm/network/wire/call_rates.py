@@ -23,7 +23,7 @@ MAX_BUCKETS = 20_000
 
 @dataclass(frozen=True)
 class CallRate:
-    """`per_s` calls a second, and `burst` of them at once after a pause."""
+    """A token bucket: `per_s` calls per second, and at most `burst` in a row."""
 
     per_s: float
     burst: int

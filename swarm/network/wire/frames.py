@@ -29,8 +29,8 @@ MAX_FRAME_BYTES = 512 * 1024
 FRAME_BYTES = 64 * 1024
 """the longest frame of a body that is sent"""
 MAX_ENVELOPE_BYTES = 96 * 1024
-"""as long as the largest commit with its signatures. Peers of format 1 accept 64 KiB, which all fits that they are
-sent"""
+"""as long as the largest commit with its signatures. Peers of format 1 accept 64 KiB, which is enough for
+every message that they receive"""
 MAX_JSON_DEPTH = 8
 
 REQUEST, REQUEST_BODY, ANSWER, ANSWER_BODY, REFUSED, CANCEL, ACK = range(1, 8)
@@ -90,7 +90,7 @@ def pack_json(envelope: dict[str, Any]) -> bytes:
 
 
 def parse_json(data: bytes) -> dict[str, Any]:
-    """A dictionary from a stranger's bytes: UTF-8 JSON, finite numbers, no key twice, at most 8 levels deep.
+    """Parse a dictionary from untrusted bytes: UTF-8 JSON, finite numbers, no key twice, at most 8 levels deep.
 
     Raises BadMessage.
     """

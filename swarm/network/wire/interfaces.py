@@ -26,7 +26,7 @@ def interface_addresses() -> Iterator[tuple[str, IpAddress]]:
 
 
 def usable_addresses() -> list[IpAddress]:
-    """Those of cables and Wi-Fi first, then those of VPNs. Empty if the machine is in no network."""
+    """Addresses of wired and Wi-Fi interfaces first, then of VPNs. Empty if the machine is offline."""
     down: set[str] = set()
     with contextlib.suppress(OSError):
         down = {name for name, state in psutil.net_if_stats().items() if not state.isup}

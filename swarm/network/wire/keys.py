@@ -58,7 +58,7 @@ checking a signature takes fifty times as long as finding it here"""
 
 
 def verify(peer_id: str, message: bytes, signature: bytes) -> bool:
-    """Was `message` signed with the key of `peer_id`? It raises nothing, whatever bytes a stranger sends."""
+    """Whether `message` was signed with the key of `peer_id`. Never raises, whatever the input."""
     try:
         key = _public_key(peer_id)
         if key is None:

@@ -85,7 +85,7 @@ def host_of(maddr: str | None) -> str | None:
 
 
 def without_peer_id(maddr: str, peer_id: str) -> Multiaddr | None:
-    """The address at which `peer_id` can be dialled, from a stranger's text. None if it is not a valid address, or
+    """The address at which `peer_id` can be dialled, from untrusted text. None if it is not a valid address, or
     another peer's."""
     address = maddr.removesuffix(f"/p2p/{peer_id}")
     if len(maddr) > MAX_MADDR_CHARACTERS or ("/p2p/" in address and not address.endswith("/p2p-circuit")):
@@ -166,7 +166,7 @@ def _network_of(maddr: str) -> tuple[int, bool, str]:
 
 
 def who_can_join(maddrs: Sequence[str]) -> str:
-    """Who cannot use these addresses, and what helps; empty if everybody can."""
+    """A hint on who cannot reach these addresses and how to fix that; empty if they are public."""
     maddrs = [*maddrs, *located_forwarders(maddrs)]
     public = [maddr for maddr in maddrs if maddr_scope(maddr) == 3]
     if any(not maddr.startswith("/ip6") for maddr in public):

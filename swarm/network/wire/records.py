@@ -41,7 +41,7 @@ MAX_SPARES = 128
 """spare copies in one status, which must fit into a heartbeat"""
 MAX_TOKENS = 10**15
 MAX_CAUGHT = 8
-"""peers that one status says were caught"""
+"""maximum number of misbehaving peers that one status reports"""
 
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 Maddr = Annotated[str, Field(max_length=200, pattern=r"^/[ -~]+$")]

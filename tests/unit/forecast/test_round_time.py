@@ -9,9 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.forecast.round_time import (
-    FIRST_BYTES,
+    INITIAL_WINDOW_BYTES,
     LEGS,
-    MAX_UNDER_WAY_BYTES,
+    MAX_WINDOW_BYTES,
     ROUND_LINE_SHARE,
     TCP_OVER_PAYLOAD,
     parts_per_reducer,
@@ -43,8 +43,8 @@ def test_rounds_that_were_measured_are_foretold(
 
 def test_tcp_doubles_until_the_line_is_full() -> None:
     rate, rtt_s = 1e6, 0.1
-    assert send_s(FIRST_BYTES, rate, rtt_s=rtt_s) == pytest.approx(FIRST_BYTES / rate), "one go"
-    three = FIRST_BYTES * (1 + 2) + 1000
+    assert send_s(INITIAL_WINDOW_BYTES, rate, rtt_s=rtt_s) == pytest.approx(INITIAL_WINDOW_BYTES / rate), "one go"
+    three = INITIAL_WINDOW_BYTES * (1 + 2) + 1000
     assert send_s(three, rate, rtt_s=rtt_s) == pytest.approx(2 * rtt_s + 1000 / rate)
     long = send_s(50e6, rate, rtt_s=rtt_s)
     assert 50 < long < 50 + 4 * rtt_s, "nothing but the line counts in the end"
@@ -58,7 +58,7 @@ def test_more_connections_begin_with_more() -> None:
 
 def test_one_connection_has_so_much_under_way_at_most() -> None:
     seconds = send_s(1e9, math.inf, rtt_s=0.1)
-    assert 1e9 / seconds == pytest.approx(MAX_UNDER_WAY_BYTES / 0.1, rel=0.05)
+    assert 1e9 / seconds == pytest.approx(MAX_WINDOW_BYTES / 0.1, rel=0.05)
 
 
 @settings(max_examples=40, deadline=None)
