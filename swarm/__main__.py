@@ -11,7 +11,7 @@ from swarm.host.program import start
 from swarm.version import VERSION
 
 USAGE = "\n".join([
-    "usage: swarm COMMAND ...", "Peers on home links train a language model together.",
+    "usage: swarm COMMAND ...", "Train a language model together over home internet connections.",
     *(f"  {command:<10}  {text}" for command, text in COMMANDS.items()), "",
     "swarm COMMAND --help shows its options, swarm --version the version.",
 ])  # fmt: skip
@@ -23,11 +23,11 @@ def main() -> NoReturn:
         print(f"swarm {VERSION}" if command == "--version" else USAGE)
         sys.exit(0)
     if command not in COMMANDS:
-        hint = did_you_mean(command, COMMANDS) or "swarm --help shows them all"
-        print(f"swarm: there is no command {command!r}; {hint}", file=sys.stderr)
+        hint = did_you_mean(command, COMMANDS) or "swarm --help lists the commands"
+        print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
     module = command_module(command)
-    if command == "peer":  # it has its own way with signals, and with what libraries print
+    if command == "peer":  # it handles signals and the output of libraries itself
         sys.exit(module.main(arguments))
     start(module.main, arguments)
 

@@ -253,7 +253,7 @@ class Observer:
         if found is None:
             raise StateError(
                 f"nobody here holds fragment {fragment}", why="no peer that trains it has answered",
-                do="look at the swarm with swarm monitor, or export from a home folder with --home",
+                do="check the swarm with swarm monitor, or export from a home folder with --home",
             )
         if len(found.peers) == 1:
             why = "there is no other to ask" if found.num_holders == 1 else "no other knows it"

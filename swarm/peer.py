@@ -56,10 +56,10 @@ def _start(arguments: list[str]) -> int:
     if config.restart:
         return restart.supervise(config, run_and_report)
     code = run_and_report(config)
-    return _start_afresh(config) if code == restart.PAUSED else code
+    return _replace_process(config) if code == restart.PAUSED else code
 
 
-def _start_afresh(config: PeerConfig) -> NoReturn:
+def _replace_process(config: PeerConfig) -> NoReturn:
     """Replace this process by one that waits for the end of the pause. Nothing less gives back what torch and the GPU's
     driver have taken."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # until the new program can answer them
@@ -69,7 +69,7 @@ def _start_afresh(config: PeerConfig) -> NoReturn:
 
 def show_preview(config: PeerConfig) -> int:
     """Print what a new run would do. Raises SwarmError for one that could not start."""
-    print("looking at the model and the text ...", file=sys.stderr, flush=True)
+    print("checking the model and the text ...", file=sys.stderr, flush=True)
     from swarm.new_run.preview import preview_run  # imports torch
 
     for line in preview_run(config):

@@ -63,7 +63,7 @@ def parse_quantity(value: object, units: Mapping[str, float], *, example: str) -
         return number * units[match[2]]
     if match and not match[2] and number == 0:
         return 0.0
-    raise ValueError(f"cannot read {value!r}: it takes a number and a unit ({', '.join(units)}), such as {example}")
+    raise ValueError(f"cannot read {value!r}: expected a number and a unit ({', '.join(units)}), such as {example}")
 
 
 def format_bytes(num_bytes: float) -> str:
@@ -137,11 +137,11 @@ def maddr_problem(maddr: str, *, needs_peer_id: bool) -> str:
         return f"it must begin with /ip4, /ip6 or /dns and a host, not /{printable(host_kind)}/{printable(host)}"
     lowest = 1 if needs_peer_id else 0  # 0 asks for any free port: fine to listen on, nothing to call
     if transport not in ("tcp", "udp") or not re.fullmatch(r"[0-9]{1,5}", port) or not lowest <= int(port) <= 65535:
-        return f"after the host come /tcp or /udp and a port, {lowest} to 65535"
+        return f"the host must be followed by /tcp or /udp and a port, {lowest} to 65535"
     if needs_peer_id and (parts[-2] != "p2p" or not re.fullmatch(_PEER_ID, parts[-1])):
         return "it must end with /p2p/ and the peer's id: otherwise anybody at that address could pose as the peer"
     if needs_peer_id and parts[-1].startswith("12D3KooW") and len(parts[-1]) != 52:
-        return f"the peer's id at its end has {len(parts[-1])} characters in place of 52: copy the whole line"
+        return f"the peer's id at its end has {len(parts[-1])} characters instead of 52: copy the whole line"
     return ""
 
 

@@ -155,7 +155,7 @@ class PeerHandle:
             with contextlib.suppress(NotRunning):  # for a moment, while its process is replaced for a pause
                 return ask_peer(self.home, command)
             if time.monotonic() > deadline:
-                raise SwarmError(f"the peer in {self.home} does not answer", do="look at the log in that folder")
+                raise SwarmError(f"the peer in {self.home} does not answer", do="see peer.log in that folder")
             time.sleep(0.1)
         raise NotRunning(f"the peer in {self.home} has ended", do="call swarm.start or swarm.join again to resume")
 

@@ -63,7 +63,7 @@ def join(line: str, data: PathLike | Rows | None = None, *, progress: bool = Tru
 
 def line_arguments(line: str) -> list[str]:
     """The options in a join command, without the words that start the program. Raises ConfigError."""
-    do = "pass the whole line that the starter sent, or the address of a peer"
+    do = "pass the whole join line that you were sent, or the address of a peer"
     try:
         words = plain_arguments(shlex.split(line))
     except (ValueError, AttributeError) as error:
@@ -76,7 +76,7 @@ def line_arguments(line: str) -> list[str]:
     for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
         if flag not in _LINE_OPTIONS:
             raise ConfigError(
-                f"the line has the option {flag}", why="a line may only say which run to join",
+                f"the line has the option {flag}", why="a join line may only name the run to join",
                 do=f"remove it from the line, and pass {flag.lstrip('-').replace('-', '_')}=... if you want it",
             )
     return words

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from swarm.inference.opened_model import OpenedModel
 
 DEFAULT_ANSWER_TOKENS = 160
-CHAT_HELP = "/new: forget what was said   /quit (or Ctrl+D): leave   Ctrl+C: end an answer"
+CHAT_HELP = "/new: clear the history   /quit (or Ctrl+D): exit   Ctrl+C: stop an answer"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -168,12 +168,12 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--plain", action="store_true", help="continue the text, without a chat template")
     parser.add_argument(
         "--max-tokens", type=positive, default=DEFAULT_ANSWER_TOKENS, metavar="N",
-        help=f"longest answer ({DEFAULT_ANSWER_TOKENS})"
+        help=f"maximum number of new tokens ({DEFAULT_ANSWER_TOKENS})"
     )
-    parser.add_argument("--stop-at-newline", action="store_true", help="an answer is one line")
-    parser.add_argument("--temperature", type=at_least_zero, default=0.8, metavar="T", help="0: the likeliest (0.8)")
-    parser.add_argument("--top-k", type=positive, default=0, metavar="K", help="draw from the K likeliest tokens (all)")
-    parser.add_argument("--seed", type=int, default=0, metavar="N", help="the same seed gives the same text (0)")
+    parser.add_argument("--stop-at-newline", action="store_true", help="end each answer at its first newline")
+    parser.add_argument("--temperature", type=at_least_zero, default=0.8, metavar="T", help="0 is greedy (0.8)")
+    parser.add_argument("--top-k", type=positive, default=0, metavar="K", help="sample from the top K tokens (all)")
+    parser.add_argument("--seed", type=int, default=0, metavar="N", help="random seed for sampling (0)")
     parser.add_argument("--json", action="store_true", help="print each answer as one JSON object")
     return parser
 

@@ -1,4 +1,4 @@
-"""swarm completion: print the script with which a shell completes the commands of `swarm` and their options.
+"""swarm completion: print a shell completion script for the commands of `swarm` and their options.
 
     eval "$(swarm completion bash)"        in ~/.bashrc
     eval "$(swarm completion zsh)"         in ~/.zshrc, after compinit

@@ -58,7 +58,7 @@ def run(options: argparse.Namespace) -> int:
                 clock.say("stopping: the peers finish their round (Ctrl+C again: at once)")
                 with contextlib.suppress(SystemExit):
                     swarm.finish()
-                print("stopped before the end; the same command starts afresh")
+                print("stopped before the end; the same command starts over")
                 return 130
             except SystemExit as failure:  # from LocalSwarm: a peer has failed, or a wait has timed out
                 print(f"\nthe demo failed: {failure}", file=sys.stderr)
@@ -98,7 +98,7 @@ def train(swarm: LocalSwarm, options: argparse.Namespace, clock: Clock, total: i
         clock.say("all peers of this machine have joined")
     deadline, shown = time.monotonic() + options.max_seconds, 0.0
     while swarm.running() and time.monotonic() < deadline:
-        swarm.wait_for(lambda: swarm.pump() or not swarm.running(), timeout_s=SILENCE_S, what="any news of the peers")
+        swarm.wait_for(lambda: swarm.pump() or not swarm.running(), timeout_s=SILENCE_S, what="an event from any peer")
         if time.monotonic() - shown >= options.interval and any("progress" in p.newest for p in swarm.running()):
             shown = time.monotonic()
             clock.say(progress(swarm, until, deadline - time.monotonic()))
@@ -152,7 +152,7 @@ def result(root: Path, peer: LocalPeer) -> None:
     export.write(found, root / "model")
     model, tokenizer = export.reload(root / "model")
     after = export.evaluate_held_out(run, model, tokenizer)["nats_per_token"]
-    unit = "nats a byte" if run.tokenizer == "bytes" else "nats a token"
+    unit = "nats per byte" if run.tokenizer == "bytes" else "nats per token"
     print(f"\nThe model is in {root / 'model'}")
     print("Its loss on text that no peer trained on:\n")
     print(f"  before training   {before:.3f} {unit}")
@@ -178,10 +178,10 @@ def make_parser() -> argparse.ArgumentParser:
     home = default_home() / "quickstart"
     parser.add_argument("--home", type=Path, default=home, metavar="DIR", help=f"folder for all files ({home})")
     parser.add_argument("--peers", type=int, choices=range(1, 17), default=3, metavar="N", help="number of peers (3)")
-    parser.add_argument("--run", type=Path, metavar="FILE", help="run config: a YAML file, or a ready-made one (demo)")
+    parser.add_argument("--run", type=Path, metavar="FILE", help="run config: a YAML file, or a preset (demo)")
     parser.add_argument("--until-tokens", type=int, metavar="N", help="stop after N tokens (the run's total)")
     parser.add_argument("--max-seconds", type=float, default=300.0, metavar="S", help="train at most this long (300)")
-    parser.add_argument("--interval", type=float, default=10.0, metavar="S", help="seconds between two lines (10)")
+    parser.add_argument("--interval", type=float, default=10.0, metavar="S", help="seconds between updates (10)")
     return parser
 
 

@@ -1,6 +1,6 @@
-"""swarm doctor: what this machine offers a peer, as one block to paste into a bug report.
+"""swarm doctor: describe this machine in one block that you can paste into a bug report.
 
-It names no addresses, keys or files. Clock and reachability are what other peers see, so they need a running peer.
+It prints no addresses, keys or files. Clock offset and reachability come from other peers, so they need a running peer.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def _machine(home: Path) -> Iterator[tuple[str, str]]:
     yield "memory", f"{format_bytes(memory.available)} free of {format_bytes(memory.total)}"
     yield "disk", f"{format_bytes(disk.free)} free of {format_bytes(disk.total)}"
     celsius, power = sensors.hottest_celsius(), "on battery" if sensors.is_on_battery() else "plugged in"
-    yield "processor", f"{psutil.cpu_count()} threads, {power}, {f'{celsius:.0f} C' if celsius else 'no thermometer'}"
+    yield "processor", f"{psutil.cpu_count()} threads, {power}, {f'{celsius:.0f} C' if celsius else 'no heat sensor'}"
     yield "GPU", "; ".join(sensors.query_gpus("name,memory.total,driver_version")) or "nvidia-smi finds none"
 
 
@@ -69,7 +69,7 @@ def _network(home: Path) -> Iterator[tuple[str, str]]:
     others, skew_s = (status.get("progress") or {}).get("peers", 1) - 1, status.get("clock_skew_s")
     yield "peer", status["activity"]["state"] + (f", with {others} more" if others else "")
     yield "port", "none remembered" if port is None else f"{port}, {'free' if _is_free(port) else 'in use'}"
-    unknown = "not known: no other peer to ask"
+    unknown = "unknown: no other peer is connected"
     yield "reachable", REACH_WORDS.get(status.get("reach", ""), unknown)
     yield "clock", unknown if skew_s is None else f"{abs(skew_s):.1f} s from the other peers' (3 s are allowed)"
 
@@ -91,7 +91,7 @@ def _device(*, benchmark: bool) -> Iterator[tuple[str, str]]:
 def _version(package: str) -> str:
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         return importlib.metadata.version(package)
-    return "absent"
+    return "not installed"
 
 
 def _is_free(port: int) -> bool:

@@ -140,7 +140,7 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     found: dict[str, Any] = dict(asked.metadata)
     if asked.run is None and options.tasks:
         raise ConfigError(
-            "--tasks asks for examples of a run's own tasks", why=f"{asked.what} does not say which run it is from",
+            "--tasks evaluates a run's own tasks", why=f"{asked.what} is not from a known run",
             do="give an export of swarm export or a home folder, or name the tasks with --data",
         )
     if options.lm_eval and asked.folder is None:
@@ -216,7 +216,7 @@ def held_out_examples(
 def raft_notes(scores: Sequence[Any], questions: int | None) -> list[str]:
     notes = []
     if questions is not None:
-        notes.append(f"only {questions} questions of each trial were asked, HELM asks 40")
+        notes.append(f"only {questions} questions per trial were used; HELM uses 40")
     if len(scores) < 11:
         notes.append(f"the average is over {len(scores)} of RAFT's 11 tasks")
     short = sum(score.shortened for score in scores)
@@ -257,26 +257,26 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR",
-        help="home folder of your peer, whose run says which text to measure on (~/.swarm)",
+        help="home folder of your peer, whose run provides the held-out text (~/.swarm)",
     )
-    parser.add_argument("--no-held-out", action="store_true", help="leave out the loss on held-out text")
-    parser.add_argument("--tasks", action="store_true", help="ask held-out examples of the run's tasks and chats")
+    parser.add_argument("--no-held-out", action="store_true", help="skip the loss on held-out text")
+    parser.add_argument("--tasks", action="store_true", help="score held-out examples of the run's tasks and chats")
     parser.add_argument(
         "--examples", type=positive, default=EXAMPLES, metavar="N", help=f"examples per task source ({EXAMPLES})"
     )
     parser.add_argument(
-        "--raft", metavar="FOLDER", help="ask RAFT as HELM does: a folder with its files, or ought/raft for the hub"
+        "--raft", metavar="FOLDER", help="run RAFT as in HELM: a folder with its files, or ought/raft for the hub"
     )
-    parser.add_argument("--raft-tasks", nargs="+", default=[], metavar="TASK", help="only these of the eleven")
+    parser.add_argument("--raft-tasks", nargs="+", default=[], metavar="TASK", help="run only these RAFT tasks")
     parser.add_argument("--lm-eval", nargs="+", metavar="TASK", help="tasks of lm-evaluation-harness, on an export")
-    parser.add_argument("--shots", type=int, metavar="N", help="examples that lm-evaluation-harness shows")
+    parser.add_argument("--shots", type=int, metavar="N", help="few-shot examples for lm-evaluation-harness")
     parser.add_argument(
-        "--questions", type=positive, metavar="N", help="ask only N questions of each RAFT trial or lm-eval task"
+        "--questions", type=positive, metavar="N", help="use only N questions per RAFT trial or lm-eval task"
     )
     parser.add_argument("--card", action="store_true", help="write the table into the model card of TARGET, an export")
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
     parser.add_argument(
-        "--interval", type=float, default=3.0, metavar="S", help="seconds between two reports of progress (3)"
+        "--interval", type=float, default=3.0, metavar="S", help="seconds between progress reports (3)"
     )
     return parser
 

@@ -6,7 +6,7 @@
 From a home folder it takes the newest checkpoint, or the best one if the run is complete and has overfitted; the peer
 may run or not. From a live swarm it downloads and checks the model as a newcomer does.
 
-AutoModelForCausalLM.from_pretrained("my-model") then loads it without any code of ours. Its model card (README.md) says
+AutoModelForCausalLM.from_pretrained("my-model") then loads it without swarm installed. Its model card (README.md) says
 what it was trained on and how to use it.
 """
 
@@ -46,7 +46,7 @@ def run(options: argparse.Namespace) -> int:
 
     if options.adapter and options.evaluate:
         raise ConfigError(
-            "--evaluate is for a whole model", why="adapters answer only together with their base",
+            "--evaluate is for a whole model", why="adapters cannot run without their base model",
             do="leave out --adapter, or evaluate the home folder with swarm evaluate",
         )
     dtype = getattr(options, "dtype", "auto")  # callers may pass options of their own making
@@ -54,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigError("--dtype is for a whole model", why="adapters are always in fp32", do="leave it out")
     if options.best and options.initial_peers:
         raise ConfigError(
-            "--best is for a home folder", why="each peer keeps what did best on its own held-out text",
+            "--best is for a home folder", why="each peer chooses its best checkpoint on its own held-out text",
             do="leave out --initial-peers or --best",
         )
     check_replaceable(options.out.expanduser().resolve())
@@ -76,7 +76,7 @@ def run(options: argparse.Namespace) -> int:
     if options.evaluate:
         result |= evaluate_export(found.run, options.out, options.prompt, found.files)
         if not options.json:
-            print(f"held-out loss {result['held_out_loss']:.3f} nats a token")
+            print(f"held-out loss {result['held_out_loss']:.3f} nats per token")
             print("\n".join(quoted(options.prompt + result["sample"])))
     if options.json:
         print(json.dumps(result))
@@ -200,14 +200,14 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--dtype", choices=("auto", *DTYPES), default="auto",
-        help="type of the weights; auto: that of the model that the run started from (auto)",
+        help="dtype of the weights; auto keeps that of the original model (auto)",
     )
     parser.add_argument(
         "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
     )
     parser.add_argument(
         "--max-shard-size", type=size, default=size(SHARD), metavar="SIZE",
-        help=f"largest size of a file of weights ({SHARD})",
+        help=f"maximum size of a safetensors shard ({SHARD})",
     )
     parser.add_argument(
         "--evaluate", action="store_true",

@@ -20,16 +20,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def run(options: argparse.Namespace) -> int:
     pid = ask_peer(options.home, "finish")["pid"]
-    print("it hands over its work ...", flush=True)
+    print("handing over the peer's work ...", flush=True)
     deadline = time.monotonic() + FINISH_S
     while time.monotonic() < deadline:
         time.sleep(0.2)
         try:
             ask_peer(options.home, "status")
         except NotRunning:
-            print("it has finished; swarm peer resumes from here")
+            print("the peer has finished; swarm peer resumes from here")
             return 0
-    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"end it at once: kill {pid}")
+    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"stop it now: kill {pid}")
 
 
 def make_parser() -> argparse.ArgumentParser:

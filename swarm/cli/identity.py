@@ -63,7 +63,7 @@ def import_identity(options: argparse.Namespace) -> int:
     with Home.open(options.home) as home:
         if (home.path / "identity.key").exists() and not options.force and home.key_bytes() != key:
             raise ConfigError(
-                f"{home.path} has an identity of its own", why="it would be lost",
+                f"{home.path} already has another identity", why="it would be lost",
                 do="save it with swarm identity export, then use --force; or choose another folder: --home DIR",
             )
         home.replace_key(key)
@@ -71,7 +71,7 @@ def import_identity(options: argparse.Namespace) -> int:
             save_ticket(home, ticket)
         if last_run_id in [ticket.run_id for ticket in tickets]:
             home.remember_run(last_run_id)
-        print(f"{home.path} is {peer_id} now")
+        print(f"{home.path} now has the identity {peer_id}")
     print(ADVICE, file=sys.stderr)
     return 0
 
@@ -86,18 +86,18 @@ def read_identity(file: Path) -> tuple[str, bytes, str, list[Ticket]]:
             document = json.loads(opened.read(MAX_IDENTITY_BYTES))
         key, tickets = bytes.fromhex(document["key"]), [decode(word)[0] for word in document["tickets"]]
         if document["swarm_identity"] != IDENTITY_VERSION or Keypair(key).peer_id != document["peer_id"]:
-            raise ValueError("it is of another version, or was changed")
+            raise ValueError("it has another version, or was modified")
         return document["peer_id"], key, str(document["last_run_id"]), tickets
     except OSError as error:
         raise ConfigError(f"cannot read {file}", why=str(error.strerror or error), do="check the path") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError, BadMessage) as error:
         why = f"{type(error).__name__}: {error}"[:200]
-        raise ConfigError(f"{file} is no saved identity", why=why, do="give a file of swarm identity export") from None
+        raise ConfigError(f"{file} is not an identity file", why=why, do="use one from swarm identity export") from None
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("identity", __doc__)
-    parser.add_argument("action", choices=("export", "import"), help="save it to the file, or bring it back from there")
+    parser.add_argument("action", choices=("export", "import"), help="save it to the file, or restore it from there")
     parser.add_argument("file", type=Path, metavar="FILE", help="keep it where only you can read it")
     parser.add_argument("--force", action="store_true", help="replace the file, or the identity in the home folder")
     parser.add_argument("--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer")

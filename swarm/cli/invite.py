@@ -3,7 +3,7 @@
     swarm invite                          for one person, within a week
     swarm invite ada                      the same, with a name for their peer
     swarm invite --uses 20 --expires 30d  for a group
-    swarm invite --role delegate          for somebody who may invite others
+    swarm invite --role delegate          for someone who may invite others
 
 The line is as good as a key: send it only to the person that it is for. Your friend joins through your peer, or through
 another one that is named in the line. Only the person who started the run, and delegates, can invite.
@@ -49,7 +49,7 @@ def run(options: argparse.Namespace) -> int:
     line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
     print_line(line.command, config, options.name)
     if line.ticket_id is None:
-        print("This run is open: everybody who has the line can join, and pass it on.", file=sys.stderr)
+        print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
         return 0
     people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
     end = time.strftime("%Y-%m-%d %H:%M", time.localtime(until))
@@ -83,13 +83,13 @@ def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
 
 def _how_to_install(command: str) -> str:
     if command.startswith("git clone"):
-        return f"For somebody who has not installed swarm:\n\n{command}"
+        return f"For someone who has not installed swarm:\n\n{command}"
     if (CHECKOUT / "scripts" / "join").is_file():
         return (
-            f"Somebody who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
+            f"Someone who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
             f"`{command.partition(' --')[0]}` with the same options installs it and joins."
         )
-    return "Somebody who has not installed swarm first installs the same package as you did."
+    return "Someone who has not installed swarm first installs the same package as you did."
 
 
 def person_name(text: str) -> str:
@@ -117,16 +117,16 @@ def number_of_people(text: str) -> int:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("invite", __doc__)
     parser.add_argument(
-        "name", nargs="?", type=person_name, metavar="NAME", help="what the friend's peer is called"
+        "name", nargs="?", type=person_name, metavar="NAME", help="name of the friend's peer"
     )
     parser.add_argument(
-        "--role", choices=("member", "delegate"), default="member", help="what they may do: take part, or invite, too"
+        "--role", choices=("member", "delegate"), default="member", help="a delegate may also invite others (member)"
     )
-    parser.add_argument("--uses", type=number_of_people, default=1, metavar="N", help="for how many people (1)")
+    parser.add_argument("--uses", type=number_of_people, default=1, metavar="N", help="number of people (1)")
     parser.add_argument(
-        "--expires", type=duration_s, default="7d", metavar="TIME", help="until when it can be used: 12h, 7d (7d)"
+        "--expires", type=duration_s, default="7d", metavar="TIME", help="how long it is valid, such as 12h (7d)"
     )
-    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
     )

@@ -34,7 +34,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
     """--best and --newest, also of `swarm.export`."""
     group = parser.add_mutually_exclusive_group()
-    group.add_argument("--best", action="store_true", help="the checkpoint that did best on held-out text")
+    group.add_argument("--best", action="store_true", help="the checkpoint with the best held-out score")
     group.add_argument(
         "--newest", action="store_true", help="the newest checkpoint, even if a complete run has a clearly better one"
     )

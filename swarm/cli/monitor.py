@@ -1,4 +1,4 @@
-"""swarm monitor: how many peers a run has, who has trained how much, each fragment's newest version, speed and loss.
+"""swarm monitor: show a run's peers, their contributions, each fragment's newest version, speed and loss.
 
     swarm monitor                                       the run of your peer
     swarm monitor --initial-peers /ip4/203.0.113.7/...  any run
@@ -152,12 +152,12 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> li
     if 0 < view["answering"] < view["peers"]:
         lines.append(f"speed, loss and holders are those of the {view['answering']:,} that answer the monitor")
     if not seen:
-        lines.append("nobody has answered yet")
+        lines.append("no peer has answered yet")
     lines += ["", "fragment  version  holders  at this version  digest"]
     for fragment in view["fragments"]:
         index, digest = fragment["fragment"], fragment["digest"]
         if digest is None:
-            lines.append(f"{index:>8}  nobody holds it")
+            lines.append(f"{index:>8}  no peer holds it")
             continue
         current = sum(digest in peer["digests"][index:index + 1] for peer in view["peer_list"])
         lines.append(f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}")
@@ -181,16 +181,16 @@ def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("monitor", __doc__)
     parser.add_argument(
         "--initial-peers", nargs="+", metavar="MADDR",
-        help="peers to look through, from a join line (default: those that your peer knows)",
+        help="peers to connect to, from a join line (default: those that your peer knows)",
     )
     parser.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
     )
-    parser.add_argument("--run-id", metavar="ID", help="which run, where several share one network")
-    parser.add_argument("--once", action="store_true", help="look once, then end")
-    parser.add_argument("--json", action="store_true", help="one JSON object a look")
-    parser.add_argument("--min-peers", type=int, default=0, metavar="N", help="end with exit code 1 below N peers")
-    parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between two looks (3)")
+    parser.add_argument("--run-id", metavar="ID", help="which run, if several share one network")
+    parser.add_argument("--once", action="store_true", help="print once and exit")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per update")
+    parser.add_argument("--min-peers", type=int, default=0, metavar="N", help="exit with code 1 below N peers")
+    parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between updates (3)")
     parser.add_argument(
         "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
     )

@@ -22,7 +22,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    announce = functools.partial(print, "it hands over its work ...", flush=True)
+    announce = functools.partial(print, "handing over the peer's work ...", flush=True)
     print(f"paused {pause_peer(options.home, options.time, timeout_s=FINISH_S, on_asked=announce)}")
     return 0
 

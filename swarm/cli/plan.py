@@ -1,4 +1,4 @@
-"""swarm plan: what a run needs and how fast it would be, before anybody starts it.
+"""swarm plan: estimate a run's memory, traffic and speed before it starts.
 
 For machines with 6, 8, 12 and 24 GB of GPU memory (or --memory): how many peers are enough, what each of them holds,
 and what each sends over the whole run, compared with data parallelism; and how many peers the run can use. With lines
@@ -126,10 +126,10 @@ def check_plan_options(options: argparse.Namespace) -> None:
     if options.replicas is not None and options.replicas < 1:
         raise ConfigError("--replicas must be 1 or more", why=f"got {options.replicas}")
     if options.line and options.topology:
-        raise ConfigError("--line and --topology say the same thing", do="leave one of them out")
+        raise ConfigError("--line and --topology cannot be used together", do="leave one of them out")
     if options.gpu and options.memory and len(options.gpu) > 1:
         raise ConfigError(
-            "which GPU has which memory?", why="there are several --gpu and a --memory", do="leave --memory out"
+            "--memory cannot be used with several GPUs", why="each --gpu has its own memory", do="leave --memory out"
         )
     for name in ("price_kwh", "price_gpu_hour"):
         if not 0 <= getattr(options, name) < math.inf:
@@ -170,7 +170,7 @@ def flops_of(text: str) -> float:
         return float(parse_count(text))
     except ValueError as error:
         why, do = str(error), "write 20T for 20 TFLOP/s, for example"
-        raise ConfigError(f"--flops {text} cannot be understood", why=why, do=do) from None
+        raise ConfigError(f"--flops {text} is not valid", why=why, do=do) from None
 
 
 def topology_of(options: argparse.Namespace) -> LineTopology | None:
@@ -192,7 +192,7 @@ def describe_topology(found: LineTopology) -> str:
         f"{line.up_bits_per_s / 1e6:g} up, {line.down_bits_per_s / 1e6:g} down" for line in found.lines
     )
     rtts = sorted({round(2e3 * found.latency_s(a, b)) for a in found.lines for b in found.lines if a is not b})
-    apart = f", {rtts[0]}" + (f" to {rtts[-1]}" if len(rtts) > 1 else "") + " ms there and back" if rtts else ""
+    apart = f", {rtts[0]}" + (f" to {rtts[-1]}" if len(rtts) > 1 else "") + " ms round trip" if rtts else ""
     return f"lines of {'; '.join(kinds)} Mbit/s{apart}" + (f" ({found.name})" if found.name else "")
 
 
@@ -213,12 +213,12 @@ def parse_machine(text: str) -> MachineMemory:
         sizes = parse_bytes(gpu) if plus else 0, parse_bytes(main)
     except ValueError as error:
         raise ConfigError(
-            f"--memory {text} cannot be understood", why=str(error),
+            f"--memory {text} is not valid", why=str(error),
             do="give GPU+main memory, such as 6GB+12GB, or main memory alone for a peer without a GPU, such as 16GB",
         ) from None
     if min(sizes[not plus:]) < SMALLEST_BYTES:
         raise ConfigError(
-            f"--memory {text} is too little for anything", why=f"the program itself takes {format_bytes(750_000_000)}",
+            f"--memory {text} is too small", why=f"the program itself takes {format_bytes(750_000_000)}",
             do="give a unit, as in 6GB+12GB",
         )
     name = f"{format_bytes(sizes[0])} GPU, {format_bytes(sizes[1])} main" if plus else f"CPU, {format_bytes(sizes[1])}"
@@ -317,7 +317,7 @@ def _finite(value: float) -> float | None:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("plan", __doc__)
     add = parser.add_argument
-    add("--run", metavar="FILE", help="run config: a YAML file, or a ready-made one such as gpt-jt (demo)")
+    add("--run", metavar="FILE", help="run config: a YAML file, or a preset such as gpt-jt (demo)")
     add(
         "--memory", nargs="+", metavar="SIZE",
         help="kinds of machines: GPU+main memory that a peer may use, such as 6GB+12GB, or main memory alone for a "
@@ -326,14 +326,14 @@ def make_parser() -> argparse.ArgumentParser:
     add("--replicas", type=int, metavar="N", help="peers that hold each fragment (4, or as many as there are lines)")
     add(
         "--microbatches", type=int, choices=(1, 2, 4, 8, 16, 32), default=1, metavar="N",
-        help="that each stage has room for at once: 1 takes the fewest machines, and with 4 they wait less (1)",
+        help="microbatches in flight per stage: 1 needs the fewest machines; with 4 they idle less (1)",
     )
     add(
         "--line", action="append", metavar="UP/DOWN/RTT",
-        help="a machine's line, such as 20/100/30ms: Mbit/s up and down, and the round-trip time to another peer. "
+        help="a connection, such as 20/100/30ms: Mbit/s up and down, and the round-trip time to another peer. "
         "Give it once for all peers, or once for each peer of a fragment",
     )
-    add("--topology", metavar="NAME", help="lines from a topology of the WAN lab, ready-made (home-100) or a file")
+    add("--topology", metavar="NAME", help="lines from a topology of the WAN lab, a preset (home-100) or a file")
     add("--gpu", nargs="+", metavar="NAME", help="GPU of the machines, such as rtx-3060 (default: by memory)")
     add("--flops", metavar="F", help="FLOP/s that a machine reaches in training, such as 20T (default: by GPU)")
     add(
@@ -344,7 +344,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--watts", type=float, help="power that a machine draws (default: the GPU's limit and 100 W)")
     add("--price-kwh", type=float, default=PRICE_KWH, metavar="P", help=f"price of a kWh of electricity ({PRICE_KWH})")
     add("--price-gpu-hour", type=float, default=0.0, metavar="P", help="price of a rented machine for an hour (0)")
-    add("--tables", action="store_true", help="show what takes the memory, row by row")
+    add("--tables", action="store_true", help="show a breakdown of each peer's memory")
     add("--json", action="store_true", help="print everything as one JSON object")
     return parser
 

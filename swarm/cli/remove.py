@@ -56,13 +56,13 @@ def run(options: argparse.Namespace) -> int:
             check_other(key, keypair)
             members.enter(config, memory)
             told = observer.network.run(observer.network.notices.remove(keypair, key))
-        print(f"{key} is out; told {told} peer{'' if told == 1 else 's'}, who tell the others")
+        print(f"{key} is removed; notified {told} peer{'' if told == 1 else 's'}, which will notify the others")
     except NobodyAnswers:
         key, members = find_peer(options.peer, ()), Membership()
         check_other(key, keypair)
         members.enter(config, memory)
         members.remove(keypair, key)
-        print(f"{key} is out, but nobody of the run answers now: your peer tells them when it runs")
+        print(f"{key} is removed, but no peer of the run answers now: your peer notifies them when it runs")
     if invitation := members.open_invitation_of(key):
         print(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}")
         print("withdraws it, and also removes all who came with it and whom your peer has not met.")
@@ -74,7 +74,7 @@ def check_owner(config: RunConfig, peer_id: str) -> None:
     owner = config.access.owner if config.access is not None else None
     if owner != peer_id:
         raise ConfigError(
-            f"you cannot remove anybody from {config.run_id}",
+            f"you cannot remove peers from {config.run_id}",
             why=f"its owner is {owner}" if owner else "it has no owner: there is no `access` in its config",
             do="ask its owner" if owner else "start a run with `access: {join: open}` or `access: {join: invite}`",
         )
@@ -96,7 +96,7 @@ def find_peer(text: str, seen: Iterable[Seen]) -> str:
 
 def check_other(key: str, keypair: Keypair) -> None:
     if key == keypair.peer_id:
-        raise ConfigError("that is you", why="the owner of a run cannot be removed", do="stop your peer to leave")
+        raise ConfigError("that is your own peer", why="the owner cannot be removed", do="stop your peer to leave")
 
 
 def keep(home: Home, config: RunConfig, members: Membership) -> None:
@@ -115,7 +115,7 @@ def keep(home: Home, config: RunConfig, members: Membership) -> None:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("remove", __doc__)
     parser.add_argument("peer", metavar="PEER", help="its name or id, or the id of an invitation")
-    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
     )

@@ -7,8 +7,8 @@
     swarm run rollback                    lists the versions that you have kept
     swarm run rollback --to 120
 
-A change is signed with your key, and takes effect with the next round. Peers that are away hear of it when they come
-back. The model card of an export lists all changes.
+A change is signed with your key, and takes effect with the next round. Peers that are offline receive it when they
+return. The model card of an export lists all changes.
 """
 
 from __future__ import annotations
@@ -93,11 +93,11 @@ def run(options: argparse.Namespace) -> int:
     save_amendment(folder, amendment)
     print(f"{config.run_id}: {amendment.changes.describe(before.changes if before else NO_CHANGES)}")
     if _is_running(home):
-        print("Your peer tells the others; it takes effect with the next round")
+        print("Your peer notifies the others; it takes effect with the next round")
     elif added_text is not None:
         print("It takes effect when you start your peer: swarm peer. If the run has ended, friends start theirs again")
     elif rollback is None and (told := _tell_peers(home, config, amendment, options.join_timeout_s)):
-        print(f"Told {told} peer{'' if told == 1 else 's'}, who tell the others; it takes effect with the next round")
+        print(f"Notified {told} peer{'' if told == 1 else 's'}; the change takes effect with the next round")
     else:
         print("It takes effect when you start your peer: swarm peer")
     return 0
@@ -165,7 +165,7 @@ def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float)
         known.append(progress.swarm_tokens)
     has_ended = changes.is_stopped or max(known, default=0) >= (changes.total_tokens or config.train.total_tokens)
     if addresses and not has_ended and not _is_running(home):
-        print("asking other peers how far the run is ...", file=sys.stderr, flush=True)
+        print("asking other peers for the run's progress ...", file=sys.stderr, flush=True)
         with (
             contextlib.suppress(SwarmError),  # nobody answers, so nobody has continued
             Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer,
@@ -220,17 +220,17 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("action", choices=("set", "add-text", "stop", "rollback"), help="what to do")
     parser.add_argument("path", nargs="?", metavar="PATH", help="for add-text: a file, a folder or a pattern")
     parser.add_argument(
-        "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak of the schedule"
+        "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak learning rate"
     )
     parser.add_argument(
         "--total-tokens", type=_in_range(parse_count, MAX_AMENDED_TOKENS), metavar="N",
         help="new length of the whole run, such as 50M",
     )
     parser.add_argument("--to", type=int, metavar="VERSION", help="the version to which rollback returns")
-    parser.add_argument("--source", metavar="NAME", help="the source that add-text adds to, where there are several")
+    parser.add_argument("--source", metavar="NAME", help="the source that add-text adds to, if there are several")
     parser.add_argument("--all-files", action="store_true", help="also add credentials and ignored files")
-    parser.add_argument("--check", action="store_true", help="say what add-text would do, and change nothing")
-    parser.add_argument("--run-id", metavar="ID", help="which run, where there are several")
+    parser.add_argument("--check", action="store_true", help="show what add-text would do, and change nothing")
+    parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     parser.add_argument(
         "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up looking for peers after this long (20)"

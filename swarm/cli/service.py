@@ -3,7 +3,7 @@
     swarm service install --hours 22:00-07:00
     swarm service remove
 
-Join or start a run once by hand first: the service resumes it. Further options are those of swarm peer. It is a user
+Join or start a run manually first: the service resumes it. Further options are those of swarm peer. It is a user
 unit of systemd on Linux, and a launch agent on macOS.
 """
 
@@ -41,7 +41,7 @@ def run(options: argparse.Namespace) -> int:
         return 0
     if config.new_swarm or config.initial_peers:
         raise ConfigError(
-            "a service resumes a run, and does not start or join one", why="a mistake would go unseen",
+            "a service resumes a run, and does not start or join one", why="you would not see its errors",
             do="give these options to swarm peer once, end it with Ctrl+C, then install the service without them",
         )
     if not is_rendezvous_without_run(config):

@@ -67,7 +67,7 @@ def _decompress(data: bytes, num_blocks: int, size: int) -> bytes:
     """Raises BadMessage unless the result has exactly `size` bytes, so that no message can fill this peer's memory."""
     try:
         if zstandard.frame_content_size(data) != size:
-            raise BadMessage("an encoded part of a wrong size", why=f"expected {size} bytes")
+            raise BadMessage("an encoded part has the wrong size", why=f"expected {size} bytes")
         raw = zstandard.ZstdDecompressor().decompress(data)
     except zstandard.ZstdError as error:
         raise BadMessage("an encoded part that cannot be unpacked", why=str(error)) from error

@@ -112,7 +112,7 @@ def dequantise_values(
     values are bounded."""
     wanted = encoded_bytes(num_fine, num_blocks - num_fine, bits)
     if len(data) != wanted:
-        raise BadMessage("an encoded part of a wrong size", why=f"{len(data)} bytes, expected {wanted}")
+        raise BadMessage("an encoded part has the wrong size", why=f"{len(data)} bytes, expected {wanted}")
     if num_blocks == 0:
         return torch.zeros(0, device=device)
     if bits == 32:

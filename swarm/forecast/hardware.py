@@ -70,7 +70,7 @@ def hardware_spec(
         raise ConfigError("--watts must not be negative", why=f"got {watts:g}")
     if gpu is not None and gpu not in KNOWN_GPUS:
         do = f"name one of: {', '.join(KNOWN_GPUS)}; or give its speed: --flops 20T --watts 300"
-        raise ConfigError(f"there is no GPU called {gpu!r} here", do=do)
+        raise ConfigError(f"unknown GPU {gpu!r}", do=do)
     found = KNOWN_GPUS[gpu] if gpu else _smallest(gpu_bytes)
     if flops is not None:
         name = gpu or ("a GPU" if gpu_bytes else "cpu")
@@ -86,5 +86,5 @@ def _smallest(gpu_bytes: int) -> HardwareSpec:
     large_enough = [gpu for gpu in KNOWN_GPUS.values() if gpu.gpu_bytes >= gpu_bytes]
     if not large_enough:
         do = "give its speed: --flops 20T --watts 300"
-        raise ConfigError(f"no GPU is known here with {gpu_bytes / 1e9:.3g} GB", do=do)
+        raise ConfigError(f"no known GPU has {gpu_bytes / 1e9:.3g} GB", do=do)
     return large_enough[0]

@@ -182,8 +182,8 @@ def forecast_chain(
 
 
 def _fixed_point(speed_at: Callable[[float], float]) -> float:
-    """The rate x with speed_at(x) = x, by bisection. `speed_at` is decreasing: a faster swarm has more rounds, which take more
-    of its lines."""
+    """The rate x with speed_at(x) = x, by bisection. `speed_at` is decreasing: a faster swarm has more rounds, which
+    take more of its lines."""
     low, high = 0.0, speed_at(1e-9)
     for _ in range(60):
         middle = (low + high) / 2

@@ -19,14 +19,14 @@ def format_plan(result: dict[str, Any], *, tables: bool = False) -> list[str]:
         *_useful_peers(result),
         *(_outlooks(result) if result["lines"] else []),
         *_traffic(result),
-        *([] if result["lines"] else ["", "--line 20/100/30ms or --topology home-100 adds speed, days and money"]),
+        *([] if result["lines"] else ["", "--line 20/100/30ms or --topology home-100 adds speed, duration and cost"]),
     ]  # fmt: skip
 
 
 def _machine(machine: dict[str, Any], *, tables: bool) -> list[str]:
     peers = machine["peers"]
     others = f", and others for {_listed(machine['too_large'])}" if machine["too_large"] else ""
-    enough = f"{_count(len(peers), 'peer')}{others}" if peers else "too little for any fragment"
+    enough = f"{_count(len(peers), 'peer')}{others}" if peers else "too small for any fragment"
     found = [f"  {machine['machine']}: {enough}"]
     for same in _grouped(peers):
         one = same[0]
@@ -36,10 +36,10 @@ def _machine(machine: dict[str, Any], *, tables: bool) -> list[str]:
         needs = f"{format_bytes(one['gpu_bytes'])} GPU, " if one["gpu_bytes"] else ""
         found.append(
             f"    {who}: {needs}{format_bytes(one['main_bytes'])} main, "
-            f"{_count(one['in_flight'], 'microbatch')} at once"
+            f"{_count(one['in_flight'], 'microbatch')} in flight"
         )
         sent = (
-            f"sends {format_bytes(max(peer['sent_bytes'] for peer in same))} in all "
+            f"sends {format_bytes(max(peer['sent_bytes'] for peer in same))} in total "
             f"({format_bytes(one['averaging_bytes'])} rounds, {format_bytes(one['pipeline_bytes'])} stages)"
         )
         found += [f"      {sent}", f"      {one['settings']}", *(_indented(one["table"]) if tables else [])]
@@ -80,14 +80,14 @@ def _outlooks(result: dict[str, Any]) -> list[str]:
         )
         found += [f"    {line}" for line in (*_speed(outlook), *_rounds(outlook), _cost(outlook, result["prices"]))]
     if any(machine["outlook"] for machine in result["machines"]):
-        found.append("  assumed, unless you say: the GPU and its speed, watts, the price of a kWh")
+        found.append("  assumed unless given: the GPU and its speed, watts, the price per kWh")
     return [*found, ""]
 
 
 def _speed(outlook: dict[str, Any]) -> list[str]:
     bounds = {what: outlook[f"{what}_tokens_per_s"] for what in ("computing", "line", "memory")}
     listed = ", ".join(f"{what} {_rate(rate)}" for what, rate in bounds.items() if rate is not None)
-    few = f", {outlook['least_in_flight']} at once in the fullest stage" if "memory" in outlook["bound_by"] else ""
+    few = f", {outlook['least_in_flight']} in flight in the fullest stage" if "memory" in outlook["bound_by"] else ""
     return [
         f"{_rate(outlook['tokens_per_s'])} tokens/s, bound by {outlook['bound_by']}{few}",
         f"  (each bound alone would allow: {listed})",
@@ -96,9 +96,9 @@ def _speed(outlook: dict[str, Any]) -> list[str]:
 
 def _rounds(outlook: dict[str, Any]) -> list[str]:
     if not outlook["wire_bytes"]:
-        return ["alone there is nothing to average"]
+        return ["a single peer has nothing to average"]
     hidden = (
-        f"hidden behind training, {_percent(outlook['round_share'])} of the line's time and "
+        f"overlapped with training, {_percent(outlook['round_share'])} of the line's time and "
         f"{_percent(outlook['core_share'])} of a core"
     )
     late = "lines or cores cannot keep up, so rounds come later than planned"
@@ -109,7 +109,7 @@ def _rounds(outlook: dict[str, Any]) -> list[str]:
     if outlook["opened_by_time"]:
         found.append(
             f"  opened by max_round_s (their tokens take {_time(outlook['due_s'])}): {outlook['num_rounds']:,} rounds "
-            "in all, and their traffic"
+            "in total, and their traffic"
         )
     return found
 
@@ -117,10 +117,10 @@ def _rounds(outlook: dict[str, Any]) -> list[str]:
 def _cost(outlook: dict[str, Any], prices: dict[str, float]) -> str:
     seconds = outlook["seconds"]
     lasts = format_seconds(seconds) if seconds < 2 * DAY_S else f"{seconds / DAY_S:,.1f} days"
-    rent = f", {_sum(outlook['rent'])} for rent at {prices['gpu_hour']:g} a GPU-hour" if prices["gpu_hour"] else ""
+    rent = f", {_sum(outlook['rent'])} for rent at {prices['gpu_hour']:g} per GPU-hour" if prices["gpu_hour"] else ""
     return (
         f"{lasts}; a machine sends {format_bytes(outlook['sent_bytes'])}; {_sum(outlook['kwh'])} kWh, "
-        f"{_sum(outlook['electricity'])} at {prices['kwh']:g} a kWh{rent}"
+        f"{_sum(outlook['electricity'])} at {prices['kwh']:g} per kWh{rent}"
     )
 
 
@@ -129,14 +129,14 @@ def _traffic(result: dict[str, Any]) -> list[str]:
     width = max(len(row["what"]) for row in rows)
     return [
         f"With {_count(result['replicas'], 'peer')} for each fragment, a machine sends, and receives as much:",
-        f"  {'':<{width}}  {'in all':>8}  {'DDP in bf16':>11}  times less",
+        f"  {'':<{width}}  {'total':>8}  {'DDP in bf16':>11}  times less",
         *(
             f"  {row['what']:<{width}}  {format_bytes(row['bytes']):>8}  {format_bytes(row['ddp_bytes']):>11}  "
             f"{row['times_less']:>10,.0f}" for row in rows if row["times_less"]
         ),
         f"  a round of the whole model: {format_bytes(result['round_bytes'])} from each peer",
-        f"  between stages: {result['forward_bytes_per_token']:.0f} bytes a token on, "
-        f"{result['back_bytes_per_token']:.0f} back",
+        f"  between stages: {result['forward_bytes_per_token']:.0f} bytes per token forward, "
+        f"{result['back_bytes_per_token']:.0f} backward",
     ]  # fmt: skip
 
 

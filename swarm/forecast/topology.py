@@ -59,7 +59,7 @@ def parse_latency(value: Any) -> float:
     """ "20ms" -> 0.02 seconds. Raises ValueError."""
     seconds = parse_quantity(value, TIME_UNITS, example="20ms")
     if not math.isfinite(seconds) or seconds > 60:
-        raise ValueError(f"{value} is no latency: more than a minute")
+        raise ValueError(f"{value} is too long for a latency: the limit is a minute")
     return seconds
 
 
@@ -121,7 +121,7 @@ def parse_line(text: str) -> Line:
             raise ValueError("it needs two rates over 0, up to 1,000,000 Mbit/s, and a time")
         return Line(text, numbers[0] * 1e6, numbers[1] * 1e6, parse_latency(parts[2]) / 4)
     except ValueError as error:
-        raise ConfigError(f"--line {text} cannot be understood", why=str(error), do=f"write {LINE_EXAMPLE}") from None
+        raise ConfigError(f"--line {text} is not valid", why=str(error), do=f"write {LINE_EXAMPLE}") from None
 
 
 def read_topology(name_or_file: str) -> LineTopology:
@@ -203,7 +203,7 @@ def _parse_fields(value: Any, where: str, settings: Settings) -> dict[str, Any]:
 def _check_keys(value: Any, where: str, known: Collection[str]) -> Mapping[str, Any]:
     value = {} if value is None else value
     if not isinstance(value, dict):
-        raise ValueError(f"{where} consists of settings, not of {value!r}")
+        raise ValueError(f"{where} must be a mapping of settings, not {value!r}")
     if unknown := [str(key) for key in value if key not in known]:
         raise ValueError(f"{where}: unknown: {', '.join(unknown)}; known: {', '.join(sorted(known))}")
     return value

@@ -102,9 +102,9 @@ def _cgroup_room(group: Path) -> int:
 def _best_device() -> tuple[torch.device, str]:
     problem, _ = _cuda_problem("cuda")
     if not problem:
-        return torch.device("cuda"), f"{device_name(torch.device('cuda'))} (the fastest torch finds here)"
+        return torch.device("cuda"), f"{device_name(torch.device('cuda'))} (the fastest available device)"
     if not _mps_problem()[0]:
-        return torch.device("mps"), f"{device_name(torch.device('mps'))} (the fastest torch finds here)"
+        return torch.device("mps"), f"{device_name(torch.device('mps'))} (the fastest available device)"
     return torch.device("cpu"), f"{_cpu()} ({problem})"
 
 

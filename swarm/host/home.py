@@ -91,15 +91,15 @@ class Home:
                 atomic_write(path, secrets.token_bytes(KEY_BYTES))
             key = path.read_bytes()
             if stat.S_IMODE(path.stat().st_mode) & 0o077:
-                self.notes.append(f"{path} could be read by other users of this computer; closed it to them")
+                self.notes.append(f"{path} could be read by other users; its permissions are now restricted")
                 path.chmod(0o600)
         except OSError as error:
             raise _explained(error, f"cannot read the identity {path}") from None
         if len(key) != KEY_BYTES:
             raise HomeError(
                 f"the identity {path} is damaged",
-                why=f"it has {len(key)} bytes where a key has {KEY_BYTES}",
-                do="put back a copy, or delete it: the peer then gets a new id and loses nothing else",
+                why=f"it has {len(key)} bytes, but a key has {KEY_BYTES}",
+                do="restore a backup, or delete it: the peer then gets a new id and loses nothing else",
             )
         return key
 
@@ -167,7 +167,7 @@ class Home:
             try:
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             except OSError as error:
-                raise _explained(error, f"cannot make the folder {folder}") from None
+                raise _explained(error, f"cannot create the folder {folder}") from None
         return folder
 
     def _read_state(self) -> dict[str, Any]:
@@ -181,14 +181,14 @@ class Home:
         except (OSError, ValueError, RecursionError) as error:
             self.notes.append(f"{path} is damaged and was ignored: {error}")
         if not isinstance(found, dict):
-            self.notes.append(f"{path} is damaged and was ignored: it holds no keys and values")
+            self.notes.append(f"{path} is damaged and was ignored: it is not a JSON object")
             found = {}
         port, run_id, books = found.get("listen_port"), found.get("last_run_id"), {}
         for key in ("address_book", "join_maddrs"):
             book = found.get(key, [])
             good = [maddr for maddr in book if _is_address(maddr)] if isinstance(book, list) else []
             if good != book:
-                self.notes.append(f"{path}: what is no address in the {key.replace('_', ' ')} was ignored")
+                self.notes.append(f"{path}: invalid addresses in the {key.replace('_', ' ')} were ignored")
             books[key] = list(dict.fromkeys(good))[:MAX_ADDRESSES]
         name = found.get("name")
         return {
@@ -240,7 +240,7 @@ def sync_folder(folder: Path) -> None:
 
 def _check_run_id(run_id: str) -> None:
     if not _RUN_ID.fullmatch(run_id):
-        why = "one looks like demo-0123456789ab"
+        why = "a run id looks like demo-0123456789ab"
         raise HomeError(f"{run_id[:80]!r} is not a run id", why=why, do="check --run-id")
 
 
@@ -274,9 +274,9 @@ def _take_lock(folder: Path) -> IO[str]:
 
 def _explained(error: OSError, what: str) -> HomeError:
     if error.errno in _FULL:
-        return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="make room, then start again")
+        return DiskFull(f"{what}: the disk is full", why=str(error.strerror), do="free space, then start again")
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        why, do = "this user may not write there", "change its permissions, or choose another folder: --home DIR"
+        why, do = "permission denied", "change its permissions, or choose another folder: --home DIR"
         return HomeError(what, why=f"{error.strerror}: {why}", do=do)
     if error.errno in (errno.ENOTDIR, errno.EEXIST):
         return HomeError(what, why=f"{error.filename} is not a folder", do="choose another folder: --home DIR")

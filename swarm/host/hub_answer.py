@@ -15,13 +15,13 @@ from swarm.errors import ConfigError, NetworkError, SwarmError, one_line
 LOG_IN = "log in with `hf auth login`, or set HF_TOKEN"
 REFUSALS = {
     "GatedRepo": (
-        "it is gated: its authors choose who may read it",
+        "it is gated: its authors must grant you access",
         f"ask for access on its page on huggingface.co, then {LOG_IN}",
     ),
     "RepoNotFound": (
-        "the hub has nothing of this name, or it is private", f"check the name; if it is private, {LOG_IN}"
+        "it does not exist on the hub, or it is private", f"check the name; if it is private, {LOG_IN}"
     ),
-    "RevisionNotFound": ("the hub has no such revision of it", "check the revision"),
+    "RevisionNotFound": ("the revision does not exist on the hub", "check the revision"),
 }
 """the hub's error code -> (reason, what to do)"""
 
@@ -43,7 +43,7 @@ def find_hub_answer(error: BaseException) -> HubAnswer | None:
             type(cause).__name__ == "LocalEntryNotFoundError" and cause.__cause__ is None  # no request was sent
         ):
             why = "HF_HUB_OFFLINE is set, and this machine has no copy"
-            return HubAnswer(why, "unset it where there is internet", may_pass=True)
+            return HubAnswer(why, "unset it, and connect to the internet", may_pass=True)
         response = getattr(cause, "response", None)
         if response is not None and (answer := _read(response.status_code, response.headers)) is not None:
             return answer
@@ -58,10 +58,10 @@ def _read(status: int, headers: Any) -> HubAnswer | None:
         # Retry-After: 30, or RateLimit: "api";r=0;t=30
         seconds = re.search(r"\d+$", headers.get("Retry-After") or headers.get("RateLimit") or "")
         when = f"in {seconds[0]} seconds" if seconds and int(seconds[0]) else "in a few minutes"
-        do = f"try again {when}; people who are logged in may ask more often: {LOG_IN}"
+        do = f"try again {when}; for a higher limit, {LOG_IN}"
         return HubAnswer("the hub answers 429: too many requests from this address", do, may_pass=True)
     if status >= 500:
-        return HubAnswer(f"the hub answers {status}: it is out of order", "try again in a few minutes", may_pass=True)
+        return HubAnswer(f"the hub answers {status}: it is unavailable", "try again in a few minutes", may_pass=True)
     if (refusal := REFUSALS.get(headers.get("X-Error-Code", ""))) is not None:
         return HubAnswer(*refusal, may_pass=False)
     if status in (401, 403):

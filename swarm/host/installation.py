@@ -27,7 +27,7 @@ def require(package: str, purpose: str) -> None:
     """Raises ConfigError if an optional package is not installed. `purpose`: the feature that needs it."""
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
-            f"{purpose} needs the package {package}", why="a light installation leaves it out",
+            f"{purpose} needs the package {package}", why="it is an optional dependency",
             do=shlex.join([sys.executable, "-m", "pip", "install", package]),
         )
 

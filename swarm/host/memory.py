@@ -236,7 +236,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     # a base is loaded before anything else is allocated
     unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in ("program", "frozen base"))
     loading = size.loading_bytes + LOADER_BYTES if size.loading_bytes else 0
-    rows.append(MemoryItem("more while the base is loaded", max(0, loading - unused), False, shared=True))
+    rows.append(MemoryItem("extra while loading the base", max(0, loading - unused), False, shared=True))
     return MemoryPlan(tuple(row for row in rows if row.num_bytes), main_limit_bytes, gpu_limit_bytes)
 
 
@@ -270,11 +270,11 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
         MemoryItem("temporary tensors", temporaries(size, work), gpu, shared=True),
-        MemoryItem("freed memory that is kept", heap if work.keeps_heap else 0, False, shared=True),
+        MemoryItem("allocator cache", heap if work.keeps_heap else 0, False, shared=True),
         MemoryItem("attention masks", _masks(work), gpu, shared=True),
-        MemoryItem(f"gradients of {k} that wait for a verdict", k * n * value, gpu),
-        MemoryItem("sums of gradients", sums, gpu),
-        MemoryItem("weights of graphs under way", old * value, gpu),
+        MemoryItem(f"{k} unconfirmed gradients", k * n * value, gpu),
+        MemoryItem("accumulated gradients", sums, gpu),
+        MemoryItem("weights of microbatches in flight", old * value, gpu),
     ]  # fmt: skip
 
 
@@ -296,15 +296,15 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem("older versions", kept, False),
         # of contributions, and of the results that this peer reduces
         MemoryItem("error feedback", 2 * n if work.averaging_bits < 32 else 0, False),
-        MemoryItem("gradients until a round", 2 * n * FP32_BYTES if work.is_sync else 0, False),
+        MemoryItem("gradients waiting for a round", 2 * n * FP32_BYTES if work.is_sync else 0, False),
         # those in this peer's history, and those that may be in the history of a swarm that was cut off
         MemoryItem("own contributions", math.ceil(2 * own * work.averaging_bits / 8), False),
-        MemoryItem("results of rounds", keep.results_bytes, False, shared=True),
-        MemoryItem(f"{rounds} {'round' if rounds == 1 else 'rounds'} under way",
+        MemoryItem("round results", keep.results_bytes, False, shared=True),
+        MemoryItem(f"{rounds} {'round' if rounds == 1 else 'rounds'} in progress",
             rounds * largest * (ROUND_BYTES + FP32_BYTES * work.buffers), False, shared=True),
         MemoryItem("a checkpoint being written", 2 * largest * state, False, shared=True),
         MemoryItem(
-            "a spare copy that follows a round", work.spare_values * (2 * state + SPARE_BYTES), False, shared=True
+            "a spare copy being updated", work.spare_values * (2 * state + SPARE_BYTES), False, shared=True
         ),
     ]  # fmt: skip
 
@@ -318,7 +318,7 @@ def _validation(size: StageSize, work: Workload) -> list[MemoryItem]:
     logits = _logits(size, replace(work, lm_head_slice=0, chunk_targets=0), sequences=1)
     forward = max(work.block_bytes.peak + _decoding(size, work), logits)
     return [
-        MemoryItem("a version that is validated", n * (1 + work.buffers) * FP32_BYTES, False),
+        MemoryItem("a version being validated", n * (1 + work.buffers) * FP32_BYTES, False),
         MemoryItem("validation", copy + (0 if work.on_gpu else forward), work.on_gpu),
     ]
 
@@ -392,5 +392,5 @@ def check_fits(plan: MemoryPlan) -> None:
     if not plan.fits:
         raise ConfigError(
             "these fragments do not fit into this peer's memory", why="\n" + plan.table(),
-            do="hold fewer (--fragments A:B, or auto), allow more (--max-memory), or take smaller microbatches",
+            do="hold fewer (--fragments A:B, or auto), allow more (--max-memory), or use smaller microbatches",
         )  # fmt: skip

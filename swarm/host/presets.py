@@ -25,7 +25,7 @@ def run_file(name_or_file: str | Path | None) -> Path:
     known = {file.stem: file for file in sorted(demo.parent.glob("*.yaml"))}
     if path.stem not in known:
         do = " ".join(filter(None, [did_you_mean(path.stem, known), "give one of these, or a YAML file"]))
-        raise ConfigError(f"there is no ready-made run {str(path)!r}", why=f"there are: {', '.join(known)}", do=do)
+        raise ConfigError(f"there is no preset run {str(path)!r}", why=f"there are: {', '.join(known)}", do=do)
     return known[path.stem]
 
 
@@ -38,7 +38,7 @@ def preset_path(relative: str, *, package: Path = _PACKAGE) -> Path:
             return path
     known = sorted({str(file.relative_to(folder)) for folder in folders for file in folder.rglob("*.yaml")})
     raise ConfigError(
-        f"there is no ready-made config {relative}",
-        why=f"there are: {', '.join(known)}" if known else "this installation carries none",
-        do="choose one of these, or give a file of your own" if known else "install again, from a whole checkout",
+        f"there is no preset config {relative}",
+        why=f"there are: {', '.join(known)}" if known else "this installation has none",
+        do="choose one of these, or give a file of your own" if known else "reinstall from a complete checkout",
     )

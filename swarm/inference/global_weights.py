@@ -123,7 +123,7 @@ def from_home(
     if run_id is None and home.last_run_id is None:
         raise HomeError(
             f"there is no run in {home.path}", why="no peer with this home folder has started or joined one",
-            do="give the --home of a peer that has, or --initial-peers to ask a live swarm",
+            do="give the --home of a peer that has, or --initial-peers to use a live swarm",
         )
     run = saved_run(home, run_id)
     return _saved(run, home.run_folder(run.run_id), which, base=base, with_base=with_base, say=say)
@@ -229,13 +229,13 @@ def _saved(
         raise StateError(
             f"there is no checkpoint of {run.run_id} in {folder}",
             why="a peer writes one each minute and when it leaves",
-            do="wait for the first one, or ask the live swarm with --initial-peers",
+            do="wait for the first one, or use the live swarm with --initial-peers",
         )
     if len(saved.states) < run.fragments:
         raise StateError(
             f"the newest checkpoint in {folder} is not the whole model",
             why=f"that peer holds {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
-            do="ask the live swarm with --initial-peers",
+            do="use the live swarm with --initial-peers",
         )
     is_best, record = which == "best", read_validations(run_folder)
     if which == "auto" and record is not None and record.prefers_best:

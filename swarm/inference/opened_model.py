@@ -76,7 +76,7 @@ def open_model(
     Raises SwarmError, also if the GPU runs out of memory while the model is open."""
     if which == "best" and (path is None or not path.expanduser().is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
-            "--best is for a home folder", why="each peer keeps what did best on its own held-out text",
+            "--best is for a home folder", why="each peer chooses its best checkpoint on its own held-out text",
             do="leave out --best, or give a peer's home folder",
         )
     if initial_peers:
@@ -90,14 +90,14 @@ def open_model(
         raise ConfigError(
             f"there is no folder {folder}",
             why="TARGET is an export, a home folder, a checkpoint, or OWNER/NAME of a model on the hub",
-            do="check the path, start a peer first, or ask a live swarm: --initial-peers MADDR",
+            do="check the path, start a peer first, or use a live swarm: --initial-peers MADDR",
         )
     chosen, _ = choose_device(device, 0)
     place = partial(place_model, device=chosen, may_use_cpu=device == "auto", say=say)
     is_checkpoint = not is_on_hub and not _is_model_folder(folder)
     if base is not None and not is_checkpoint:
         raise ConfigError(
-            "--base is for a home folder or a checkpoint", why=f"{folder} is a model that has its base in it",
+            "--base is for a home folder or a checkpoint", why=f"{folder} is a complete model",
             do="leave it out",
         )
     with explained_memory_errors():
@@ -178,7 +178,7 @@ def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]
     except LOAD_ERRORS as error:
         raise ConfigError(
             f"cannot load the model in {folder}", why=one_line(error),
-            do="give a folder that swarm export or save_pretrained has written, the tokenizer's files in it too",
+            do="give a folder written by swarm export or save_pretrained, including the tokenizer files",
         ) from None
 
 
@@ -186,7 +186,7 @@ def _load(source: str) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     model = AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False)
     tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
     if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # what transformers makes where there are no files
-        raise ValueError("there is no tokenizer in it that has an end-of-text token")
+        raise ValueError("it has no tokenizer with an EOS token")
     return model, tokenizer
 
 

@@ -109,8 +109,8 @@ def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> li
         )
     if family.startswith("gemma") and not is_tied:
         found.append(
-            "Its head was trained apart from the embedding. llama.cpp and vLLM expect tied weights in Gemma models, and"
-            " leave the trained head out. Use transformers."
+            "Its LM head is not tied to the embedding. llama.cpp and vLLM expect tied weights in Gemma models, and"
+            " ignore the trained LM head. Use transformers."
         )
     return found
 

@@ -62,8 +62,8 @@ def architecture(run: RunConfig) -> PreTrainedConfig:
     assert isinstance(config, PreTrainedConfig)
     if any("/" in str(part._attn_implementation) for part in (config, config.get_text_config())):
         raise ConfigError(
-            "the model config asks for attention from the hub",
-            why="that is code, and a peer runs none from the network",
+            "the model config asks for an attention kernel from the hub",
+            why="peers do not run code from the network",
             do="leave attn_implementation out of model.config, or use sdpa or eager",
         )
     return config
@@ -83,7 +83,7 @@ def check_positions(config: PreTrainedConfig, sequence_length: int) -> None:
     if limit is not None and 0 < limit < sequence_length and not hasattr(config.get_text_config(), "rope_parameters"):
         raise ConfigError(
             f"the model has {limit} positions, and sequences have {sequence_length} tokens",
-            why="later tokens have no position", do=f"set train.sequence_length to {limit} or less",
+            why="the sequences exceed the model's context length", do=f"set train.sequence_length to {limit} or less",
         )
 
 
@@ -141,7 +141,7 @@ def match_folder(source: str, config: PreTrainedConfig) -> None:
     if theirs is None or theirs.get_text_config().num_hidden_layers != text.num_hidden_layers:
         layers = "" if theirs is None else f" with {theirs.get_text_config().num_hidden_layers} layers"
         raise ConfigError(
-            f"the weights in {source} are of another model",
+            f"the weights in {source} belong to another model",
             why=f"they are {stored['model_type']}{layers}, the run trains {config.model_type}"
             f" with {text.num_hidden_layers}",
             do="use the folder that the run was made from",

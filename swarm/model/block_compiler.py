@@ -47,7 +47,7 @@ class BlockCompiler:
             found = plain_forward(block, *args, **kwargs)  # raises if the error is not the compiler's
             self._has_failed = True
             why = one_line(getattr(error, "inner_exception", error))
-            self._warn(f"the model cannot be compiled here, and is trained without that: {why}")
+            self._warn(f"torch.compile has failed, so the model is trained without it: {why}")
             return found
 
     def _compile(self) -> Callable[..., Any]:

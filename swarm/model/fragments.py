@@ -60,7 +60,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
     prefix, num_blocks = find_blocks(model)
     if num_fragments > num_blocks:
         raise ConfigError(
-            f"cannot cut the model into {num_fragments} fragments",
+            f"cannot split the model into {num_fragments} fragments",
             why=f"it has {num_blocks} blocks, and a fragment holds at least one",
             do=f"set fragments to {num_blocks} or fewer in the run config",
         )

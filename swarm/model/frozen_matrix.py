@@ -134,7 +134,7 @@ def kernel_problem(device: torch.device) -> str:
         for dtype in (torch.float32, torch.bfloat16, torch.float16):
             decoded, exact = swap_pairs(_swapped_values(on_device, dtype)).cpu(), values_of(matrix, dtype)
             if not torch.allclose(decoded, exact, rtol=2 * torch.finfo(dtype).eps, atol=1e-7):
-                return f"bitsandbytes decodes other values on {device}"
+                return f"bitsandbytes decodes wrong values on {device}"
     except ImportError:
         return "bitsandbytes is not installed"
     except Exception as error:  # a library that does not match the driver fails in many ways

@@ -139,7 +139,7 @@ def _fetch(url: str, start: int, end: int) -> bytes:
     except Exception as error:
         raise OSError(one_line(error)) from None
     if len(content) != end - start:
-        raise OSError(f"the hub sent {len(content):,} bytes in place of {end - start:,}")
+        raise OSError(f"the hub sent {len(content):,} bytes instead of {end - start:,}")
     return content
 
 

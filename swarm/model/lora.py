@@ -207,7 +207,7 @@ def _add_token_rows(model: PreTrainedModel, tokens: list[int]) -> None:
         if isinstance(layer, (nn.Embedding, nn.Linear)):  # a stage has placeholders for the ends that it does not hold
             if any(True for _ in layer.children()) or not (isinstance(layer, nn.Embedding) or is_linear(layer)):
                 raise ConfigError(
-                    f"rows of tokens cannot be trained in this {model.config.model_type} model",
+                    f"token embeddings cannot be trained in this {model.config.model_type} model",
                     why=f"its {type(layer).__name__} computes more than a lookup or a product",
                     do="set model.lora.tokens to [] in the run config, or train all weights",
                 )

@@ -45,14 +45,14 @@ def check_segments(config: PreTrainedConfig, *, sequence_length: int) -> None:
     if longest == 0:
         raise ConfigError(
             f"model_type {config.model_type!r} cannot learn from prefixes",
-            why="it ignores masks of other shapes than its own, or keeps a state from one token to the next",
+            why="it ignores custom attention masks, or has a recurrent state",
             do="use the objective causal or answers, or a model such as gptj, gpt_neox, llama or qwen3"
             " (docs/reference/model-families.md)",
         )
     if longest is not None and longest < sequence_length:
         raise ConfigError(
-            f"the model's attention reaches back {longest} tokens, and sequences have {sequence_length}",
-            why="the mask of a prefix takes the place of that window",
+            f"the model's sliding window has {longest} tokens, and sequences have {sequence_length}",
+            why="a prefix mask would replace that window",
             do=f"set train.sequence_length to {longest} or less",
         )
 

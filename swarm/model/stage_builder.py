@@ -5,7 +5,7 @@ The whole model is created without memory (`skeleton.py`). The tensors of the st
 result has the same bits as those blocks of `build_model`.
 
 Of the families that can be cut (families.json), openai-gpt, apertus and (with a head of its own) data2vec-text cannot
-start from random weights in parts: the library sets some of their values only when it makes the whole model. The
+start from random weights in parts: transformers sets some of their values only when it makes the whole model. The
 checkpoints of all can be read in parts. One differs from `build_model`: transformers' loader sets the padding row of
 youtu's embedding to zero, whatever the file says.
 """
@@ -122,7 +122,7 @@ def _complete(whole: Skeleton, names: set[str], seed: int) -> None:
     if missing := never_set(whole.model, new):
         raise ConfigError(
             f"a part of a {whole.model.config.model_type} model cannot be built alone",
-            why=f"the library sets {missing[0]} only when it builds the whole model",
+            why=f"transformers sets {missing[0]} only when it builds the whole model",
             do="hold the whole model, or use another family, such as gptj, gpt_neox or llama",
         )
 

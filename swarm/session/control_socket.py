@@ -79,10 +79,10 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
             with link.makefile("rb") as lines:
                 answer: dict[str, Any] = json.loads(lines.readline())
     except (FileNotFoundError, ConnectionError, ValueError):
-        do = "start it with swarm peer, or name the folder of another one: --home DIR"
+        do = "start it with swarm peer, or give another home folder: --home DIR"
         raise NotRunning(f"no peer is running in {home}", do=do) from None
     except OSError as error:
-        do = "ask as the user who started it; if it hangs, end its process"
+        do = "run this as the user who started it; if it hangs, end its process"
         raise SwarmError(f"the peer in {home} does not answer", why=one_line(error), do=do) from None
     if "error" in answer:
         raise (ConfigError if answer.get("code") == ConfigError.exit_code else SwarmError)(**answer["error"])

@@ -24,16 +24,16 @@ MIN_UPLOAD_BYTES_PER_S = 50_000
 def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     """Raises ConfigError, whose message names the option and where its value came from."""
 
-    def said(key: str) -> str:
+    def named(key: str) -> str:
         flag = f"--{key.replace('_', '-')}"
         return flag if sources[key] == "flag" else f"{flag} (from {sources[key]})"
 
     def need(ok: bool, key: str, must: str, *, why: str = "", do: str = "") -> None:
         if not ok:
-            raise ConfigError(f"{said(key)} {must}", why=why or f"got {getattr(config, key)!r}", do=do)
+            raise ConfigError(f"{named(key)} {must}", why=why or f"got {getattr(config, key)!r}", do=do)
 
     for key in ("initial_peers", "run_id"):
-        together = f"cannot be used together with {said('new_swarm')}"
+        together = f"cannot be used together with {named('new_swarm')}"
         why, do = "one starts a run, the other joins one that exists", "leave out one of the two"
         need(not (config.new_swarm and getattr(config, key)), key, together, why=why, do=do)
     need(
@@ -42,15 +42,15 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     )
     need(
         config.new_swarm or config.run is None, "run", "is only for --new-swarm",
-        why="a peer that joins or resumes trains what its swarm trains", do="add --new-swarm, or leave out --run",
+        why="a peer that joins or resumes gets the run from its swarm", do="add --new-swarm, or leave out --run",
     )  # fmt: skip
     need(
-        config.run is None or config.model is None, "run", f"cannot be used together with {said('model')}",
+        config.run is None or config.model is None, "run", f"cannot be used together with {named('model')}",
         why="a run file names its model and its text", do="leave out one of the two",
     )
     need(
         config.new_swarm or config.model is None, "model", "is only for --new-swarm",
-        why="a peer that joins or resumes trains what its swarm trains", do="add --new-swarm, or leave out --model",
+        why="a peer that joins or resumes gets the run from its swarm", do="add --new-swarm, or leave out --model",
     )
     need(
         config.model is None or config.data is not None, "model", "needs --data", why="there is no text to train on",
@@ -59,14 +59,14 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(
         config.data is None or not config.new_swarm or bool(config.run or config.model) or sources["data"] != "flag",
         "data", "needs --model or --run", why="the demo run does not read your text",
-        do="--model MODEL names the model that learns it, a folder or hub id",
+        do="--model MODEL names the model to fine-tune: a folder or a hub id",
     )  # fmt: skip
     for key in MODEL_OPTIONS:
         if config.model is not None or getattr(config, key) == getattr(PeerConfig, key):
             continue
         is_run_key = key in ALL_RUN_KEYS and key != "lora"
         if is_run_key and not config.new_swarm:
-            origin = said(key) if sources[key] == "flag" else sources[key].partition(" ")[2]
+            origin = named(key) if sources[key] == "flag" else sources[key].partition(" ")[2]
             raise decided_by_the_swarm(key, str(getattr(config, key)).removesuffix(".0"), origin=origin)
         why = "a run file has its own settings for that" if config.run else "it is a setting of a new run"
         do = f"set {ALL_RUN_KEYS[key]} in the run file" if is_run_key and config.run else ""

@@ -39,14 +39,14 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "share_text": ("", "send the text to everyone who joins, so that they need none of their own"),
         "learning_rate": ("RATE", "peak learning rate, such as 2e-4 (default: chosen for the model)"),
         "epochs": ("N", "passes over the text by all peers together, such as 3 or 0.5 (default: chosen for the text)"),
-        "chat": ("", "the text is conversations, of which only the answers are learnt (default: detected)"),
+        "chat": ("", "the text is conversations, and only the answers are trained on (default: detected)"),
         "reward": (
             "REWARD", "learn from rewards of sampled answers (GRPO): exact, number, regex, json, or FILE.py:FUNCTION. "
             "Peers that join name their own copy of the file",
         ),
         "text_field": ("NAME", "column or key that holds the text; with --prompt-field, the answer"),
-        "prompt_field": ("NAME", "column or key that holds the prompt, which is read but not learnt"),
-        "all_files": ("", "also read credentials, files in .gitignore, dependencies, and links that lead outside"),
+        "prompt_field": ("NAME", "column or key that holds the prompt, which is excluded from the loss"),
+        "all_files": ("", "also read credentials, files in .gitignore, dependencies, and symlinks that lead outside"),
         "expected_upload": ("RATE", "upload speed of the slowest peer (default: 10mbit)"),
         "expected_peers": ("N", "has no effect on new runs: training adapts to the number of peers"),
     },

@@ -178,7 +178,7 @@ def _known(key: str, value: Any, *, origin: str) -> bool:
         raise decided_by_the_swarm(name, value, origin=origin)
     known = [field.replace("_", "-") for field in PEER_FIELDS]
     do = " ".join(filter(None, [did_you_mean(key, known), f"known here: {', '.join(known)}"]))
-    raise ConfigError(f"{origin}: unknown key {key!r}", why="typos must not pass silently", do=do)
+    raise ConfigError(f"{origin}: unknown key {key!r}", why="it is not an option of swarm peer", do=do)
 
 
 def _spelled(value: Any, *, origin: str, key: str) -> str | list[str]:

@@ -97,7 +97,7 @@ class PeerSession:
             self._page = self._stack.enter_context(closing(page))
             bus.emit(Check("page", f"{page.url} in a browser", 0.0))
             if config.phone:
-                bus.emit(Check("phone", page.phone_url() or "this machine is in no home network", 0.0))
+                bus.emit(Check("phone", page.phone_url() or "this machine has no local network address", 0.0))
         for note in home.notes:
             bus.emit(Warning(note))
 
@@ -137,7 +137,7 @@ class PeerSession:
             if reason := self._steering.pause_reason():
                 activity = Activity("paused", reason)
             elif lacks_network(self._config.initial_peers or self._config.rendezvous):
-                activity = Activity("waiting", "for a network: this machine is connected to none")
+                activity = Activity("waiting", "for a network: this machine is offline")
             else:
                 break
             if activity != shown:

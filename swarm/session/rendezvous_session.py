@@ -101,10 +101,10 @@ class _RendezvousSession:
             home.remember_listen_port(port)
         if port is not None and config.open_port:
             network.open_port(port, lambda text: self._emit(Check("router", text, 0.0)))
-        self._tell_address(network)
+        self._announce_address(network)
 
     def _serve(self, network: Network) -> None:
-        looked_at = time.monotonic()
+        refreshed_at = time.monotonic()
         while not self._stop.asked and not self._steering.pause_reason():
             if not network.daemon_alive():
                 raise NetworkError("libp2p's daemon has ended", why="something killed p2pd", do="start again")
@@ -112,13 +112,13 @@ class _RendezvousSession:
             self._forwarded_bytes = network.endpoint.forwarded_bytes
             peers, links = len(network.endpoint.linked_peers()), len(network.forwarder)
             self._show(Activity("serving", f"{_counted(peers, 'peer')}, and forwarding {_counted(links, 'link')}"))
-            if time.monotonic() - looked_at > _ADDRESSES_S:
-                looked_at = time.monotonic()
+            if time.monotonic() - refreshed_at > _ADDRESSES_S:
+                refreshed_at = time.monotonic()
                 network.run(network.refresh_addresses())
-                self._tell_address(network)
+                self._announce_address(network)
             time.sleep(_POLL_S)
 
-    def _tell_address(self, network: Network) -> None:
+    def _announce_address(self, network: Network) -> None:
         from swarm.network.wire.maddr import best_maddrs, maddr_scope
 
         maddrs = best_maddrs(network.maddrs)

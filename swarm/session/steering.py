@@ -101,7 +101,7 @@ class Steering:
         config, why = self.config, ""
         self._is_on_battery = config.on_battery == "pause" and sensors.is_on_battery()
         if config.max_temperature and (celsius := sensors.hottest_celsius() or 0) > config.max_temperature:
-            why = f"it was {celsius:.0f} degrees hot"
+            why = f"the temperature reached {celsius:.0f} C"
         elif config.on_busy_gpu == "pause" and (program := sensors.other_gpu_user(config.device)):
             why = f"{program} uses the GPU"
         with self._lock, contextlib.suppress(HomeError):

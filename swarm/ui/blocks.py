@@ -19,7 +19,7 @@ def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
     """Return (title, command, notes)."""
     title, command, notes = "Send this to a friend:", ready.join, [ready.to_add, ready.note]
     if ready.invite:
-        title, command = "Only invited people can join. The run's starter invites a friend with:", ready.invite
+        title, command = "Only invited people can join. The run's owner invites a friend with:", ready.invite
     elif ready.install.startswith("git clone"):
         title, command = "Send this to a friend. It installs swarm and joins:", ready.install
     elif ready.install:

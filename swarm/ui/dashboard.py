@@ -35,7 +35,7 @@ METRICS = {
     "tokens_per_s": ("tokens_per_second", "Speed of the swarm"),
     "peers": ("peers", "Peers that are alive"),
     "bytes_sent": ("sent_bytes_total", "Bytes sent to other peers"),
-    "download_bytes_sent": ("download_sent_bytes_total", "Bytes of those that others downloaded to join or catch up"),
+    "download_bytes_sent": ("download_sent_bytes_total", "Bytes sent to peers that were joining or catching up"),
     "bytes_received": ("received_bytes_total", "Bytes received from other peers"),
     "memory_bytes": ("memory_bytes", "Main memory of this peer"),
     "reward": ("reward", "Mean reward of this peer's recent samples"),

@@ -42,7 +42,7 @@ def held_out_summary(record: ValidationRecord) -> list[str]:
     first, chosen = record.first, record.best if record.prefers_best else record.newest
     is_supervised = chosen.reward is None and not chosen.ranks_pairs
     size = f" ({chosen.targets:,} tokens)" if chosen.targets and is_supervised else ""
-    lines = [f"On text that was held out{size}:"]
+    lines = [f"On held-out text{size}:"]
     for at, result in {one.swarm_tokens: one for one in (first, chosen, record.newest)}.items():
         mark = " (the best)" if record.prefers_best and at == chosen.swarm_tokens else ""
         lines.append(f"  {f'after {at:,} tokens' if at else 'at the start':<28}{validation_line(result)}{mark}")

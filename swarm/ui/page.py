@@ -108,7 +108,7 @@ def _listen(host: str, port: int | None, handler: type[BaseHTTPRequestHandler]) 
         with contextlib.suppress(OSError):
             return _Server((host, one), handler)
     raise ConfigError(
-        f"cannot show the page on port {port}", why="another program has that port, or it is reserved",
+        f"cannot show the page on port {port}", why="another program uses that port, or it is reserved",
         do="leave out --page for any free one, or --page off for none",
     )
 
@@ -130,7 +130,7 @@ class _Handler(BaseHTTPRequestHandler):
         elif name == "metrics":
             self._answer(200, self.page.dashboard.metrics(), "text/plain; version=0.0.4")
         elif name is not None:
-            self._answer(404, "there is /, /status.json and /metrics; swarm status shows the page's link")
+            self._answer(404, "not found: use /, /status.json or /metrics; swarm status shows the page's link")
 
     def do_POST(self) -> None:
         name = self._admit(needs_key=True)
@@ -141,7 +141,7 @@ class _Handler(BaseHTTPRequestHandler):
             except SwarmError as error:
                 self._answer(500, error.summary)
         elif name is not None:
-            self._answer(404, "there is pause, resume and finish")
+            self._answer(404, "not found: use pause, resume or finish")
 
     def _admit(self, *, needs_key: bool) -> str | None:
         """The path without the key. None: the request has been refused."""

@@ -21,7 +21,7 @@ WARNING_SHOWN_S = 600.0
 """How long a warning without a topic, which reports a past event, stays visible"""
 LOSS_EXPLAINED = "The loss is the model's error in predicting the next token. Lower is better."
 DPO_EXPLAINED = "The loss starts at 0.693, and falls as the model prefers the chosen answers."
-REWARD_EXPLAINED = "The reward should rise. No signal: prompts whose answers all got the same one."
+REWARD_EXPLAINED = "The reward should rise. No signal: prompts whose answers got equal rewards."
 
 
 @dataclass(frozen=True)
@@ -173,7 +173,7 @@ def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
         lines += [
             f"loss {now.loss:.3f}  {format_count(now.tokens_per_s)} tok/s  peers {now.peers}  round {status.version}",
             f"tokens {format_count(max(now.trained_tokens, now.swarm_tokens))}  "
-            f"in rounds {format_count(now.swarm_tokens)}  mine {format_count(now.tokens)}"
+            f"averaged {format_count(now.swarm_tokens)}  mine {format_count(now.tokens)}"
             + "".join(f"  {one}" for one in counted_fields(status)),
             f"up {format_bytes(now.bytes_sent)}  down {format_bytes(now.bytes_received)}"
             + (f"  memory {format_bytes(now.memory_bytes)}" if now.memory_bytes else ""),

@@ -36,7 +36,7 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
         tab.goto(page.url)
         expect(tab.get_by_role("status")).to_have_text("waiting for a peer with layers 3-4")
         expect(tab.get_by_role("log")).to_contain_text(HTML)
-        expect(tab.get_by_role("heading", name="nobody holds layers 3-4")).to_contain_text(f"{count} peer")
+        expect(tab.get_by_role("heading", name="no peer holds layers 3-4")).to_contain_text(f"{count} peer")
         expect(tab.get_by_role("cell", name="layers 1-2")).to_have_count(min(count, 100))
         expect(tab.get_by_role("progressbar", name="done")).to_have_js_property("value", 0.25)
         assert tab.locator("img").count() == 0 and tab.evaluate("document.documentElement.scrollWidth") == 360

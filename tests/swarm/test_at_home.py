@@ -100,7 +100,7 @@ def test_the_end_leads_on_and_the_same_command_trains_no_more(tmp_path, monkeypa
         again = swarm.start_peer(*start, number=0)
         wait_for(swarm, lambda: "left" in again.newest)
     ending = first.newest["complete"]
-    assert again.newest["complete"] == ending and not again.tips and "held out" in ending["summary"][1]
+    assert again.newest["complete"] == ending and not again.tips and "held-out" in ending["summary"][1]
     words = shlex.split(ending["next_steps"]["export it"])
     assert export.main(words[words.index("export") + 1:]) == 0 and Path("tiny-model/config.json").is_file()
 

@@ -93,7 +93,7 @@ PLACES = [
 def test_nobody_knocks_at_places_that_are_none(nets):
     third, one, _ = three(nets)
     for place in PLACES:
-        with pytest.raises(PeerRefused, match=r"no IP address|must not be dialled"):
+        with pytest.raises(PeerRefused, match=r"not an IP address|must not be dialled"):
             call(third, one, "knock", place)
         assert not one.hole_puncher._forwarding, place
 

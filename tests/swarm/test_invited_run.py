@@ -61,7 +61,7 @@ def test_invite_join_remove(make, owner, tmp_path, capsys, monkeypatch):
     assert remove.main(["nobody", "--home", str(owner.home.path)]) == 2
     assert "no peers here have the name 'nobody'" in capsys.readouterr().err
     began = time.monotonic()
-    assert "is out" in printed(capsys, remove, "friend", "--home", owner.home.path)
+    assert "is removed" in printed(capsys, remove, "friend", "--home", owner.home.path)
     wait_until(lambda: "friend" not in names(owner), timeout_s=OUT_S, what="the end of it")
     with pytest.raises(NotAdmitted, match="may not take part") as caught:
         wait_until(lambda: friend.participant.leave_reason() is not None, timeout_s=OUT_S, what="its own end")

@@ -231,7 +231,7 @@ def test_those_who_have_left_keep_their_credit():
 def test_an_empty_swarm_is_shown_as_such():
     view = monitor.summary("demo-0123456789ab", [], num_fragments=2)
     assert view["peers"] == 0 and view["loss"] is None and view["fragments"][1]["digest"] is None
-    assert "nobody has answered yet" in "\n".join(monitor.table(view, []))
+    assert "no peer has answered yet" in "\n".join(monitor.table(view, []))
 
 
 def exported(capsys, *arguments):

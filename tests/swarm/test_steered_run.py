@@ -22,7 +22,7 @@ def test_the_owner_rolls_back_and_later_stops_the_run_while_its_peer_is_off(tmp_
         wait_until(lambda: (friend.participant.trainer.loss or 9) < 2.5, timeout_s=120, what="a loss that has fallen")
 
         assert swarm_run(["rollback", "--to", "0", "--learning-rate", "1e-9", *home]) == 0
-        assert "Your peer tells the others" in capsys.readouterr().out
+        assert "Your peer notifies the others" in capsys.readouterr().out
         wait_until(
             lambda: all(state.course.amendments for state in averager.states()), timeout_s=60, what="the rollback"
         )
@@ -30,5 +30,5 @@ def test_the_owner_rolls_back_and_later_stops_the_run_while_its_peer_is_off(tmp_
 
         owner.participant.leave()
         owner.close()
-        assert swarm_run(["stop", *home]) == 0 and "Told 1 peer" in capsys.readouterr().out
+        assert swarm_run(["stop", *home]) == 0 and "Notified 1 peer" in capsys.readouterr().out
         assert "stopped by its owner" in friend.participant.leave_reason()

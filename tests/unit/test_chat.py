@@ -79,7 +79,7 @@ def test_a_conversation_goes_on_until_the_lines_end(
     first, second, third = answers(out)
     assert code == 0 and first["prompt"] == second["prompt"] == third["prompt"] == "Hello"
     assert first["text"] == third["text"], "/new forgets"
-    assert err.count("/new: forget") == 1
+    assert err.count("/new: clear") == 1
     typed(monkeypatch, "Hello")
     code, out, _ = run(capsys, export, *how[:-1])
     assert code == 0 and len(out.rstrip("\n")) == len(first["text"].expandtabs().rstrip("\n"))

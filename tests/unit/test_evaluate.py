@@ -91,7 +91,7 @@ def test_a_model_of_which_nothing_is_known_can_be_asked_raft(
     result = found(capsys, tmp_path, "--raft", places / "raft", "--raft-tasks", ADE, "--questions", 1)
     assert result["raft"][0]["questions"] == 3 and "held_out" not in result and "run_id" not in result
     code, _, err = run(capsys, tmp_path, "--tasks")
-    assert code == 2 and "does not say which run" in err and "do:" in err
+    assert code == 2 and "is not from a known run" in err and "do:" in err
 
 
 @pytest.mark.parametrize(("arguments", "says"), [

@@ -178,7 +178,7 @@ def test_no_identity_is_replaced_by_accident(tmp_path, capsys):
     one, two, file = make_home(tmp_path / "one")[0], make_home(tmp_path / "two", seed=b"\2" * 32)[0], tmp_path / "me"
     assert identity.main(["export", str(file), "--home", str(one)]) == 0
     assert "--force" in refused(capsys, identity, "export", file, "--home", two)
-    assert "of its own" in refused(capsys, identity, "import", file, "--home", two)
+    assert "another identity" in refused(capsys, identity, "import", file, "--home", two)
     assert Home.open(two, exclusive=False).key_bytes() == b"\2" * 32
     assert identity.main(["import", str(file), "--home", str(one)]) == 0, "it is the same"
     assert identity.main(["import", str(file), "--home", str(two), "--force"]) == 0
@@ -195,7 +195,7 @@ def test_what_is_no_saved_identity_is_refused(tmp_path, capsys):
         {**good, "swarm_identity": 2}, {},
     ):
         file.write_text(json.dumps(wrong))
-        assert "is no saved identity" in refused(capsys, identity, "import", file, "--home", tmp_path / "two")
+        assert "is not an identity file" in refused(capsys, identity, "import", file, "--home", tmp_path / "two")
     assert "cannot read" in refused(capsys, identity, "import", tmp_path / "none", "--home", tmp_path / "two")
     assert not (tmp_path / "two").exists()
     (tmp_path / "empty").mkdir()

@@ -29,7 +29,7 @@ def test_a_pasted_line_is_read(line):
 
 
 def test_a_line_that_was_cut_is_named():
-    with pytest.raises(ConfigError, match="49 characters in place of 52"):
+    with pytest.raises(ConfigError, match="49 characters instead of 52"):
         parse_peer_config(["--initial-peers", A[:-3]], {})
     assert parse_peer_config(["--initial-peers", A, "—ticket", "“ab\ncd”"], {}).ticket == "abcd"
 

@@ -134,13 +134,13 @@ def test_for_people_it_is_short_and_names_what_counts(tmp_path: Path, capsys: py
     lines = [line for line in text.splitlines() if "-bit moments" not in line]
     assert max(map(len, lines)) <= 85, "it can be read on a terminal"
     assert plan.main(["--run", run_file(tmp_path), "--memory", "24GB+56GB", "--tables"]) == 0
-    assert "| weights of graphs under way (GPU)" in capsys.readouterr().out
+    assert "| weights of microbatches in flight (GPU)" in capsys.readouterr().out
 
 
 def test_a_machine_that_is_too_small_sees_why(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path), "--memory", "2GB"]) == 0
     text = capsys.readouterr().out
-    assert "CPU, 2 GB: too little for any fragment" in text and "2 GB: too little" in text
+    assert "CPU, 2 GB: too small for any fragment" in text and "2 GB: too little" in text
     assert "fragment 0 alone would take" in text and "global weights and momentum" in text
 
 
@@ -165,7 +165,7 @@ def test_nonsense_for_memory_is_refused(text: str) -> None:
 @pytest.mark.parametrize(("arguments", "said"), [
     (["--run", "/nonexistent.yaml"], "cannot read the run config"),
     (["--run", "RUN", "--replicas", "0"], "--replicas must be 1 or more"),
-    (["--run", "RUN", "--memory", "much"], "--memory much cannot be understood"),
+    (["--run", "RUN", "--memory", "much"], "--memory much is not valid"),
 ])
 def test_mistakes_end_with_a_stated_error(
     arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -178,7 +178,7 @@ def test_mistakes_end_with_a_stated_error(
 
 def test_more_fragments_than_blocks_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert plan.main(["--run", run_file(tmp_path, fragments=29)]) == 2
-    assert "cannot cut the model into 29 fragments" in capsys.readouterr().err
+    assert "cannot split the model into 29 fragments" in capsys.readouterr().err
 
 
 def test_known_shapes_leave_the_rest_of_a_run_alone(tmp_path: Path) -> None:
@@ -221,7 +221,7 @@ def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pyte
     file = small(tmp_path)
     home = planned("--run", file, "--memory", "2GB", "--topology", "home-asym", capsys=capsys)
     same = planned("--run", file, "--memory", "2GB", "--line", "20/100/80ms", capsys=capsys)
-    assert home["replicas"] == 4 and home["lines"].endswith("80 ms there and back (home-asym)")
+    assert home["replicas"] == 4 and home["lines"].endswith("80 ms round trip (home-asym)")
     one, other = (found["machines"][0]["outlook"] for found in (home, same))
     assert one["round_s"] == pytest.approx(other["round_s"]) and one["chains"] == other["chains"]
     assert one["seconds"] == pytest.approx(other["seconds"]) and one["sent_bytes"] == pytest.approx(other["sent_bytes"])
@@ -252,28 +252,28 @@ def test_with_lines_people_read_what_bounds_the_swarm(tmp_path: Path, capsys: py
     arguments = ["--memory", "6GB+28GB", "24GB+56GB", "--line", "40/100/30ms"]
     assert plan.main(["--run", file, *arguments, "--price-gpu-hour", "0.5"]) == 0
     text = capsys.readouterr().out
-    assert "With 4 peers for each fragment, on lines of 40 up, 100 down Mbit/s, 30 ms there and back:" in text
+    assert "With 4 peers for each fragment, on lines of 40 up, 100 down Mbit/s, 30 ms round trip:" in text
     assert "6 GB GPU, 28 GB main: these machines alone cannot hold the model" in text
-    assert "16 machines, rtx-3090 at 21.4 TFLOP/s" in text and "bound by memory for microbatches, 1 at once" in text
-    assert "hidden behind training" in text and "opened by max_round_s" in text
-    assert " days; a machine sends " in text and "at 0.3 a kWh" in text and "for rent at 0.5 a GPU-hour" in text
-    assert "assumed, unless you say" in text and max(map(len, text.splitlines())) < 135
+    assert "16 machines, rtx-3090 at 21.4 TFLOP/s" in text and "bound by memory for microbatches, 1 in flight" in text
+    assert "overlapped with training" in text and "opened by max_round_s" in text
+    assert " days; a machine sends " in text and "at 0.3 per kWh" in text and "for rent at 0.5 per GPU-hour" in text
+    assert "assumed unless given" in text and max(map(len, text.splitlines())) < 135
     assert plan.main(["--run", small(tmp_path), "--memory", "2GB", "--line", "0.01/0.01/1s"]) == 0
     assert "cannot keep up" in capsys.readouterr().out
     assert plan.main(["--run", small(tmp_path), "--memory", "2GB", "--line", "1/1/1s", "--replicas", "1"]) == 0
-    assert "alone there is nothing to average" in capsys.readouterr().out
+    assert "a single peer has nothing to average" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("arguments", "said"), [
-    (["--line=-20/100/30ms"], "--line -20/100/30ms cannot be understood"),
+    (["--line=-20/100/30ms"], "--line -20/100/30ms is not valid"),
     (["--line", "20/100"], "20/100/30ms"),
     (["--topology", "mars"], "home-100, home-asym"),
-    (["--topology", "home-100", "--line", "1/1/1ms"], "say the same thing"),
+    (["--topology", "home-100", "--line", "1/1/1ms"], "cannot be used together"),
     (["--topology", "home-100", "--replicas", "5"], "5 peers for each fragment need a line each"),
     (["--line", "1/1/1ms", "--line", "1/1/1ms", "--replicas", "3"], "there are 2"),
-    (["--line", "1/1/1ms", "--gpu", "voodoo"], "there is no GPU called 'voodoo'"),
-    (["--gpu", "rtx-3060", "h100", "--memory", "2GB"], "which GPU has which memory?"),
-    (["--flops", "much"], "--flops much cannot be understood"),
+    (["--line", "1/1/1ms", "--gpu", "voodoo"], "unknown GPU 'voodoo'"),
+    (["--gpu", "rtx-3060", "h100", "--memory", "2GB"], "--memory cannot be used with several GPUs"),
+    (["--flops", "much"], "--flops much is not valid"),
     (["--flops=-1T"], "--flops must be over 0"),
     (["--utilisation", "2"], "--utilisation must be"),
     (["--watts=-5"], "--watts must not be negative"),

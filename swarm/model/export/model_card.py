@@ -103,7 +103,7 @@ def add_evaluation(folder: Path, table: str) -> None:
         place = re.search(rf"^{BEGIN} *$.*?^{END} *$", text, re.MULTILINE | re.DOTALL)
         if place is None:
             raise ConfigError(
-                f"{path} has no place for an evaluation", why=f"it lacks the lines {BEGIN} and {END}",
+                f"{path} has no section for an evaluation", why=f"it lacks the lines {BEGIN} and {END}",
                 do="export the model again with swarm export, or put these two lines where the table belongs",
             )
         path.write_text(f"{text[:place.start()]}{BEGIN}\n{table}\n{END}{text[place.end():]}", encoding="utf-8")

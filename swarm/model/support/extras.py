@@ -114,7 +114,7 @@ def open_extras(run: RunConfig, base: str | None) -> Extras:
         towers, files = _of_source(run, run.model.source, run.model.revision)
     else:
         return Extras(warning=(
-            "This export is for text only: the parts for pictures and sound of the model that the run began with were"
+            "This export is for text only: the vision and audio modules of the original model were"
             " not on the machine that wrote it."
         ))
     return Extras(towers, files, config if towers else None)

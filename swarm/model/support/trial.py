@@ -150,7 +150,7 @@ def _check_texts_apart(model: Any, ids: torch.Tensor) -> None:
     packed = model(input_ids=ids, **model_inputs(model, segments), use_cache=False).logits[:, TRIAL_TEXTS[0]:]
     if not _is_close(packed, model(input_ids=ids[:, TRIAL_TEXTS[0]:], use_cache=False).logits):
         raise ConfigError(
-            f"this {model.config.model_type} model cannot keep the texts of a row apart",
+            f"this {model.config.model_type} model does not support packed sequences",
             why="in a trial step, one text changed what the model computed for the next",
             do="train on plain text with `data`, or choose a family from docs/reference/model-families.md",
         )

@@ -116,7 +116,7 @@ class Reputation:
         if record.caught_at is None:
             record.caught_at = self._clock()
             self._emit(Warning(
-                f"{peer_id[-6:]} {why}: this peer works with it no more. If the machine is yours, check its memory and"
+                f"{peer_id[-6:]} {why}: this peer now excludes it. If the machine is yours, check its memory and"
                 " its version of swarm, and start this peer again"
             ))
 

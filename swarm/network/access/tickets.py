@@ -108,7 +108,7 @@ class Ticket(Strict):
             if grant.kind == "peer":
                 used_at = grant.date
                 if used_at > now + AHEAD_S:
-                    raise BadMessage("the ticket is from the future", why="a clock is wrong")
+                    raise BadMessage("the ticket is dated in the future", why="a clock is wrong")
             elif used_at > grant.date:
                 what = "ticket" if grant.kind == "guest" else "invitation"
                 end = time.strftime("%Y-%m-%d %H:%M", time.gmtime(grant.date))
@@ -130,7 +130,7 @@ def decode(word: str) -> tuple[Ticket, bytes]:
 
     Raises BadMessage if anything in it is damaged or forged. Dates are not checked, nor who shows the ticket."""
     if not re.fullmatch(f"[a-z2-7]{{1,{MAX_WORD_CHARACTERS}}}", word):
-        raise _damaged("it has other characters than a-z and 2-7, or too many")
+        raise _damaged("it is too long, or has characters other than a-z and 2-7")
     try:
         data = base64.b32decode(word.upper() + "=" * (-len(word) % 8))
     except binascii.Error:
@@ -149,7 +149,7 @@ def decode(word: str) -> tuple[Ticket, bytes]:
             "grants": tuple(_unpacked(rest[size * index:size * (index + 1)]) for index in range(num_grants)),
         })
     except (IndexError, ValueError):
-        raise _damaged("a grant is of an unknown kind, or for a key that is none") from None
+        raise _damaged("a grant has an unknown kind or an invalid key") from None
     secret = rest[size * num_grants:]
     if encode(ticket, secret) != word:
         raise _damaged("its last letter is wrong")

@@ -145,7 +145,7 @@ class Dht:
             ), START_S)
         except Exception as error:  # a daemon that died leaves hivemind waiting, or raising any kind
             why = str(error) or type(error).__name__
-            raise NetworkError("cannot start the DHT", why=why, do="try again; -v says more") from error
+            raise NetworkError("cannot start the DHT", why=why, do="try again; -v shows details") from error
         answered = [maddr.rsplit("/", 1)[-1] for maddr in initial_peers]
         return cls(node, keypair, clock, initial_peers=answered, membership=membership)
 

@@ -133,7 +133,7 @@ def _hashed(document: dict[str, Any]) -> HashedStatus:
     same one. Raises BadMessage."""
     written = json.dumps(document, sort_keys=True).encode()
     if len(written) > MAX_STATUS_BYTES:
-        raise BadMessage("a status that grows without end", why=f"the limit is {MAX_STATUS_BYTES} bytes")
+        raise BadMessage("a status is too large", why=f"the limit is {MAX_STATUS_BYTES} bytes")
     return HashedStatus(parse(Status, document), document, hashlib.sha256(written).hexdigest()[:16])
 
 

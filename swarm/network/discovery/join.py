@@ -76,7 +76,7 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
         if any(SAME_IDENTITY in reason for reason in reasons.values()):
             raise JoinError(
                 "another peer with this identity is in the swarm",
-                why="the home folder was copied, and its key with it; libp2p would mix the two up",
+                why="the home folder was copied, and its key with it; libp2p cannot tell the two apart",
                 do="stop the other one, or start this one with its own --home",
             )
         refused = [text.partition(f"{NOT_ADMITTED}: ")[2] for text in reasons.values() if NOT_ADMITTED in text]
@@ -105,7 +105,7 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
 def not_admitted(reason: str) -> NotAdmitted:
     return NotAdmitted(
         "you may not take part in this run", why=reason,
-        do="ask its owner" if REMOVED in reason else "ask somebody in it for an invitation, and use the whole line",
+        do="ask its owner" if REMOVED in reason else "ask its owner for an invitation, and use the whole line",
     )
 
 
@@ -153,8 +153,8 @@ def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
     skew = off[len(off) // 2]
     agreeing = sum(abs(other - skew) <= MAX_SKEW_S for other in off)
     this_clock = f"this machine's clock is {abs(skew):.0f} s {'behind' if skew > 0 else 'ahead of'}"
-    allowed = f"records expire by the clock, so at most {MAX_SKEW_S:.0f} s are allowed"
-    do = "set the clock by the network: `timedatectl set-ntp true` on Linux, date settings elsewhere"
+    allowed = f"DHT records have expiry times, so at most {MAX_SKEW_S:.0f} s are allowed"
+    do = "turn on network time: `timedatectl set-ntp true` on Linux, date settings elsewhere"
     if agreeing > 1 and 2 * agreeing > len(skews_s):
         raise JoinError(f"{this_clock} the swarm's", why=allowed, do=do)
     if is_last and len(skews_s) == 1:
@@ -206,7 +206,7 @@ async def find_run(
         if len(found) > 1:
             raise JoinError(
                 f"there are {len(found)} runs on this network", why=", ".join(sorted(found)),
-                do="say which one with --run-id",
+                do="choose one with --run-id",
             )
         if found:
             return next(iter(found.values()))
@@ -220,7 +220,7 @@ async def find_run(
         raise JoinError("the run config of this swarm cannot be used", why=why, do="join through another peer")
     raise JoinError(
         f"found no run {run_id + ' ' if run_id else ''}within {deadline_s:.0f} s",
-        why="the initial peers answered, but nobody there has told the DHT of a run",
+        why="the initial peers answered, but no run is announced in their DHT",
         do="check --run-id, or ask whether the run has ended. To start one, use --new-swarm",
     )
 

@@ -35,7 +35,7 @@ def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], 
             if problem and not is_over:
                 problems.append(problem)
                 if len(problems) == len(maddrs):
-                    advice = f"Is that peer running? Trying on for {timeout_s:.0f} s"
+                    advice = f"Is that peer running? Retrying for {timeout_s:.0f} s"
                     emit(Warning(f"{'; '.join(problems)}. {advice}", _TOPIC))
 
     for maddr in maddrs[:FIRST_CONTACTS]:
@@ -46,7 +46,7 @@ def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], 
         with lock:
             is_over = True
     if maddrs and len(problems) == len(maddrs):
-        emit(Warning("a peer has answered after all", _TOPIC, is_over=True))
+        emit(Warning("an initial peer has answered", _TOPIC, is_over=True))
 
 
 def _problem(maddr: str) -> str:
@@ -57,7 +57,7 @@ def _problem(maddr: str) -> str:
     except ConnectionRefusedError:
         return f"{host} refuses connections to port {port}"
     except (socket.gaierror, UnicodeError):
-        return f"the name {host} is not known"
+        return f"the host name {host} cannot be resolved"
     except OSError as error:
         return f"{host} does not answer on port {port} ({error.strerror or error})"
     return ""

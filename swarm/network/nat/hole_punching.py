@@ -95,7 +95,7 @@ class HolePuncher:
         try:
             dialling = _socket_at(self._inside[1], host)
         except OSError as error:
-            raise PeerRefused(f"cannot knock: {error.strerror or error}") from None
+            raise PeerRefused(f"cannot dial: {error.strerror or error}") from None
         self._forwarding.spawn(_forward(dialling, (host, port), self._inside))
         await asyncio.sleep(0)  # lets it run up to its first wait: the SYN is on its way
         return {}, b""
@@ -155,7 +155,7 @@ def _place(header: dict[str, Any]) -> tuple[str, int]:
     try:
         ip = ipaddress.ip_address(str(host)[:60])
     except ValueError:
-        raise BadMessage("that is no IP address") from None
+        raise BadMessage("not an IP address") from None
     if type(port) is not int or not MIN_PORT <= port <= 65535 or ip.is_multicast or ip.is_unspecified:
         raise BadMessage("an address that must not be dialled")
     return str(ip), port

@@ -64,7 +64,7 @@ class PortMapping:
             raise NetworkError("no router answers. Allow UPnP in its settings, or forward the port there") from None
         outside = ipaddress.IPv4Address(router.externalipaddress())
         if not outside.is_global:
-            raise NetworkError(f"the router's own address, {outside}, is behind another one. Use IPv6 or a VPN")
+            raise NetworkError(f"the router's own address, {outside}, is behind another NAT. Use IPv6 or a VPN")
         router.addportmapping(self._port, "TCP", router.lanaddr, self._port, "swarm", "", MAPPING_LEASE_S)
         self._router = router
         return str(outside)

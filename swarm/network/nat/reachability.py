@@ -59,7 +59,7 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
     if port is None:
         return Reachability(OUTBOUND, "it listens on no port: outgoing connections only, which is fine for training")
     if not sightings:
-        return Reachability(UNKNOWN, "nobody to ask yet")
+        return Reachability(UNKNOWN, "unknown until another peer connects")
     farthest = max(host_scope(seen.host) for seen in sightings)
     sightings = [seen for seen in sightings if host_scope(seen.host) == farthest]
     for seen in sightings:
@@ -74,7 +74,7 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
         )
     return Reachability(
         OUTBOUND, f"nobody can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
-        "connections only. It trains and contributes in full",
+        "connections only. This is fine for training",
     )
 
 

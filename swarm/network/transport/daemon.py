@@ -135,7 +135,7 @@ async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str,
             if loop.time() > deadline:
                 raise NetworkError(
                     "libp2p's daemon did not start", why=f"no answer within {START_TIMEOUT_S:.0f} s",
-                    do="look at the machine's load, then try again",
+                    do="check the machine's load, then try again",
                 ) from None
             await asyncio.sleep(0.02)
 
@@ -160,7 +160,7 @@ def _last_line(log: Path) -> str:
                 return line[-400:]
         if lines:
             return lines[-1][-400:]
-    return "it said nothing"
+    return "no output"
 
 
 def _check_port_is_free(maddr: str) -> None:

@@ -99,7 +99,7 @@ class IncomingRequests:
         reason = self._reason_to_refuse(name, method)
         if reason:
             if len(self._outbox) > MAX_QUEUED_FRAMES:
-                raise BadMessage("it asks and takes no answers")
+                raise BadMessage("it sends requests but reads no answers")
             self._refuse(call, reason, quiet=quiet)
             if not length:
                 return
@@ -201,7 +201,7 @@ class IncomingRequests:
             log.exception("a handler failed")
             self._refuse(call, "internal error", quiet=request.is_notification)
         if len(self._outbox) > MAX_QUEUED_FRAMES:
-            self._link.close("it asks and takes no answers")
+            self._link.close("it sends requests but reads no answers")
 
     def _refuse(self, call: int, why: str, *, quiet: bool = False) -> None:
         if quiet:

@@ -146,7 +146,7 @@ class Link:
         self.is_silent = True
         for waiting in self._calls.values():
             if not waiting.future.done():
-                waiting.future.set_exception(PeerGone(f"{self.peer_id[-6:]} has fallen silent"))
+                waiting.future.set_exception(PeerGone(f"{self.peer_id[-6:]} has stopped responding"))
 
     @property
     def waiting_bytes(self) -> int:

@@ -101,7 +101,7 @@ def _check_peer_id(text: str) -> None:
         raise ValueError("the peer id is too long")
     raw = PeerID.from_base58(text)
     if len(raw.to_bytes()) not in (34, 38) or raw.to_base58() != text:
-        raise ValueError("the peer id is not whole")
+        raise ValueError("the peer id is incomplete")
 
 
 def maddr_scope(maddr: str) -> int:
@@ -172,10 +172,10 @@ def who_can_join(maddrs: Sequence[str]) -> str:
     if any(not maddr.startswith("/ip6") for maddr in public):
         return ""
     if public:
-        return "From outside your network this needs IPv6, and your router must let the port in."
+        return "From outside your network this needs IPv6, and your router must open the port."
     if any(maddr_scope(maddr) == 2 for maddr in maddrs):
         return (
             "This works only in your own network or VPN. For friends elsewhere: add --open-port, forward a port, turn "
             "on IPv6, share a VPN such as Tailscale, or name a rendezvous peer on a public machine with --rendezvous."
         )
-    return "This works only on this machine: it listens in no network."
+    return "This works only on this machine: it listens on no network interface."

@@ -45,7 +45,7 @@ def test_heat_pauses_for_a_while_and_never_shortens_a_pause(tmp_path, monkeypatc
     now = [1e9]
     made = Steering(PeerConfig(max_temperature=85), tmp_path, clock=lambda: now[0])
     made.read_sensors()
-    assert "91 degrees" in Steering(PeerConfig(), tmp_path, clock=lambda: now[0]).pause_reason()
+    assert "91 C" in Steering(PeerConfig(), tmp_path, clock=lambda: now[0]).pause_reason()
     now[0] += COOL_DOWN_S
     assert not made.pause_reason()
     made.pause()

@@ -15,7 +15,7 @@ def test_the_smallest_known_gpu_with_the_memory_is_assumed() -> None:
         "rtx-3060-laptop", "rtx-4060", "rtx-3060", "rtx-3090",
     ]
     assert hardware_spec(None, gpu_bytes=0) is PLAIN_CPU
-    with pytest.raises(ConfigError, match="no GPU is known here with 200 GB") as caught:
+    with pytest.raises(ConfigError, match="no known GPU has 200 GB") as caught:
         hardware_spec(None, gpu_bytes=200 * 10**9)
     assert "--flops" in caught.value.do
 
@@ -48,7 +48,7 @@ def test_who_plans_knows_better() -> None:
 
 
 def test_an_unknown_gpu_names_those_that_are_known() -> None:
-    with pytest.raises(ConfigError, match="no GPU called 'rtx-9999'") as caught:
+    with pytest.raises(ConfigError, match="unknown GPU 'rtx-9999'") as caught:
         hardware_spec("rtx-9999", gpu_bytes=0)
     assert "rtx-3060, rtx-4070" in caught.value.do
 

@@ -47,8 +47,8 @@ def test_without_lines_it_says_how_to_give_them() -> None:
     assert found[-1].startswith("--line 20/100/30ms or --topology home-100")
     assert not any("tokens/s" in line for line in found)
     [grouped] = [number for number, line in enumerate(found) if "0:4, 2 fragments each" in line]
-    assert found[grouped].endswith("1 microbatch at once")
-    assert found[grouped + 1].strip() == "sends 3 GB in all (1 GB rounds, 2 GB stages)"
+    assert found[grouped].endswith("1 microbatch in flight")
+    assert found[grouped + 1].strip() == "sends 3 GB in total (1 GB rounds, 2 GB stages)"
     [row] = [line for line in found if "this run: rounds" in line]
     assert row.split()[-5:] == ["1", "GB", "200", "GB", "200"]
     assert not any("alone" in line for line in found), "nothing is sent: nothing to compare"
@@ -59,16 +59,17 @@ def test_with_lines_it_says_speed_rounds_and_cost() -> None:
     assert "With 4 peers for each fragment, on lines of 1 up:" in found
     assert "CPU, 16 GB: 8 machines, rtx-3090 at 21.4 TFLOP/s" in found
     assert "1,234 tokens/s, bound by lines\n" in found and "computing 5,000, line 1,234)" in found
-    assert "takes 1:15, every 1:00:00: hidden behind training, 12 % of the line's time and 0.4 % of a core" in found
-    assert "10.0 days; a machine sends 2.5 TB; 4,800 kWh, 1,440 at 0.3 a kWh" in found and "rent" not in found
-    assert "--line 20/100/30ms" not in found and "assumed, unless you say" in found
+    assert "takes 1:15, every 1:00:00: overlapped with training, 12 % of the line's time and 0.4 % of a core" in found
+    assert "10.0 days; a machine sends 2.5 TB; 4,800 kWh, 1,440 at 0.3 per kWh" in found and "rent" not in found
+    assert "--line 20/100/30ms" not in found and "assumed unless given" in found
 
 
 @pytest.mark.parametrize(("changes", "said"), [
-    ({"bound_by": "memory for microbatches"}, "bound by memory for microbatches, 3 at once in the fullest stage"),
+    ({"bound_by": "memory for microbatches"}, "bound by memory for microbatches, 3 in flight in the fullest stage"),
     ({"hidden": False}, "cannot keep up, so rounds come later"),
-    ({"opened_by_time": True, "due_s": 7200.0}, "opened by max_round_s (their tokens take 2:00:00): 541 rounds in all"),
-    ({"wire_bytes": 0.0}, "alone there is nothing to average"),
+    ({"opened_by_time": True, "due_s": 7200.0},
+     "opened by max_round_s (their tokens take 2:00:00): 541 rounds in total"),
+    ({"wire_bytes": 0.0}, "a single peer has nothing to average"),
     ({"seconds": 4000.0, "kwh": 0.123, "electricity": 0.037}, "1:06:40; a machine sends 2.5 TB; 0.12 kWh, 0.037 at"),
     ({"tokens_per_s": 0.456, "round_s": 0.59}, "0.46 tokens/s"),
     ({"round_s": 0.59}, "takes 0.59 s, every"),
@@ -84,7 +85,7 @@ def test_rent_is_said_where_it_has_a_price() -> None:
         "machines": [{**machine, "outlook": OUTLOOK}, machine],
     }
     found = "\n".join(format_plan(rented))
-    assert "576 for rent at 0.5 a GPU-hour" in found and "these machines alone cannot hold the model" in found
+    assert "576 for rent at 0.5 per GPU-hour" in found and "these machines alone cannot hold the model" in found
 
 
 def test_tables_and_what_is_too_large() -> None:
@@ -92,7 +93,7 @@ def test_tables_and_what_is_too_large() -> None:
     assert any("| row" in line for line in format_plan(RESULT, tables=True))
     short = {**machine, "peers": [], "too_large": list(range(9)), "short_of": "main memory: too little"}
     found = "\n".join(format_plan({**RESULT, "machines": [short]}))
-    assert "too little for any fragment" in found and "| main memory: too little" in found
+    assert "too small for any fragment" in found and "| main memory: too little" in found
     partly = {**machine, "too_large": [3]}
     assert "2 peers, and others for fragment 3" in "\n".join(format_plan({**RESULT, "machines": [partly]}))
     assert report._listed(list(range(9))) == "fragments 0, 1, 2, 3, 4, 5 ..."

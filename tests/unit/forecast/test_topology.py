@@ -49,7 +49,7 @@ def test_any_line_of_three_numbers_is_read(up: int, down: int, milliseconds: int
     "1e9/100/30ms", "20/100/30ms/5", "nan/100/30ms", "inf/100/30ms", "20/100/90s", "2000000/1/1ms",
 ])  # fmt: skip
 def test_nonsense_for_a_line_is_refused(text: str) -> None:
-    with pytest.raises(ConfigError, match="cannot be understood") as caught:
+    with pytest.raises(ConfigError, match="is not valid") as caught:
         parse_line(text)
     assert "20/100/30ms" in caught.value.do and caught.value.why
 
@@ -82,7 +82,7 @@ def test_defaults_give_way_to_what_a_host_says() -> None:
 
 @pytest.mark.parametrize(("document", "says"), [
     (None, "needs 1 to 64 hosts"),
-    ([], "consists of settings"),
+    ([], "must be a mapping of settings"),
     ({"hosts": {}}, "needs 1 to 64 hosts"),
     ({"hosts": {f"h{n}": None for n in range(65)}}, "needs 1 to 64 hosts"),
     ({"hosts": TWO, "speed": 1}, "unknown: speed"),
@@ -90,7 +90,7 @@ def test_defaults_give_way_to_what_a_host_says() -> None:
     ({"hosts": {"a": {"up": "1mb"}}}, "host a: up: cannot read '1mb'"),
     ({"hosts": {"a": {"up": "-1mbit"}}}, "cannot read '-1mbit'"),
     ({"hosts": {"a": {"latency": 20}}}, "cannot read 20"),
-    ({"hosts": {"a": {"latency": "61s"}}}, "no latency"),
+    ({"hosts": {"a": {"latency": "61s"}}}, "too long for a latency"),
     ({"hosts": TWO, "defaults": {"latency": "soon"}}, "defaults: latency: cannot read 'soon'"),
     ({"hosts": TWO, "pairs": {"a": "b"}}, "it is not a list"),
     ({"hosts": TWO, "pairs": [{"between": ["a", "z"]}]}, "between two hosts, not ['a', 'z']"),

@@ -140,7 +140,7 @@ def test_a_home_that_cannot_be_written_is_explained(tmp_path, below):
         pytest.skip("the user without rights may not read this installation")
     assert done.returncode == 1, done.stderr
     assert "cannot use the home folder" in done.stdout
-    assert "this user may not write there" in done.stdout
+    assert "permission denied" in done.stdout
     assert "--home DIR" in done.stdout
 
 
@@ -275,7 +275,7 @@ def test_damage_in_one_part_spares_the_others(tmp_path):
     with Home.open(tmp_path) as home:
         assert home.address_book == addresses(1)
         assert (home.listen_port, home.last_run_id) == (None, None)
-        assert "no address in the address book" in home.notes[0]
+        assert "invalid addresses in the address book" in home.notes[0]
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=50)
@@ -351,7 +351,7 @@ def test_at_a_file_size_limit_the_old_file_stays_and_nothing_is_left_behind(tmp_
     path = tmp_path / "file"
     path.write_bytes(b"old")
     done = in_another_process(FULL_DISK, path, 100_000, check=True)
-    assert "the disk is full" in done.stdout and "make room" in done.stdout
+    assert "the disk is full" in done.stdout and "free space" in done.stdout
     assert path.read_bytes() == b"old"
     assert files_in(tmp_path) == ["file"]
 

@@ -48,15 +48,15 @@ def test_each_row_by_hand() -> None:
         "weights (1M parameters)": 4_000_000,
         "AdamW": 8_000_000,
         "activations of 3 x 2 x 10 tokens": 3 * 2 * (2 * 10) * (50 * 100 + 3 * 4 * 10) * 4,
-        "gradients of 3 that wait for a verdict": 3 * 4_000_000,
-        "sums of gradients": 4_000_000,
-        "weights of graphs under way": 4_000_000,
+        "3 unconfirmed gradients": 3 * 4_000_000,
+        "accumulated gradients": 4_000_000,
+        "weights of microbatches in flight": 4_000_000,
         "global weights and momentum": 8_000_000,
         "older versions": 5 * 8_000_000 + 6_000_000,
         "error feedback": 2_000_000,
         "own contributions": 2 * 32 * 1024 * 1024 // 2,
-        "results of rounds": 512 * 1024 * 1024,
-        "1 round under way": 30_000_000,
+        "round results": 512 * 1024 * 1024,
+        "1 round in progress": 30_000_000,
         "a checkpoint being written": 16_000_000,
     }
 
@@ -77,13 +77,13 @@ def test_with_as_few_bytes_as_can_be() -> None:
         "weights (1M parameters, bfloat16 and 8 further bits)": 3_000_000,
         "AdamW, 8-bit": 2_000_000 + 8 * 3907,
         "activations of 1 x 2 x 10 tokens": 2 * (2 * 10) * (50 * 100 * 2 + 3 * 4 * 10 * 4),
-        "gradients of 1 that wait for a verdict": 2_000_000,
-        "weights of graphs under way": 4_000_000,
+        "1 unconfirmed gradients": 2_000_000,
+        "weights of microbatches in flight": 4_000_000,
         "global weights": 4_000_000,
         "error feedback": 2_000_000,
         "own contributions": 1024 * 1024,
-        "results of rounds": 16 * 1024 * 1024,
-        "1 round under way": 26_000_000,
+        "round results": 16 * 1024 * 1024,
+        "1 round in progress": 26_000_000,
         "a checkpoint being written": 8_000_000,
     }
 
@@ -101,19 +101,19 @@ def test_what_changes_a_row() -> None:
 
 
 def test_steps_that_are_taken_while_graphs_are_under_way_leave_old_weights() -> None:
-    old = [rows(microbatches_in_flight=k)["weights of graphs under way"] for k in (2, 4, 5, 8, 9)]
+    old = [rows(microbatches_in_flight=k)["weights of microbatches in flight"] for k in (2, 4, 5, 8, 9)]
     assert old == [4_000_000, 4_000_000, 8_000_000, 8_000_000, 12_000_000]
     two = StageSize(700_000, 1) + StageSize(300_000, 1)
-    assert rows(two, microbatches_in_flight=1)["weights of graphs under way"] == 2 * 700_000 * 4, "rounds only"
+    assert rows(two, microbatches_in_flight=1)["weights of microbatches in flight"] == 2 * 700_000 * 4, "rounds only"
 
 
 def test_a_whole_model_has_a_batch_of_its_own_and_does_others_work_if_there_is_room() -> None:
     alone = rows(batch_sequences=8, microbatches_in_flight=0)
-    assert alone["gradients"] == 4_000_000 and "sums of gradients" not in alone
+    assert alone["gradients"] == 4_000_000 and "accumulated gradients" not in alone
     assert alone["activations"] == 8 * (2 * 10) * (50 * 100 + 3 * 4 * 10) * 4
     helping = rows(batch_sequences=8, microbatches_in_flight=2)
     assert helping["activations"] == (8 + 2 * 2) * (2 * 10) * (50 * 100 + 3 * 4 * 10) * 4
-    assert helping["gradients of 2 that wait for a verdict"] == 8_000_000
+    assert helping["2 unconfirmed gradients"] == 8_000_000
     lm_head = dataclasses.replace(MILLION, logits=100)
     work = dataclasses.replace(WORK, batch_sequences=8)
     assert activation_bytes(lm_head, work) - activation_bytes(MILLION, work) == 80 * (4 + 5) * 100 * 4, "one at a time"
@@ -122,16 +122,16 @@ def test_a_whole_model_has_a_batch_of_its_own_and_does_others_work_if_there_is_r
 def test_a_sync_run_has_no_inner_optimizer_and_averages_gradients_of_all_fragments_at_once() -> None:
     four = sum([StageSize(250_000, 1)] * 3, StageSize(250_000, 1))
     found = rows(four, is_sync=True, averaging_bits=32, buffers=2)
-    assert "AdamW" not in found and found["gradients until a round"] == 8_000_000
-    assert found["4 rounds under way"] == 1_000_000 * (26 + 8)
+    assert "AdamW" not in found and found["gradients waiting for a round"] == 8_000_000
+    assert found["4 rounds in progress"] == 1_000_000 * (26 + 8)
     assert rows(is_sync=True, optimizer_bits=8)["program"] == PROGRAM_BYTES, "which does not load bitsandbytes"
 
 
 def test_rounds_at_a_time_are_of_the_largest_fragments() -> None:
     parts = StageSize(1_000_000, 1) + StageSize(3_000_000, 1) + StageSize(2_000_000, 1)
     assert (parts.num_fragments, parts.largest_fragment) == (3, 3_000_000)
-    assert rows(parts)["3 rounds under way"] == 3 * 3_000_000 * 30
-    assert rows(parts, retention=MINIMAL_RETENTION)["1 round under way"] == 3_000_000 * 30
+    assert rows(parts)["3 rounds in progress"] == 3 * 3_000_000 * 30
+    assert rows(parts, retention=MINIMAL_RETENTION)["1 round in progress"] == 3_000_000 * 30
     assert rows(parts)["a checkpoint being written"] == 2 * 3_000_000 * 8
 
 
@@ -192,9 +192,9 @@ def test_masks_of_packed_rows_are_of_length_squared() -> None:
 
 
 def test_a_spare_copy_takes_its_state_twice_and_a_result_for_a_moment() -> None:
-    assert "a spare copy that follows a round" not in rows()
-    assert rows(spare_values=1_000_000)["a spare copy that follows a round"] == (2 * 8 + 9) * 1_000_000
-    assert rows(spare_values=1_000_000, buffers=0)["a spare copy that follows a round"] == (2 * 4 + 9) * 1_000_000
+    assert "a spare copy being updated" not in rows()
+    assert rows(spare_values=1_000_000)["a spare copy being updated"] == (2 * 8 + 9) * 1_000_000
+    assert rows(spare_values=1_000_000, buffers=0)["a spare copy being updated"] == (2 * 4 + 9) * 1_000_000
     on_gpu = plan_memory(
         MILLION, dataclasses.replace(WORK, on_gpu=True, spare_values=10, masked=True), main_limit_bytes=ROOM
     )
@@ -371,7 +371,7 @@ def test_adapters_stay_in_fp32_beside_a_base_in_bfloat16() -> None:
 def test_validation_on_a_gpu_uses_the_memory_of_the_activations() -> None:
     whole = {"batch_sequences": 8, "microbatches_in_flight": 0, "validates": True, "block": BlockBytes(1000, 2000)}
     assert (rows(**whole)["validation"], rows(**whole, on_gpu=True)["validation"]) == (2100, 4_000_000)
-    assert rows(**whole)["a version that is validated"] == 8_000_000
+    assert rows(**whole)["a version being validated"] == 8_000_000
 
 
 def test_loading_a_base_counts_as_far_as_it_exceeds_training() -> None:

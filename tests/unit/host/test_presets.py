@@ -43,7 +43,7 @@ def test_an_unknown_one_is_an_error_that_lists_those_there_are(installed):
 def test_an_installation_without_any_says_so(tmp_path):
     with pytest.raises(ConfigError, match=r"runs/demo\.yaml") as caught:
         preset_path("runs/demo.yaml", package=tmp_path / "swarm")
-    assert "carries none" in caught.value.why
+    assert "has none" in caught.value.why
 
 
 def test_a_path_does_not_lead_out_of_the_folder(installed):
@@ -61,7 +61,7 @@ def test_a_run_is_a_file_or_the_name_of_a_ready_made_one(tmp_path, monkeypatch):
     assert run_file("my/run.yaml") == Path("my/run.yaml")
     (tmp_path / "gpt-jt").write_text("name: mine\n")
     assert run_file("gpt-jt") == Path("gpt-jt")
-    with pytest.raises(ConfigError, match="no ready-made run 'gtp-jt'") as caught:
+    with pytest.raises(ConfigError, match="no preset run 'gtp-jt'") as caught:
         run_file("gtp-jt")
     assert "did you mean gpt-jt?" in caught.value.do
 

@@ -41,6 +41,6 @@ def test_the_original_is_measured_on_the_text_that_its_run_holds_out(answer, tmp
 def test_chat_takes_an_id_and_a_wrong_one_is_explained(answer, tmp_path):
     assert answer(chat, "ada/tiny", "--prompt", "a", "--max-tokens", 1)[1]["model"] == "ada/tiny"
     code, _, said = answer(chat, "ada/typo")
-    assert code == 2 and "the hub has nothing of this name" in said
+    assert code == 2 and "does not exist on the hub" in said
     (tmp_path / "exports").mkdir()
     assert "there is no folder exports/typo" in answer(chat, "exports/typo")[2]

@@ -216,7 +216,7 @@ def test_path_that_leads_nowhere_is_no_hub_id(tmp_path: Path) -> None:
         (family("gptj", n_embd=15), "not valid"),
         (family("llama", hidden_size="wide"), "not valid"),
         (family("llama", quantization_config={"quant_method": "bitsandbytes", "load_in_4bit": True}), "quantised"),
-        (family("llama", attn_implementation="someone/kernel"), "attention from the hub"),
+        (family("llama", attn_implementation="someone/kernel"), "attention kernel from the hub"),
     ],
 )
 def test_configs_that_cannot_be(config: dict[str, Any], says: str) -> None:

@@ -147,7 +147,7 @@ def test_a_card_that_is_not_there_or_not_ours(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no model card"):
         add_evaluation(tmp_path, "x")
     (tmp_path / FILE).write_text("my notes")
-    with pytest.raises(ConfigError, match="no place for an evaluation"):
+    with pytest.raises(ConfigError, match="no section for an evaluation"):
         add_evaluation(tmp_path, "x")
     assert (tmp_path / FILE).read_text() == "my notes"
     (tmp_path / FILE).write_bytes(b"\xff\xfe")

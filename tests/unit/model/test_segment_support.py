@@ -51,7 +51,7 @@ def test_whose_attention_reaches_as_far_as_a_sequence_may(name: str, changes: di
     ("llama4_text", {"attention_chunk_size": 32}, 32),
 ])
 def test_a_window_shorter_than_a_sequence_would_be_lost(name: str, changes: dict[str, Any], window: int) -> None:
-    with pytest.raises(ConfigError, match=f"reaches back {window} tokens, and sequences have 128") as caught:
+    with pytest.raises(ConfigError, match=f"sliding window has {window} tokens, and sequences have 128") as caught:
         check_segments(AutoConfig.for_model(name, **changes), sequence_length=128)
     assert f"{window} or less" in caught.value.do
 

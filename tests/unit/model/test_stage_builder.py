@@ -158,7 +158,7 @@ def test_a_family_that_cannot_be_drawn_in_parts_is_refused_and_still_there_as_a_
 def test_a_folder_of_another_model_is_refused(tmp_path: Path) -> None:
     trained("llama").save_pretrained(tmp_path)
     for config in (family("gptj"), family("llama", num_hidden_layers=3)):
-        with pytest.raises(ConfigError, match="of another model"):
+        with pytest.raises(ConfigError, match="belong to another model"):
             build_stage(run_with(config), (1, 2), weights_from=str(tmp_path))
 
 

@@ -87,7 +87,7 @@ def test_a_key_that_only_the_sender_knows_is_ignored_and_costs_no_whole_status()
 
 def test_what_grows_without_end_is_refused() -> None:
     beats, document = Heartbeats(lambda: 0.0), status().model_dump(exclude_defaults=True)
-    with pytest.raises(BadMessage, match="without end"):
+    with pytest.raises(BadMessage, match="too large"):
         beats.decode(A, parse(Heartbeat, {"status": document | {"novelty": "x" * 65_000}}))
 
 

@@ -319,7 +319,7 @@ def test_who_has_fallen_silent_is_not_waited_for_and_heard_again_later():
             _, number, _ = await read_frame(reader)
             ours.mark_silent()
             for call in calls:
-                with pytest.raises(PeerGone, match="has fallen silent"):
+                with pytest.raises(PeerGone, match="has stopped responding"):
                     await asyncio.wait_for(call, PATIENCE_S)
             assert ours.is_silent and not ours.closed.is_set()
             again = asyncio.create_task(ours.call("x", deadline_s=1000))

@@ -159,7 +159,7 @@ def test_a_standstill_is_the_first_thing_in_the_panel_of_a_terminal(run, monkeyp
     panel = [line.strip("\u2502 ") for line in screen.display if line.startswith("\u2502")]
     assert [line[:10] if line.startswith("warning") else line for line in panel] == [
         "waiting for a peer with layers 3-4  13 % done", "warning: 8", "warning: 7", "warning: 6", "warning: 5",
-        "loss 3.412  0 tok/s  peers 14  round 118", "tokens 1.3M  in rounds 1.2M  mine 300k", "up 1.2 MB  down 1.1 MB",
+        "loss 3.412  0 tok/s  peers 14  round 118", "tokens 1.3M  averaged 1.2M  mine 300k", "up 1.2 MB  down 1.1 MB",
     ]
     assert "gradients" not in "".join(screen.display)
 

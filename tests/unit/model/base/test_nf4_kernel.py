@@ -44,7 +44,7 @@ def test_a_library_with_another_layout_is_refused(monkeypatch):
     library = nf4_kernel._library()
     decode = library.dequantize_4bit
     monkeypatch.setattr(library, "dequantize_4bit", lambda *arguments: nf4_kernel.swap_pairs(decode(*arguments)))
-    assert kernel_problem(CPU) == "bitsandbytes decodes other values on cpu"
+    assert kernel_problem(CPU) == "bitsandbytes decodes wrong values on cpu"
 
 
 def test_a_broken_or_missing_library_is_named(monkeypatch):

@@ -49,7 +49,7 @@ def test_a_model_that_fails_is_refused_with_its_error() -> None:
 def test_texts_that_see_each_other_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(segment_support, "ATTENTION", {"conv", "full_attention"})
     config = {**family("llama"), "model_type": "lfm2", "layer_types": ["conv", "full_attention"] * 2}
-    with pytest.raises(ConfigError, match="cannot keep the texts of a row apart"):
+    with pytest.raises(ConfigError, match="does not support packed sequences"):
         trial_step(run_of({**config, "initializer_range": 0.2}))
 
 

@@ -137,7 +137,7 @@ def test_the_planner_says_how_many_microbatches_fit_beside_any_fragments() -> No
 
 
 def test_spare_copies_are_kept_where_there_is_memory_and_make_no_stage_smaller() -> None:
-    row = "a spare copy that follows a round"
+    row = "a spare copy being updated"
 
     def has_row(chosen: HoldingPlan) -> bool:
         return row in [one.what for one in chosen.memory_plan.rows]
