@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm import events
-from swarm.cli.commands import COMMANDS, command_module
+from swarm.cli import COMMANDS, command_module
 from swarm.config import AccessConfig, AveragingConfig, LoraConfig, ModelConfig, PipelineConfig, RunConfig, TrainConfig
 from swarm.config.averaging import CHOSEN_IF_ADAPTIVE
 from swarm.config.data import DataConfig, PhaseConfig, SourceConfig

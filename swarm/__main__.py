@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import NoReturn
 
-from swarm.cli.commands import COMMANDS, command_module
+from swarm.cli import COMMANDS, command_module
 from swarm.errors import did_you_mean
 from swarm.host.program import start
 from swarm.version import VERSION

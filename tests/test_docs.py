@@ -13,7 +13,7 @@ import docs_tables
 import pytest
 import yaml
 
-from swarm.cli.commands import command_module
+from swarm.cli import command_module
 from swarm.config import run_from_dict
 
 ROOT = Path(__file__).parent.parent

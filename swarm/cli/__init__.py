@@ -1,1 +1,33 @@
-"""The commands of `swarm`, one module each; `commands.py` lists them."""
+"""The commands of `swarm`, one module each, and their list for `swarm --help` and shell completion."""
+
+from __future__ import annotations
+
+import importlib
+from types import ModuleType
+
+COMMANDS = {
+    "peer": "start a run, join one, or resume yours",
+    "status": "show what your peer is doing",
+    "pause": "pause your peer and free its GPU and memory",
+    "resume": "resume a paused peer",
+    "finish": "stop your peer after it has handed over its work",
+    "limits": "change the hours, upload rate and threads of a running peer",
+    "service": "start your peer automatically when you log in",
+    "doctor": "describe this machine for a bug report, or benchmark it",
+    "demo": "train a small model with three peers on this machine",
+    "monitor": "watch a swarm's peers, speed and loss",
+    "chat": "chat with an export, a checkpoint or a live swarm",
+    "evaluate": "measure a model: held-out loss, tasks and benchmarks",
+    "export": "write a swarm's model as a Hugging Face folder",
+    "plan": "estimate a run's memory, traffic and time before it starts",
+    "invite": "invite a friend to a private run",
+    "run": "change your live run: learning rate, length, stop, rollback",
+    "remove": "remove a peer from your run",
+    "identity": "back up or restore your peer's identity",
+    "completion": "print a shell completion script",
+}
+
+
+def command_module(command: str) -> ModuleType:
+    """The module with the command's `main` and `make_parser`."""
+    return importlib.import_module("swarm.peer" if command == "peer" else f"swarm.cli.{command}")

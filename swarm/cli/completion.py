@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Sequence
 
-from swarm.cli.commands import COMMANDS, command_module
+from swarm.cli import COMMANDS, command_module
 from swarm.host.program import CommandParser
 
 SHELLS = ("bash", "zsh")

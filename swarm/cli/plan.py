@@ -81,7 +81,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
         fewest_machines,
         scaled_to,
     )
-    from swarm.forecast.useful_peers import describe_peers
+    from swarm.forecast.outlook import describe_peers
     from swarm.train.holding.planner import planner_of
 
     if found is not None and run.averaging.mode == "sync":

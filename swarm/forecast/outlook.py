@@ -17,8 +17,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
-from swarm.config import AveragingConfig
+from swarm.averaging.state import scaling
+from swarm.config import AveragingConfig, RunConfig
 from swarm.forecast.hardware import HardwareSpec
 from swarm.forecast.needs import Costs
 from swarm.forecast.round_time import TCP_OVER_PAYLOAD, RoundTime, round_time
@@ -179,6 +181,29 @@ def forecast_chain(
         min(stage.compute_tokens_per_s for stage in stages), min(line_bounds, default=math.inf),
         min(memory_bounds) if len(stages) > 1 else math.inf,
     )
+
+
+def describe_peers(
+    run: RunConfig, *, has_seats: bool, lines: LineTopology | None, round_bytes: Sequence[int],
+    round_values: Sequence[int], buffers: int,
+) -> dict[str, Any]:
+    """How many peers a run can use, and what limits their number. `round_bytes`, `round_values`: per fragment."""
+    averaging, step_tokens = run.averaging, run.train.batch_sequences * run.train.sequence_length
+    limits = {"seats": averaging.seats} if has_seats else {}
+    if not averaging.adaptive:  # a round has a fixed number of tokens, and each peer needs a step in it
+        limits["tokens_per_round"] = max(1, averaging.tokens_per_round // step_tokens)
+    limited_by = min(limits, key=limits.__getitem__)
+    useful, least_s = limits[limited_by], None
+    if lines is not None and has_seats:
+        slowest = min(lines.lines, key=lambda line: line.up_bits_per_s or float("inf"))
+        size, values = max(zip(round_bytes, round_values, strict=True))
+        all_seats = LineTopology((slowest,)).first(averaging.seats)
+        round_s = round_time(all_seats, round_bytes=size, num_values=values, buffers=buffers).total_s
+        least_s = max(averaging.min_round_s, 2 * round_s)
+    return {
+        "useful": useful, "limited_by": limited_by, "seats": limits.get("seats"), "least_round_s": least_s,
+        "speed_up": scaling.speed_up(useful) if averaging.adaptive else None,
+    }
 
 
 def _fixed_point(speed_at: Callable[[float], float]) -> float:
