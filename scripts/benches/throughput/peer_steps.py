@@ -85,24 +85,27 @@ def take_rounds(turns: Turns, *, model: str, file: str, lora: bool, peers: int, 
         tensors.pop()
     layout = fragment_layout(replace(fragment, index=0, tensors=tuple(tensors)))
 
+    def version_of(peer: simulated_swarm.Peer) -> int:
+        return peer.averager.states()[0].version  # older commits have no `Peer.tip`
+
     async def story() -> None:
         world = simulated_swarm.World(run, layout, seed=0)
         swarm = [simulated_swarm.Peer(world, Keypair(bytes([number + 1]) * 32)) for number in range(peers)]
         drift = run.train.learning_rate * torch.randn(layout.numel + peers, generator=torch.Generator().manual_seed(0))
 
         async def one_round() -> None:
-            version = swarm[0].tip[0] + 1
+            version = version_of(swarm[0]) + 1
             for number, peer in enumerate(swarm):
                 for name, values in layout.views(drift[number:]):
                     peer.parameters[name].data.add_(values)
                 peer.averager.trained(round_tokens(run, peers))
             turns.restart_clock()
             for _ in range(LONGEST_ROUND_S):
-                if all(peer.tip[0] >= version for peer in swarm):
+                if all(version_of(peer) >= version for peer in swarm):
                     break
                 await asyncio.sleep(1)
             await asyncio.sleep(SETTLE_S)  # weights are written, and results checked
-            assert all(peer.tip[0] == version and peer.rounds()[-1].contributors == peers for peer in swarm)
+            assert all(version_of(peer) == version and peer.rounds()[-1].contributors == peers for peer in swarm)
 
         for peer in swarm:
             peer.averager.start()

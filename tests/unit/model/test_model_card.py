@@ -33,7 +33,7 @@ TIPS = [(7, 1500, "a" * 64), (8, 1600, "b" * 64)]
 
 def facts(**changes: object) -> ModelCardFacts:
     values: dict[str, object] = {
-        "run": RUN, "parameters": 6_053_381_344, "tokens": 1500, "phases": PHASES, "heads": TIPS,
+        "run": RUN, "parameters": 6_053_381_344, "tokens": 1500, "phases": PHASES, "tips": TIPS,
         "names": ["Ada", "Grace"], "datasets": ["some/text", "bigscience/P3"],
     }
     return ModelCardFacts(**{**values, **changes})  # type: ignore[arg-type]
