@@ -1,7 +1,7 @@
 """Spreads the newest commit of a fragment from neighbour to neighbour, to peers that do not follow its rounds.
 
-A status names the version of the notice that a peer has. A peer that is behind fetches it from one neighbour, so each
-peer receives a notice once and sends it about once, whatever the size of the swarm.
+A status names the version of the notice that a peer has. A waiting peer draws one neighbour at intervals, and fetches
+its notice if that is newer. So a peer is asked at most about once per interval, even if it is the first to have one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from swarm.averaging.seats.view import RosterNotice, RosterView, patience_s, vie
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.wire import frames, records
-from swarm.network.wire.records import Status, Tip
+from swarm.network.wire.records import Duty, Status, Tip
 
 MAX_ROSTER_NOTICE_BYTES = 192 * 1024
 NOTICE_S = 10.0
@@ -109,10 +109,11 @@ class RosterWatch:
 
     # -- notices of others ------------------------------------------------------------------------------------------
 
-    def fetch_newer_notice(self, statuses: Mapping[str, Status], now: float, *, follows: bool) -> None:
-        """Fetch a newer notice if a neighbour has one. `follows`: this peer applies the next commit by itself."""
+    def fetch_newer_notice(self, statuses: Mapping[str, Status], now: float, *, duty: Duty) -> None:
+        """Fetch a newer notice if a neighbour has one."""
         if now < self._ask_at:
             return
+        follows = duty in ("training", "following")  # it applies the next commit by itself
         has = self.notice.version + follows if self.notice is not None else 0
         has = max(has, self.applier.ledger.state.version - 1)
         newer = [p for p, status in statuses.items() if status.notices[self.fragment:self.fragment + 1] > [has]]
@@ -122,6 +123,9 @@ class RosterWatch:
             return
         chance, self._ask_at = self._context.chance, math.inf
         holders = [peer_id for peer_id, status in statuses.items() if status.tip(self.fragment) is not None]
+        if duty == "waiting" and self.notice is not None and chance.random() * len(holders) >= len(sources):
+            self._ask_at = now + NOTICE_PAUSE_S  # the neighbour that was drawn has nothing newer
+            return
         is_poll = 2 * len(newer) > len(holders) and self._is_lost(statuses, now)
         # drawn from all holders: liars are always among those with a newer notice
         polled = chance.sample(holders, min(len(holders), POLLED_PEERS)) if is_poll else []

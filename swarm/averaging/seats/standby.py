@@ -78,7 +78,7 @@ class Standby:
         statuses, watches = self._context.directory.alive(), self._watches()
         for watch in watches:
             watch.update_from_state(now)
-            watch.fetch_newer_notice(statuses, now, follows=not self.is_dormant())
+            watch.fetch_newer_notice(statuses, now, duty=self.duty)
         views = {watch: watch.view for watch in watches if watch.view is not None}
         rosters = {watch.fragment: view.roster for watch, view in views.items() if not view.is_dissolved}
         self._context.rosters = {watch.fragment: rosters.get(watch.fragment) for watch in watches}

@@ -30,6 +30,7 @@ class Surplus:
         self.neighbours = torch.stack([*chosen, *(order.argsort() for order in chosen)], dim=1)
         self.versions = torch.zeros(len(ids), dtype=torch.int64)
         """of the notice that each row has"""
+        self._earlier_versions = self.versions.clone()
         self.is_real = torch.zeros(len(ids), dtype=torch.bool)
         self.encoded: dict[int, bytes] = {}
         self.num_disbelieved = 0
@@ -51,12 +52,16 @@ class Surplus:
             lots[row] = lot(seed, peer_id)
 
     def spread(self) -> list[int]:
-        """One heartbeat: each row fetches the newest true notice of its neighbours. Returns the real rows that were
-        asked, once for each request."""
-        offered = torch.where(self.lies, 0, self.versions)[self.neighbours]
-        choice = (offered + torch.rand(offered.shape, generator=self._generator) / 2).argmax(dim=1, keepdim=True)
-        newest, sources = offered.gather(1, choice).squeeze(1), self.neighbours.gather(1, choice).squeeze(1)
-        asks = (newest > self.versions) & ~self.is_real
+        """Advance by `NOTICE_PAUSE_S`: each row draws a neighbour and fetches its notice if that is newer. Returns the
+        real rows that were asked, once for each request."""
+        # heartbeats are half as frequent, so half of the statuses are older
+        is_fresh = torch.rand(len(self.ids), generator=self._generator) < 0.5
+        announced = torch.where(is_fresh, self.versions, self._earlier_versions.minimum(self.versions))
+        offered, self._earlier_versions = torch.where(self.lies, 0, announced)[self.neighbours], self.versions.clone()
+        is_preferred = (self.versions == 0).unsqueeze(1) & (offered > 0)  # a newcomer asks at once
+        choice = (is_preferred + torch.rand(offered.shape, generator=self._generator)).argmax(dim=1, keepdim=True)
+        sources = self.neighbours.gather(1, choice).squeeze(1)
+        asks, newest = (offered.gather(1, choice).squeeze(1) > self.versions) & ~self.is_real, self.versions[sources]
         for old, new in sorted(set(zip(self.versions[asks].tolist(), newest[asks].tolist(), strict=True))):
             rows = asks & (self.versions == old) & (newest == new)
             if not old or self._notices[old][1].believes(self._notices[new][0], 0.0):

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from swarm.averaging.commits.messages import RoundProposal
+from swarm.averaging.seats.notices import NOTICE_PAUSE_S
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.roster import Roster
 from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
@@ -23,7 +24,7 @@ from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment
 from swarm.testing.large.liars import FORGED_VERSION, LIES, forged_notice
-from swarm.testing.large.peer import BEAT_S, STEP_TOKENS, SeatPeer
+from swarm.testing.large.peer import STEP_TOKENS, SeatPeer
 from swarm.testing.large.surplus import Surplus
 
 STEP_S, STEPS_PER_ROUND = 2.0, 5
@@ -166,7 +167,7 @@ class LargeSwarm:
                 if is_idle and not wins[row] and row not in self._stay_real:
                     self.peers.pop(row).kill()
                     surplus.is_real[row] = False
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(NOTICE_PAUSE_S)
 
     def neighbours(self, peer: SeatPeer) -> list[str]:
         rows = self.surplus.neighbours[self._rows[peer.id]].tolist()
