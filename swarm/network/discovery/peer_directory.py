@@ -280,7 +280,8 @@ class PeerDirectory(PeerTable):
             known = self._known[peer_id]
             if known.status is None:
                 return peer_id in self._listed_holders and not known.has_failed
-            return not (known.has_failed or known.status.stands_by or wanted.isdisjoint(known.status.held()))
+            is_of_use = mine.stands_by or not known.status.stands_by  # for notices, or else for microbatches
+            return is_of_use and not known.has_failed and not wanted.isdisjoint(known.status.held())
 
         order = sorted(candidates, key=rank)
         holders = list(filter(is_holder, order))[:MAX_CHOSEN_HOLDERS]

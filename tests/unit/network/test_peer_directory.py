@@ -188,3 +188,23 @@ def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
         assert "seat" in due() and len(due()) == 1 + MAX_CHOSEN
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(("duty", "are_preferred"), [("training", False), ("waiting", True)])
+def test_only_a_peer_that_stands_by_prefers_waiting_holders_of_its_fragments(duty: str, are_preferred: bool) -> None:
+    async def story() -> None:
+        endpoint: Any = Endpoint()
+        endpoint.link_maddrs = list
+        tips = [{"version": 1, "digest": "1" * 64, "tokens": 1}]
+        directory = PeerDirectory(
+            endpoint, endpoint, run_id=RUN, my_status=lambda: status(heads=tips, duty=duty), rng=random.Random(0)
+        )
+        crowd = [f"{number:040}" for number in range(100)]
+        for peer_id in crowd:
+            theirs = status(heads=tips if peer_id in crowd[:5] else [], duty="waiting")
+            directory._hear(peer_id, Heartbeat(status=theirs.model_dump()))
+        directory.keep_linked([])
+        directory._choose_peers()
+        assert (directory._chosen >= set(crowd[:5])) is are_preferred
+
+    asyncio.run(story())
