@@ -30,6 +30,8 @@ class Neighbourhood(Protocol):
 
     size: int
 
+    def address_of(self, peer_id: str) -> str: ...
+
     def neighbours(self, peer: SeatPeer) -> list[str]:
         """The peers with which this one exchanges heartbeats besides those that it needs."""
 
@@ -43,7 +45,7 @@ class Neighbourhood(Protocol):
 class SeatPeer(Peer):
     def __init__(
         self, around: Environment, key: Keypair, disk: Disk, swarm: Neighbourhood, *, name: str,
-        uplink_bytes_per_s: float, every_s: float,
+        holds: tuple[int, ...], uplink_bytes_per_s: float, every_s: float,
     ) -> None:
         """It begins with the states on its `disk`, like a peer that has been running all along."""
         self.sent_bytes = Counter[str]()
@@ -53,7 +55,6 @@ class SeatPeer(Peer):
         self._status: tuple[object, Status] | None = None
         """the last one, after what it was made from"""
         self._needed: Collection[str] | None = None
-        holds = tuple(range(around.run.fragments))
         super().__init__(
             around, key, disk, name=name, holds=holds, keep=FULL_RETENTION, tokens=STEP_TOKENS, every_s=every_s
         )
@@ -65,7 +66,7 @@ class SeatPeer(Peer):
     @property
     def watch(self) -> RosterWatch:
         """Of the first fragment."""
-        return self.averager._fragments[0].roster_watch
+        return self.averager._fragments[self.holds[0]].roster_watch
 
     async def _live(self) -> None:
         self.averager.start()
@@ -96,6 +97,9 @@ class SeatPeer(Peer):
 
     def estimated_peers(self) -> int:
         return self._swarm.size
+
+    def observed_maddr(self, peer_id: str) -> str:
+        return self._swarm.address_of(peer_id)
 
     def alive(self) -> dict[str, Status]:
         return self._alive.copy()

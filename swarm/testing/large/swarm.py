@@ -35,11 +35,14 @@ class LargeSwarm:
     def __init__(
         self, loop: StepLoop, size: int, *, seats: int, founders: int, values: tuple[int, ...] = (640,),
         lying: float = 0.0, uplink_bytes_per_s: float = 1e6, total_tokens: int = 10**12, seed: int = 0,
+        stages: tuple[tuple[int, ...], ...] = (),
     ) -> None:
         """`size` peers, of which the first `founders` begin the run. The very first one is its owner. `values`: of each
-        fragment; rows of the table need a run with one fragment. `lying`: the share of liars."""
+        fragment; rows of the table need a run with one fragment. `lying`: the share of liars. `stages`: the
+        fragments that the peers hold, in turn; by default each holds all."""
         self.loop, self.size, self.dice, self.books = loop, size, random.Random(seed), Books()
         self._seed, self._num_keys, self._uplink_bytes_per_s = seed, 0, uplink_bytes_per_s
+        self._stages = stages or (tuple(range(len(values))),)
         self.keys = [self._new_key() for _ in range(size)]
         self.run = RunConfig(
             name="large", fragments=len(values), format=3, model=ModelConfig(config={"model_type": "gptj"}),
@@ -85,7 +88,7 @@ class LargeSwarm:
         disk = disk or Disk(states=dict(self._old_states), trusted=frozenset({self.keys[0].peer_id}))
         peer = self.peers[row] = SeatPeer(
             self._around, self.keys[row], disk, self, name=f"p{row}.{self._num_keys}.{len(self.books.peers)}",
-            uplink_bytes_per_s=self._uplink_bytes_per_s, every_s=STEP_S,
+            holds=self._stages[row % len(self._stages)], uplink_bytes_per_s=self._uplink_bytes_per_s, every_s=STEP_S,
         )
         self.surplus.is_real[row] = True
         if self._lies[row]:
@@ -119,7 +122,8 @@ class LargeSwarm:
 
     def state(self, fragment: int = 0) -> GlobalState:
         """The newest one of an honest peer."""
-        return max((peer.averager.states()[fragment] for peer in self.honest()), key=lambda state: state.version)
+        states = [peer.averager.ledgers()[fragment].state for peer in self.honest() if fragment in peer.holds]
+        return max(states, key=lambda state: state.version)
 
     def roster(self, fragment: int = 0) -> Roster | None:
         return self.state(fragment).course.roster
@@ -168,6 +172,11 @@ class LargeSwarm:
                     self.peers.pop(row).kill()
                     surplus.is_real[row] = False
             await asyncio.sleep(NOTICE_PAUSE_S)
+
+    def address_of(self, peer_id: str) -> str:
+        """Each row has a network of its own."""
+        row = self._rows.get(peer_id, 0)
+        return f"/ip4/10.{row // 256 % 256}.{row % 256}.1/tcp/1"
 
     def neighbours(self, peer: SeatPeer) -> list[str]:
         rows = self.surplus.neighbours[self._rows[peer.id]].tolist()
