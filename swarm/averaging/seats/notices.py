@@ -7,7 +7,6 @@ its notice if that is newer. So a peer is asked at most about once per interval,
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import math
 from collections.abc import Mapping
@@ -18,13 +17,11 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake
 from swarm.averaging.round.invitations import MADDRS_PER_MEMBER
-from swarm.averaging.seats.view import RosterNotice, RosterView, patience_s, view_of_notice
+from swarm.averaging.seats.view import MAX_ROSTER_NOTICE_BYTES, RosterNotice, RosterView, patience_s, view_of_notice
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.errors import BadMessage, NetworkError, PeerRefused
-from swarm.network.wire import frames, records
 from swarm.network.wire.records import Duty, Status, Tip
 
-MAX_ROSTER_NOTICE_BYTES = 192 * 1024
 NOTICE_S = 10.0
 """deadline of one request"""
 NOTICE_PAUSE_S = 3.0
@@ -57,7 +54,7 @@ class RosterWatch:
         """Raises PeerRefused."""
         if self.notice is None:
             raise PeerRefused("this peer has no notice of that fragment")
-        self._encoded = self._encoded or json.dumps(self.notice.model_dump(), separators=(",", ":")).encode()
+        self._encoded = self._encoded or self.notice.encode()
         return self._encoded
 
     def is_behind(self, *, by: int) -> bool:
@@ -182,7 +179,7 @@ class RosterWatch:
                     peer_id, "roster_notice", {"fragment": self.fragment}, deadline_s=NOTICE_S,
                     max_answer=MAX_ROSTER_NOTICE_BYTES, maddrs=self._context.directory.maddrs(peer_id),
                 )
-                notice = records.parse(RosterNotice, frames.parse_json(body))
+                notice = RosterNotice.decode(body)
                 notice.check(self._context.run, self.fragment)
                 if self.notice is not None and notice.version <= self.notice.version:
                     raise BadMessage("an older notice than its status names")

@@ -7,6 +7,8 @@ lets a peer skip commits.
 
 from __future__ import annotations
 
+import json
+import zlib
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Annotated
@@ -19,9 +21,11 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.roster import MAX_LISTED_PEERS, Roster
 from swarm.config import RunConfig
 from swarm.errors import BadMessage
-from swarm.network.wire.records import Contact, Strict
+from swarm.network.wire.frames import parse_json
+from swarm.network.wire.records import Contact, Strict, parse
 
 MAX_SILENCES = 32
+MAX_ROSTER_NOTICE_BYTES = 192 * 1024
 
 
 class RosterNotice(Strict):
@@ -34,6 +38,18 @@ class RosterNotice(Strict):
     @property
     def version(self) -> int:
         return self.commit.opening.version
+
+    def encode(self) -> bytes:
+        """Compressed, since it repeats peer ids and is most of what a waiting peer sends."""
+        return zlib.compress(json.dumps(self.model_dump(), separators=(",", ":")).encode())
+
+    @staticmethod
+    def decode(data: bytes) -> RosterNotice:
+        """Raises BadMessage."""
+        try:
+            return parse(RosterNotice, parse_json(zlib.decompressobj().decompress(data, MAX_ROSTER_NOTICE_BYTES)))
+        except zlib.error as error:
+            raise BadMessage("a notice that cannot be decompressed", why=str(error)) from None
 
     def check(self, run: RunConfig, fragment: int) -> None:
         """Check form and signatures, but not who the signers are. Raises BadMessage."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Container
 from typing import Any
 
@@ -109,4 +108,4 @@ def forged_notice(run: RunConfig, keys: list[Keypair], *, version: int = FORGED_
     result = PartResult(hash="0" * 64, signature=keys[0].sign(result_message(proposal.id, 0, named, "0" * 64)).hex())
     signatures = [key.sign(member_message(proposal.id, 1)).hex() for key in keys]
     commit = make_commit(keys[0], proposal, named, [result], signatures)
-    return json.dumps(RosterNotice(commit=commit, roster=roster).model_dump()).encode()
+    return RosterNotice(commit=commit, roster=roster).encode()

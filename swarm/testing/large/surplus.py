@@ -6,15 +6,12 @@ roster. The swarm replaces a row by a `SeatPeer` as soon as its ticket wins. Lyi
 
 from __future__ import annotations
 
-import json
-
 import torch
 
 from swarm.averaging.round.admission import winning_ticket
 from swarm.averaging.seats.view import RosterNotice, RosterView, view_of_notice
 from swarm.averaging.state.roster import lot
 from swarm.config import RunConfig
-from swarm.network.wire import frames, records
 
 CHOSEN_NEIGHBOURS = 16
 """by each peer, as in the directory; it is chosen by as many"""
@@ -40,10 +37,10 @@ class Surplus:
         """by the seed of a draw, for each row"""
 
     def add_notice(self, encoded: bytes) -> None:
-        notice = records.parse(RosterNotice, frames.parse_json(encoded))
+        notice = RosterNotice.decode(encoded)
         notice.check(self._run, 0)
         self._notices[notice.version] = notice, view_of_notice(self._run, notice, 0.0)
-        self.encoded[notice.version] = json.dumps(notice.model_dump(), separators=(",", ":")).encode()
+        self.encoded[notice.version] = encoded
 
     def replace(self, row: int, peer_id: str) -> None:
         """A newcomer takes the place of a peer that has died."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import random
+import zlib
 from types import SimpleNamespace
 
 import pytest
 
 from swarm.averaging.seats.notices import NOTICE_PAUSE_S, RosterWatch
+from swarm.averaging.seats.view import RosterNotice
+from swarm.errors import BadMessage
 from swarm.network.wire.records import Status, Tip
 
 NEIGHBOURS, INTERVALS = 32, 200
@@ -41,3 +44,11 @@ def test_a_peer_is_asked_once_per_interval_even_if_only_it_has_the_notice(ahead)
 
 def test_an_applicant_asks_at_once():
     assert requests_per_interval(ahead=1, duty="applying") == 1
+
+
+@pytest.mark.parametrize(("data", "words"), [
+    (b"{}", "cannot be decompressed"), (b"", "not JSON"), (zlib.compress(b"{" + b" " * 10**6 + b"}"), "not JSON"),
+], ids=["plain", "empty", "too long"])
+def test_bytes_that_are_no_notice_are_refused(data, words):
+    with pytest.raises(BadMessage, match=words):
+        RosterNotice.decode(data)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import json
 import random
 
 import pytest
@@ -83,7 +82,7 @@ def check_commits_and_notices(swarm, dormant):
     assert voters.accept(state, committee[:3])
     assert not voters.accept(state, [*committee[:2], *swarm._rows.keys() - {*committee}])
 
-    forged = records.parse(RosterNotice, json.loads(liars.forged_notice(run, swarm.keys[-2:] + [swarm._new_key()])))
+    forged = RosterNotice.decode(liars.forged_notice(run, swarm.keys[-2:] + [swarm._new_key()]))
     forged.check(run, 0)
     assert not dormant.watch.view.believes(forged, swarm.loop.time())
     with pytest.raises(BadMessage, match="another roster"):
