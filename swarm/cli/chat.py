@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.cli.model_options import add_options, at_least_zero, check_options, chosen_checkpoint, positive
 from swarm.errors import SwarmError
-from swarm.host.program import CommandParser, guarded, start
+from swarm.host.program import CommandParser, guarded, print_stderr, start
 
 if TYPE_CHECKING:
     from swarm.inference.conversation import Conversation
@@ -50,7 +50,7 @@ def run(options: argparse.Namespace) -> int:
 
     with _ends_at_once(), opened_model.open_model(
         options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
-        device=options.device, join_timeout_s=options.join_timeout_s, say=_print_stderr,
+        device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
         which=chosen_checkpoint(options),
     ) as asked:
         if options.plain:
@@ -76,20 +76,20 @@ def talk(conversation: Conversation, asked: OpenedModel, options: argparse.Names
     if is_person:
         with contextlib.suppress(ImportError):
             import readline  # noqa: F401  arrow keys in input()
-        _print_stderr(f"This is {asked.what}. {CHAT_HELP}")
+        print_stderr(f"This is {asked.what}. {CHAT_HELP}")
     for line in input_lines(is_person):
         if line == "/quit":
             return
         if line == "/new":
             conversation.forget()
         elif line.startswith("/"):
-            _print_stderr(CHAT_HELP)
+            print_stderr(CHAT_HELP)
         elif line:
             try:
                 with explained_memory_errors("begin a shorter conversation (/new), "):
                     print_answer(conversation, asked, options, line)
             except SwarmError as error:  # a swarm may answer again later
-                _print_stderr(str(error))
+                print_stderr(str(error))
             except KeyboardInterrupt:
                 if not options.json:
                     print(flush=True)
@@ -102,7 +102,7 @@ def input_lines(is_person: bool) -> Iterator[str]:
         except EOFError:
             return
         except UnicodeDecodeError:
-            _print_stderr("that was not UTF-8 text")
+            print_stderr("that was not UTF-8 text")
 
 
 def print_answer(
@@ -122,7 +122,7 @@ def print_answer(
         return
     screen.show(text, is_all=True)
     if goes_on:
-        _print_stderr(f"{len(conversation.ids)} tokens in {seconds:.1f} s")
+        print_stderr(f"{len(conversation.ids)} tokens in {seconds:.1f} s")
 
 
 class AnswerPrinter:
@@ -155,10 +155,6 @@ def _ends_at_once() -> Iterator[None]:
         yield
     finally:
         signal.signal(signal.SIGTERM, before)
-
-
-def _print_stderr(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
 
 
 def make_parser() -> argparse.ArgumentParser:

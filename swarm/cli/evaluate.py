@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
-import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -26,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.cli.model_options import add_options, check_options, chosen_checkpoint, positive
 from swarm.host.installation import require
-from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.host.program import CommandParser, default_home, guarded, print_stderr, start
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
@@ -54,7 +53,7 @@ def run(options: argparse.Namespace) -> int:
 
     with opened_model.open_model(
         options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
-        device=options.device, join_timeout_s=options.join_timeout_s, say=_print_stderr,
+        device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
         which=chosen_checkpoint(options),
     ) as asked:
         if asked.run is None and (options.tasks or not options.no_held_out):
@@ -82,11 +81,11 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
     stored = run_started_from(source, options)
     if stored is not None:
         config, files = stored
-        _print_stderr(f"measuring on the text that the run {config.run_id} holds out")
+        print_stderr(f"measuring on the text that the run {config.run_id} holds out")
     elif options.data is not None:
         config, _ = run_from_model(PeerConfig(new_swarm=True, model=source, data=options.data))
         files = asked.files
-        _print_stderr(f"measuring on the part of {options.data} that a new run would hold out")
+        print_stderr(f"measuring on the part of {options.data} that a new run would hold out")
     else:
         return asked, options
     prompt_format = prompt_format_of_run(config, asked.tokenizer, asked.vocabulary)
@@ -233,13 +232,9 @@ def progress_printer(interval_s: float) -> Callable[[str, int, int], None]:
         nonlocal shown
         if time.monotonic() - shown > interval_s:
             shown = time.monotonic()
-            _print_stderr(f"{what}: {done} of {total}")
+            print_stderr(f"{what}: {done} of {total}")
 
     return report
-
-
-def _print_stderr(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
 
 
 def make_parser() -> argparse.ArgumentParser:

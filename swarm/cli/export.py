@@ -14,14 +14,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.cli.model_options import add_checkpoint_options, chosen_checkpoint
 from swarm.errors import ConfigError
-from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded, print_stderr, start
 
 if TYPE_CHECKING:
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from swarm.data.files.local_files import LocalFiles
     from swarm.inference.global_weights import GlobalWeights
 
+say = print_stderr
 SAMPLE_TOKENS = 160
 SHARD = "5GB"
 DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
@@ -161,10 +161,6 @@ def quoted(text: str) -> list[str]:
     return [f"  | {printable(line.expandtabs(), max_chars=110)}".rstrip() for line in text.rstrip().splitlines()]
 
 
-def say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
 def size(text: str) -> int:
     from swarm.units import parse_bytes
 
@@ -202,9 +198,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--dtype", choices=("auto", *DTYPES), default="auto",
         help="dtype of the weights; auto keeps that of the original model (auto)",
     )
-    parser.add_argument(
-        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
-    )
+    add_join_timeout(parser)
     parser.add_argument(
         "--max-shard-size", type=size, default=size(SHARD), metavar="SIZE",
         help=f"maximum size of a safetensors shard ({SHARD})",

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.errors import BadMessage, ConfigError
-from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.host.program import CommandParser, guarded, start
 
 if TYPE_CHECKING:
     from swarm.network.access.tickets import Ticket
@@ -100,7 +100,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("action", choices=("export", "import"), help="save it to the file, or restore it from there")
     parser.add_argument("file", type=Path, metavar="FILE", help="keep it where only you can read it")
     parser.add_argument("--force", action="store_true", help="replace the file, or the identity in the home folder")
-    parser.add_argument("--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer")
+    parser.add_home()
     return parser
 
 

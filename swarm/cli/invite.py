@@ -17,12 +17,11 @@ import sys
 import textwrap
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.host.installation import CHECKOUT, install_and_join
-from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.host.program import CommandParser, guarded, start
 from swarm.units import DURATIONS, parse_quantity
 
 MAX_DURATION_S = 3660 * 86400.0
@@ -127,9 +126,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--expires", type=duration_s, default="7d", metavar="TIME", help="how long it is valid, such as 12h (7d)"
     )
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
-    parser.add_argument(
-        "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
-    )
+    parser.add_home()
     return parser
 
 

@@ -6,7 +6,7 @@ import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarm.host.program import default_home
+from swarm.host.program import add_join_timeout, default_home
 
 if TYPE_CHECKING:
     from swarm.inference.global_weights import Which
@@ -26,9 +26,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument("--base", metavar="DIR", help=BASE)
     parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda | cuda:N | mps (auto)")
-    parser.add_argument(
-        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
-    )
+    add_join_timeout(parser)
 
 
 def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:

@@ -16,10 +16,9 @@ import shutil
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.host.program import CommandParser, add_join_timeout, guarded, start
 from swarm.ui.count_history import CountHistory
 
 if TYPE_CHECKING:
@@ -183,17 +182,13 @@ def make_parser() -> argparse.ArgumentParser:
         "--initial-peers", nargs="+", metavar="MADDR",
         help="peers to connect to, from a join line (default: those that your peer knows)",
     )
-    parser.add_argument(
-        "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
-    )
+    parser.add_home()
     parser.add_argument("--run-id", metavar="ID", help="which run, if several share one network")
     parser.add_argument("--once", action="store_true", help="print once and exit")
     parser.add_argument("--json", action="store_true", help="print one JSON object per update")
     parser.add_argument("--min-peers", type=int, default=0, metavar="N", help="exit with code 1 below N peers")
     parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between updates (3)")
-    parser.add_argument(
-        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up joining after this long (20)"
-    )
+    add_join_timeout(parser)
     return parser
 
 

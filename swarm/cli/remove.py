@@ -14,11 +14,10 @@ import argparse
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError, HomeError, NobodyAnswers, did_you_mean
-from swarm.host.program import CommandParser, default_home, guarded, start
+from swarm.host.program import CommandParser, add_join_timeout, guarded, start
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
@@ -116,12 +115,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("remove", __doc__)
     parser.add_argument("peer", metavar="PEER", help="its name or id, or the id of an invitation")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
-    parser.add_argument(
-        "--home", type=Path, default=default_home(), metavar="DIR", help="home folder of your peer, running or stopped"
-    )
-    parser.add_argument(
-        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up looking for peers after this long (20)"
-    )
+    parser.add_home()
+    add_join_timeout(parser)
     return parser
 
 

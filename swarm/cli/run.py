@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from swarm.errors import ConfigError, HomeError, NetworkError, SwarmError
-from swarm.host.program import CommandParser, guarded
+from swarm.host.program import CommandParser, add_join_timeout, guarded
 from swarm.units import format_count, parse_count, parse_number
 
 if TYPE_CHECKING:
@@ -282,7 +282,5 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--check", action="store_true", help="show what add-text would do, and change nothing")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
-    parser.add_argument(
-        "--join-timeout-s", type=float, default=20.0, metavar="S", help="give up looking for peers after this long (20)"
-    )
+    add_join_timeout(parser)
     return parser

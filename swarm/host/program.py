@@ -65,6 +65,14 @@ class CommandParser(argparse.ArgumentParser):
         super().error("; ".join([message, *typos(self._typed, self._option_string_actions)]))
 
 
+def add_join_timeout(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--join-timeout-s", type=float, default=20.0, metavar="S", help="timeout for joining (20)")
+
+
+def print_stderr(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
 def command_name(command: str) -> str:
     """`python -m swarm.chat` if the program was started that way, otherwise `swarm chat`."""
     started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "")
