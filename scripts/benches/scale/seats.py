@@ -16,6 +16,7 @@ import random
 import statistics
 import time
 from collections import Counter, defaultdict
+from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
@@ -25,7 +26,7 @@ from benches import table as tables
 from swarm.config.averaging import MAX_SEATS
 from swarm.errors import ConfigError
 from swarm.testing.faults.books import BROKEN
-from swarm.testing.faults.loop import StepLoop, play, running
+from swarm.testing.faults.loop import Step, StepLoop, play, running
 from swarm.testing.large.swarm import LargeSwarm
 
 NAME = "seats"
@@ -78,18 +79,19 @@ class Measurement:
         self._figures: dict[str, Any] = {}
 
     def play(self) -> dict[str, Any]:
-        run_handle = asyncio.Handle._run
-
-        def timed(handle: asyncio.Handle) -> None:
+        def timed(function: Callable[..., object], arguments: tuple[Any, ...]) -> None:
             began = time.thread_time()
-            run_handle(handle)
-            if handle._context is not None and (duty := self._duty_of.get(handle._context.run(running))):
+            function(*arguments)
+            if duty := self._duty_of.get(running()):
                 self._cpu_s[duty] += time.thread_time() - began
+
+        def timed_step(function: Callable[..., object], arguments: tuple[Any, ...], context: Any) -> Step:
+            return Step(timed, (function, arguments), context)
 
         BROKEN.clear()
         gc.disable()  # a collection of the whole swarm's objects would count as the time of one peer
         try:
-            with mock.patch.object(asyncio.Handle, "_run", timed):
+            with mock.patch("swarm.testing.faults.loop.Step", timed_step):
                 play(self._story, random.Random(self._options.seed))
         finally:
             gc.enable()
