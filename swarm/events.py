@@ -28,17 +28,24 @@ class Check(Event):
 
     kind: ClassVar[str] = "check"
     name: str
+    """The topic of the step"""
     text: str
     """What was chosen, and why"""
     seconds: float
+    """How long the step took"""
 
 
 @dataclass(frozen=True)
 class Ready(Event):
+    """The peer has joined its run."""
+
     kind: ClassVar[str] = "ready"
     run_id: str
+    """The run's name and the hash of its config"""
     peer_id: str
+    """This peer's id"""
     maddrs: list[str]
+    """This peer's addresses"""
     join: str
     """The complete join command. A private run also needs a ticket"""
     invite: str = ""
@@ -71,6 +78,8 @@ class Activity(Event):
 
 @dataclass(frozen=True)
 class Progress(Event):
+    """The peer's current figures, once a second."""
+
     kind: ClassVar[str] = "progress"
     tokens: int
     """Tokens trained by this peer since it started"""
@@ -79,11 +88,15 @@ class Progress(Event):
     loss: float
     """mean over the recent inner steps of this peer, in nats per token"""
     tokens_per_s: float
+    """Training speed of the whole swarm"""
     peers: int
+    """Live peers, including this one"""
     versions: list[int] = field(default_factory=list)
     """version of each fragment that this peer holds"""
     bytes_sent: int = 0
+    """Bytes sent since this peer started"""
     bytes_received: int = 0
+    """Bytes received since this peer started"""
     fragments: list[int] = field(default_factory=list)
     """numbers of the fragments that this peer holds"""
     data_parallel_bytes: int = 0
@@ -113,19 +126,26 @@ class Round(Event):
 
     kind: ClassVar[str] = "round"
     fragment: int
+    """Index of the fragment that was averaged"""
     version: int
+    """Its new version"""
     digest: str
+    """SHA-256 of its new state, which is the same at all peers"""
     contributors: int
+    """Peers whose work is in the commit"""
     tokens: int
     bytes_sent: int
     bytes_received: int
     seconds: float
+    """Duration of the round"""
     counted: float | None = None
     """share of this peer's contribution that went into the commit, from 0 to 1; None if it contributed nothing"""
 
 
 @dataclass(frozen=True)
 class Warning(Event):  # users' scripts know it by this name
+    """Something needs attention, but the peer continues."""
+
     kind: ClassVar[str] = "warning"
     text: str
     topic: str = ""
@@ -148,7 +168,9 @@ class Validation(Event):
 
     kind: ClassVar[str] = "validation"
     swarm_tokens: int
+    """Tokens that the measured weights were trained on"""
     loss: float
+    """Mean loss on the validation set"""
     right: int = 0
     """Answers that the model predicts token for token"""
     questions: int = 0
@@ -189,6 +211,8 @@ class Complete(Event):
 
 @dataclass(frozen=True)
 class Left(Event):
+    """The last event before the peer ends or pauses."""
+
     kind: ClassVar[str] = "left"
     reason: str
 
@@ -201,8 +225,11 @@ class Failed(Event):
     type: str
     """name of its class in `swarm.errors`"""
     what: str
+    """What happened"""
     why: str = ""
+    """Its cause"""
     do: str = ""
+    """What the user can do"""
 
 
 Listener = Callable[[Event], None]
