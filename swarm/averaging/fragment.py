@@ -13,10 +13,10 @@ from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.round.protocol import FragmentRounds
 from swarm.averaging.seats.notices import RosterWatch
-from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
+from swarm.averaging.state.outer_step import outer_optimizer
 from swarm.averaging.sync.download import Donor
 
 
@@ -57,9 +57,7 @@ class FragmentAverager:
     ) -> None:
         """`parameters` are the working weights. `on_commit` is called with each applied commit. `start_is_valid` means
         that `state` is the run's initial state or a committed version."""
-        sync = context.run.averaging.mode == "sync"
-        kind = GradientAccumulator if sync else Drift
-        self.work = kind(layout, parameters, lambda: context.before_write(index))
+        self.work = outer_optimizer(context.run).work_type(layout, parameters, lambda: context.before_write(index))
         self.index, self._amendments = index, context.amendments
         self.ledger = Ledger(state, self.work, context.retention)
         self.applier = Applier(

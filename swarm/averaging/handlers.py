@@ -62,8 +62,8 @@ class RequestHandlers:
         numels = [fragment.applier.layout.numel for fragment in self._fragments.values()]
         largest = 4 * max(numels, default=0) + 1024
         run = self._context.run
-        is_sync = run.averaging.mode == "sync"
-        rounds = MOST_ROUNDS_PER_S if is_sync else min(ROUNDS_PER_S * run.fragments, MOST_ROUNDS_PER_S)
+        usual = min(ROUNDS_PER_S * run.fragments, MOST_ROUNDS_PER_S)
+        rounds = MOST_ROUNDS_PER_S if run.averaging.method.is_lockstep else usual
         each_round = CallRate(rounds, burst=int(2 * rounds))
         each_part = CallRate(PARTS_PER_ROUND * rounds, burst=MOST_PARTS + int(PARTS_PER_ROUND * rounds))
         endpoint.register_handler("open", self._on_open, rate=each_round)

@@ -65,7 +65,7 @@ class RoundScheduler:
         has stopped training for good."""
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
         self._standby = standby
-        self._sync_mode = context.run.averaging.mode == "sync"
+        self._lockstep = context.run.averaging.method.is_lockstep
         self._schedules: WeakKeyDictionary[FragmentAverager, _Schedule] = WeakKeyDictionary()
 
     async def tick_forever(self) -> None:
@@ -80,7 +80,7 @@ class RoundScheduler:
                 except Exception:  # a bug of ours in one round must not end all rounds
                     log.exception("fragment %d: cannot tell whether to open a round", fragment.index)
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
-            await asyncio.sleep(TICK_S / 20 if self._sync_mode else tick_s)
+            await asyncio.sleep(TICK_S / 20 if self._lockstep else tick_s)
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
@@ -175,7 +175,7 @@ class RoundScheduler:
         now = asyncio.get_running_loop().time()
         progress.on_status(
             peer_id, version=tip.version, digest=tip.digest, pending=status.pending[fragment.index],
-            tokens_per_s=0.0 if self._sync_mode else _fragment_speed(status), leaving=status.leaving, now=now,
+            tokens_per_s=0.0 if self._lockstep else _fragment_speed(status), leaving=status.leaving, now=now,
         )
         if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, tip, now):
             self._follower.on_tip(fragment, peer_id, tip)
@@ -245,7 +245,7 @@ class RoundScheduler:
         """Returns None if no round is due, and otherwise the minimum number of tokens for the round. A round with fewer
         is aborted, since a step of a `sync` run needs its whole batch."""
         averaging, schedule = self._context.run.averaging, self._schedule(fragment)
-        amendment = None if self._sync_mode else self._context.amendments.next_for(fragment.ledger.state)
+        amendment = None if self._lockstep else self._context.amendments.next_for(fragment.ledger.state)
         if fragment.ledger.state.course.is_rolled_back_by(amendment):
             return 0  # even without tokens, since diverged weights yield none
         mine = fragment.ledger.pending_tokens
@@ -253,12 +253,12 @@ class RoundScheduler:
         total = mine + sum(others.values())
         if total <= 0:
             return None
-        if self._sync_mode and self._all_are_whole() and mine > 0 and all(tokens > 0 for tokens in others.values()):
+        if self._lockstep and self._all_are_whole() and mine > 0 and all(tokens > 0 for tokens in others.values()):
             return 0
         state = fragment.ledger.state
         target = policy.target_tokens(
             fragment.applier.run, fragment=fragment.index, version=state.version, tokens=state.tokens,
-            staggered=not self._sync_mode,
+            staggered=not self._lockstep,
         )
         overdue = now - schedule.last_commit_at >= averaging.max_round_s
         i_leave = self._is_ending(fragment) and mine > 0
@@ -271,7 +271,7 @@ class RoundScheduler:
             ) else None
         if total < target:
             return None
-        return target if self._sync_mode and not self._all_are_whole() else 0
+        return target if self._lockstep and not self._all_are_whole() else 0
 
     def _is_ending(self, fragment: FragmentAverager) -> bool:
         """Whether this peer has stopped training the fragment."""
@@ -333,7 +333,7 @@ class RoundScheduler:
                 spread_s = OPENING_RETRY_S * random.random() * 4 if self._context.retention.max_rounds < len(
                     self._fragments
                 ) else 0.0
-                schedule.retry_at = now + (TICK_S if self._sync_mode else OPENING_RETRY_S) + spread_s
+                schedule.retry_at = now + (TICK_S if self._lockstep else OPENING_RETRY_S) + spread_s
             else:
                 schedule.recent_round_s.append(now - began)
         for peer_id in fragment.rounds.opener.at_other_version:

@@ -2,11 +2,31 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
+
+from swarm.config.reader import need, short_repr
 
 MAX_SEATS = 48
 """with their reserve and some guests, they fill the 64 places of a round"""
+
+
+@dataclass(frozen=True)
+class AveragingMethod:
+    """What a value of `averaging.mode` implies. Each also has its own step (train/loop/stage_steps.py) and its own
+    outer optimizer (averaging/state/outer_step.py)."""
+
+    has_inner_steps: bool
+    """peers train with their own optimizers and average their drift; otherwise they average gradients"""
+    is_exact: bool
+    """everything is computed and sent in fp32, and the average is the mean by tokens (I6)"""
+    is_lockstep: bool
+    """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
+
+
+AVERAGING_METHODS = {
+    "local": AveragingMethod(has_inner_steps=True, is_exact=False, is_lockstep=False),
+    "sync": AveragingMethod(has_inner_steps=False, is_exact=True, is_lockstep=True),
+}
 
 
 @dataclass(frozen=True)
@@ -71,6 +91,10 @@ class AveragingConfig:
     """Least time between two rounds of a fragment while peers stand by. Rounds then also take at most half of the time,
     so slow lines make them rarer"""
 
+    @property
+    def method(self) -> AveragingMethod:
+        return AVERAGING_METHODS[self.mode]
+
 
 LATER_AVERAGING = (
     "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
@@ -80,16 +104,25 @@ LATER_AVERAGING = (
 CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")
 
 
-def check_averaging(averaging: AveragingConfig, need: Callable[..., None]) -> None:
-    """`need(condition, what, why)` raises ConfigError unless the condition holds."""
+def check_averaging(averaging: AveragingConfig) -> None:
+    """Raises ConfigError that names the key."""
+    mode, bits = averaging.mode, averaging.bits
+    need(mode in AVERAGING_METHODS, "averaging.mode must be local or sync", f"got {short_repr(mode)}")
+    need(bits in (1, 2, 3, 4, 8, 32), "averaging.bits must be 1, 2, 3, 4, 8 or 32", f"got {short_repr(bits)}")
+    need(bits == 32 or not averaging.method.is_exact, "averaging.mode sync is exact: it needs bits 32")
+    need(averaging.tokens_per_round > 0, "averaging.tokens_per_round must be positive")
+    need(0.1 <= averaging.max_round_s <= 86_400, "averaging.max_round_s must be 0.1 to 86400")
+    rate, momentum = averaging.outer_learning_rate, averaging.outer_momentum
+    need(rate is None or 0 < rate <= 10, "averaging.outer_learning_rate must be over 0 and at most 10")
+    need(momentum is None or 0 <= momentum < 1, "averaging.outer_momentum must be 0 to below 1")
     first, full = averaging.first_round_tokens, averaging.tokens_per_round
     need(first >= 0 and averaging.ramp_tokens >= 0, "averaging.first_round_tokens or ramp_tokens is negative")
     why = f"got {first} and {averaging.ramp_tokens}"
     need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)
     need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
-    need(not first or averaging.mode == "local", "averaging.first_round_tokens is for runs with mode local")
-    need(not averaging.whiten or averaging.mode == "local", "averaging.whiten is for runs with mode local")
-    need(not averaging.adaptive or averaging.mode == "local", "averaging.adaptive is for runs with mode local")
+    for key in ("first_round_tokens", "whiten", "adaptive"):
+        is_allowed = averaging.method.has_inner_steps or not getattr(averaging, key)
+        need(is_allowed, f"averaging.{key} is for runs with mode local")
     fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)

@@ -4,7 +4,7 @@ A run has either `data`, one plain text, or `sources`, several by name, each in 
 in which sources are mixed, the objective, and the length in tokens of the whole swarm. The recipe of GPT-JT
 (https://huggingface.co/togethercomputer/GPT-JT-6B-v1) is two phases over four sources.
 
-To add a text format, see `FORMATS`. Standard library only.
+To add a text format, see `FORMATS`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from swarm.errors import ConfigError
+from swarm.config.reader import need
 
 
 @dataclass(frozen=True)
@@ -153,8 +153,8 @@ class PhaseConfig:
 def check_data(data: DataConfig) -> None:
     """Raises ConfigError that names the key."""
     given = data.stdlib + bool(data.files) + (data.hub is not None)
-    _need(given == 1, "data needs exactly one of stdlib, files and hub")
-    _need(0 < data.held_out_percent <= 50, "data.held_out_percent must be over 0 and at most 50")
+    need(given == 1, "data needs exactly one of stdlib, files and hub")
+    need(0 < data.held_out_percent <= 50, "data.held_out_percent must be over 0 and at most 50")
 
 
 def check_sources(sources: dict[str, SourceConfig]) -> None:
@@ -162,15 +162,15 @@ def check_sources(sources: dict[str, SourceConfig]) -> None:
     for name, source in sources.items():
         at = f"sources.{name}"
         fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", name) is not None
-        _need(fits, "a name in sources must be 1-40 of a-z, 0-9 and -", f"got {name[:60]!r}")
-        _need(not (source.stdlib and (source.files or source.hub)), f"{at}.stdlib excludes files and hub")
-        _need(source.stdlib or bool(source.files) or source.hub is not None, f"{at} needs stdlib, files or hub")
+        need(fits, "a name in sources must be 1-40 of a-z, 0-9 and -", f"got {name[:60]!r}")
+        need(not (source.stdlib and (source.files or source.hub)), f"{at}.stdlib excludes files and hub")
+        need(source.stdlib or bool(source.files) or source.hub is not None, f"{at} needs stdlib, files or hub")
         why = f"got {source.format[:60]!r}"
-        _need(source.format in FORMATS, f"{at}.format must be {one_of(FORMATS)}", why)
-        _need(not source.stdlib or source.format == "text", f"{at}.stdlib is text: its format cannot be another")
-        _need(not (source.stdlib and source.streaming), f"{at}.stdlib is 10 MB: it is not streamed")
-        _need(0 <= source.shots <= MAX_SHOTS, f"{at}.shots must be 0 to {MAX_SHOTS}")
-        _need(0 < source.held_out_percent <= 50, f"{at}.held_out_percent must be over 0 and at most 50")
+        need(source.format in FORMATS, f"{at}.format must be {one_of(FORMATS)}", why)
+        need(not source.stdlib or source.format == "text", f"{at}.stdlib is text: its format cannot be another")
+        need(not (source.stdlib and source.streaming), f"{at}.stdlib is 10 MB: it is not streamed")
+        need(0 <= source.shots <= MAX_SHOTS, f"{at}.shots must be 0 to {MAX_SHOTS}")
+        need(0 < source.held_out_percent <= 50, f"{at}.held_out_percent must be over 0 and at most 50")
 
 
 def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *, total_tokens: int) -> None:
@@ -180,30 +180,30 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
         name = phase.objective.partition(":")[0]
         is_known = name in OBJECTIVES or phase.objective in POST_TRAINING_FORMATS
         known = one_of([*OBJECTIVES, *POST_TRAINING_FORMATS])
-        _need(is_known, f"{at}.objective must be {known}", f"got {phase.objective[:60]!r}")
+        need(is_known, f"{at}.objective must be {known}", f"got {phase.objective[:60]!r}")
         unknown = [key for key in phase.mixture if key not in sources]
         there = f"sources are: {', '.join(sources)}" if sources else "the run has `data`, which is the only source"
-        _need(not unknown, f"{at}.mixture names no source: {', '.join(map(repr, unknown))[:200]}", there)
+        need(not unknown, f"{at}.mixture names no source: {', '.join(map(repr, unknown))[:200]}", there)
         shares = all(math.isfinite(share) and 0 < share <= 1e6 for share in phase.mixture.values())
-        _need(shares, f"{at}.mixture: each share must be over 0", "leave out a source that is not wanted")
-        _need(phase.tokens is None or phase.tokens > 0, f"{at}.tokens must be over 0")
+        need(shares, f"{at}.mixture: each share must be over 0", "leave out a source that is not wanted")
+        need(phase.tokens is None or phase.tokens > 0, f"{at}.tokens must be over 0")
         last = number == len(phases) - 1
-        _need(last or phase.tokens is not None, f"{at}.tokens is missing", "only the last phase may leave it out")
+        need(last or phase.tokens is not None, f"{at}.tokens is missing", "only the last phase may leave it out")
         chats = [key for key in phase.mixture or sources if sources[key].format in CHAT_FORMATS]
         why = f"{', '.join(chats)} holds chats, whose prompts a model reads in one direction: use answers"
-        _need(not chats or name in CAUSAL_OBJECTIVES, f"{at}.objective cannot be {name}", why)
+        need(not chats or name in CAUSAL_OBJECTIVES, f"{at}.objective cannot be {name}", why)
         _check_objective(phase, at, sources, is_alone=len(phases) == 1)
     counts = [phase.tokens for phase in phases if phase.tokens is not None]
     if len(counts) < len(phases):
-        _need(
+        need(
             sum(counts) < total_tokens, f"phases[{len(phases) - 1}] never begins",
             f"those before it last {sum(counts)} tokens, train.total_tokens is {total_tokens}",
         )
     elif phases:
         what = "the phases' tokens do not add up to train.total_tokens"
-        _need(sum(counts) == total_tokens, what, f"{sum(counts)} and {total_tokens}: leave the last phase's out")
+        need(sum(counts) == total_tokens, what, f"{sum(counts)} and {total_tokens}: leave the last phase's out")
     unused = [name for name in sources if phases and not any(name in (p.mixture or sources) for p in phases)]
-    _need(not unused, f"sources.{', sources.'.join(unused)}: no phase mixes it", "leave it out, or give it a share")
+    need(not unused, f"sources.{', sources.'.join(unused)}: no phase mixes it", "leave it out, or give it a share")
 
 
 def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfig], *, is_alone: bool) -> None:
@@ -211,40 +211,35 @@ def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfi
     for objective, keys in own_keys.items():
         for key in keys:
             is_default = getattr(phase, key) == getattr(PhaseConfig, key)
-            _need(is_default or phase.objective == objective, f"{at}.{key} is only for the objective {objective}")
+            need(is_default or phase.objective == objective, f"{at}.{key} is only for the objective {objective}")
     wanted = POST_TRAINING_FORMATS.get(phase.objective)
     if wanted is None:
         return
-    _need(is_alone, f"{at}.objective {phase.objective} must be the only phase", "start it from an exported model")
+    need(is_alone, f"{at}.objective {phase.objective} must be the only phase", "start it from an exported model")
     fits = {source.format for source in sources.values()} == {wanted}
-    _need(fits, f"{at}.objective {phase.objective} needs sources with format: {wanted}")
-    _need(0 < phase.beta <= 100, f"{at}.beta must be over 0 and at most 100")
-    _need(2 <= phase.group_size <= MAX_GROUP_SIZE, f"{at}.group_size must be 2 to {MAX_GROUP_SIZE}")
-    _need(phase.max_answer_tokens > 0, f"{at}.max_answer_tokens must be over 0")
+    need(fits, f"{at}.objective {phase.objective} needs sources with format: {wanted}")
+    need(0 < phase.beta <= 100, f"{at}.beta must be over 0 and at most 100")
+    need(2 <= phase.group_size <= MAX_GROUP_SIZE, f"{at}.group_size must be 2 to {MAX_GROUP_SIZE}")
+    need(phase.max_answer_tokens > 0, f"{at}.max_answer_tokens must be over 0")
     if phase.objective == "grpo":
         # friends are told to type this name, so it must mean nothing to a shell
         is_file = re.fullmatch(r"\w[\w.-]{0,99}\.py:[A-Za-z_]\w{0,99}", phase.reward) is not None
         why = f"got {phase.reward[:60]!r}; a file's name has no folder, and only letters, digits, _, - and ."
-        _need(is_file or phase.reward in BUILTIN_REWARDS, f"{at}.reward must be {REWARD_CHOICES}", why)
+        need(is_file or phase.reward in BUILTIN_REWARDS, f"{at}.reward must be {REWARD_CHOICES}", why)
         has_digest = re.fullmatch("[0-9a-f]{64}" if is_file else "", phase.reward_digest) is not None
-        _need(has_digest, f"{at}.reward_digest must be the SHA-256 of the reward file, if there is one")
+        need(has_digest, f"{at}.reward_digest must be the SHA-256 of the reward file, if there is one")
 
 
 def check_post_training(phases: list[PhaseConfig], *, has_adapters: bool, sequence_length: int) -> None:
     """What `dpo` and `grpo` need of the rest of a run config. Raises ConfigError that names the key."""
     for phase in phases:
         why = "its reference model is the base with the adapters off"
-        _need(phase.objective != "dpo" or has_adapters, "the objective dpo needs model.lora", why)
+        need(phase.objective != "dpo" or has_adapters, "the objective dpo needs model.lora", why)
         fits = phase.objective != "grpo" or phase.max_answer_tokens < sequence_length
-        _need(fits, "max_answer_tokens must be less than train.sequence_length", "a row holds a prompt and an answer")
+        need(fits, "max_answer_tokens must be less than train.sequence_length", "a row holds a prompt and an answer")
 
 
 def one_of(names: Iterable[str]) -> str:
     """"a, b or c", for messages."""
     *others, last = names
     return f"{', '.join(others)} or {last}" if others else last
-
-
-def _need(ok: bool, what: str, why: str = "") -> None:
-    if not ok:
-        raise ConfigError(what, why=why)

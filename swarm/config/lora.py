@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
-from swarm.config.reader import short_repr
-from swarm.errors import ConfigError
+from swarm.config.reader import need, short_repr
 
 
 @dataclass(frozen=True)
@@ -31,19 +30,14 @@ class LoraConfig:
     starts the run fills in the markers and added tokens that the run uses and the model has never learnt"""
 
     def __post_init__(self) -> None:
-        _need(1 <= self.rank <= 1024, "rank must be 1 to 1024")
-        _need(0 < self.alpha <= 1e6, "alpha must be over 0 and at most a million")
+        need(1 <= self.rank <= 1024, "model.lora.rank must be 1 to 1024")
+        need(0 < self.alpha <= 1e6, "model.lora.alpha must be over 0 and at most a million")
         known = self.base in ("nf4", "bf16", "fp32")
-        _need(known, "base must be one of nf4, bf16, fp32", f"got {short_repr(self.base)}")
+        need(known, "model.lora.base must be one of nf4, bf16, fp32", f"got {short_repr(self.base)}")
         named = all(re.fullmatch(r"[A-Za-z0-9_]{1,64}", name) for name in self.targets)
-        _need(named, "targets must be names of layers, such as q_proj", f"got {short_repr(self.targets)}")
-        _need(len(set(self.targets)) == len(self.targets), "targets has a name twice")
-        _need(0 <= (self.expert_rank or 0) <= 1024, "expert_rank must be 0 to 1024")
+        need(named, "model.lora.targets must be names of layers, such as q_proj", f"got {short_repr(self.targets)}")
+        need(len(set(self.targets)) == len(self.targets), "model.lora.targets has a name twice")
+        need(0 <= (self.expert_rank or 0) <= 1024, "model.lora.expert_rank must be 0 to 1024")
         tokens = self.tokens or []
         are_ids = len(set(tokens)) == len(tokens) and all(token >= 0 for token in tokens)
-        _need(are_ids, "tokens must be token ids, each once", f"got {short_repr(tokens)}")
-
-
-def _need(ok: bool, what: str, why: str = "") -> None:
-    if not ok:
-        raise ConfigError(f"model.lora.{what}", why=why)
+        need(are_ids, "model.lora.tokens must be token ids, each once", f"got {short_repr(tokens)}")

@@ -196,6 +196,12 @@ def convert(hint: Any, value: Any, *, origin: str, at: str) -> Any:
     raise ConfigError(f"{origin}: {at} must be {wanted}", why=f"got {short_repr(value)}")
 
 
+def need(ok: bool, what: str, why: str = "") -> None:
+    """Raises ConfigError unless `ok`."""
+    if not ok:
+        raise ConfigError(what, why=why)
+
+
 def short_repr(value: Any) -> str:
     """`value` for an error message, at most 200 characters."""
     try:

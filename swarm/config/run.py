@@ -30,7 +30,7 @@ from swarm.config.data import (
 )
 from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS
-from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, short_repr
+from swarm.config.reader import dataclass_from_dict, has_text_keys, load_yaml, need, short_repr
 from swarm.errors import ConfigError
 from swarm.units import is_path
 
@@ -319,10 +319,6 @@ def run_from_dict(document: Any, *, origin: str) -> RunConfig:
 
 
 def _check_run(run: RunConfig) -> None:
-    def need(ok: bool, what: str, why: str = "") -> None:
-        if not ok:
-            raise ConfigError(what, why=why)
-
     model, data, train, averaging = run.model, run.data, run.train, run.averaging
     name_fits = re.fullmatch(r"[a-z0-9][a-z0-9-]{0,39}", run.name) is not None
     need(name_fits, "name must be 1-40 of a-z, 0-9 and -", f"got {short_repr(run.name)}")
@@ -353,7 +349,8 @@ def _check_run(run: RunConfig) -> None:
         train.optimizer in ("adamw", "muon"), "train.optimizer must be adamw or muon",
         f"got {short_repr(train.optimizer)}"
     )
-    whole = averaging.mode == "local" and model.lora is None
+    check_averaging(averaging)
+    whole = averaging.method.has_inner_steps and model.lora is None
     why = "a run that averages gradients, or trains adapters, has AdamW"
     need(train.optimizer == "adamw" or whole, "train.optimizer muon is not for this run", why)
     need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
@@ -362,22 +359,10 @@ def _check_run(run: RunConfig) -> None:
     why = "a run that averages gradients, or trains adapters, takes no inner steps of its embeddings"
     need(not train.embeddings_differ or whole, "train.embedding_epsilon and embedding_rate are not for this run", why)
     need(train.weight_decay >= 0 and train.clip_norm >= 0, "train.weight_decay and clip_norm must not be negative")
-    need(
-        averaging.mode in ("local", "sync"), "averaging.mode must be local or sync", f"got {short_repr(averaging.mode)}"
-    )
-    bits = averaging.bits
-    need(bits in (1, 2, 3, 4, 8, 32), "averaging.bits must be 1, 2, 3, 4, 8 or 32", f"got {short_repr(bits)}")
-    need(averaging.mode == "local" or averaging.bits == 32, "averaging.mode sync is exact: it needs bits 32")
     bits = run.pipeline.activation_bits
     need(bits in (4, 8, 32), "pipeline.activation_bits must be 4, 8 or 32", f"got {short_repr(bits)}")
-    rough = averaging.mode == "sync" and bits == 4
+    rough = averaging.method.is_exact and bits == 4
     need(not rough, "averaging.mode sync is exact: it cannot have pipeline.activation_bits 4")
-    need(averaging.tokens_per_round > 0, "averaging.tokens_per_round must be positive")
-    need(0.1 <= averaging.max_round_s <= 86_400, "averaging.max_round_s must be 0.1 to 86400")
-    rate, momentum = averaging.outer_learning_rate, averaging.outer_momentum
-    need(rate is None or 0 < rate <= 10, "averaging.outer_learning_rate must be over 0 and at most 10")
-    need(momentum is None or 0 <= momentum < 1, "averaging.outer_momentum must be 0 to below 1")
-    check_averaging(averaging, need)
     need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest a fragment")
     need(all(re.fullmatch(r"[0-9a-f]{64}", d) for d in run.initial_digests), "initial_digests must be SHA-256 in hex")
     need(not run.base_digests or model.lora is not None, "base_digests are of runs with model.lora only")
@@ -388,7 +373,7 @@ def _check_run(run: RunConfig) -> None:
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", f"the format is {run.format}")
     sets_seats = (averaging.seats, averaging.min_round_s) != (AveragingConfig.seats, AveragingConfig.min_round_s)
     why = f"the format is {run.format} and the mode {averaging.mode}"
-    has_seats = run.format >= 3 and averaging.mode == "local"
+    has_seats = run.format >= 3 and averaging.method.has_inner_steps
     need(has_seats or not sets_seats, "averaging.seats and min_round_s need format 3 and mode local", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")

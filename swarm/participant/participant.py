@@ -239,16 +239,16 @@ class Participant:
             assert self._held is not None and status.plan is not None and self._text is not None and self._builder
             setup = set_up_training(
                 self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
-                may_move=self.config.fragment_span is None and self.run.averaging.mode != "sync", emit=self.bus.emit,
+                may_move=self.config.fragment_span is None and not self.run.averaging.method.is_lockstep,
                 sampler=post_training.sampler_of(self.run, self.reward, self.entry.base_folder, self.bus.emit),
                 may_read_text=self.entry.files.problem() is None, on_step=self._stepped,
-                fetch_base=self._builder.fetch_base,
+                fetch_base=self._builder.fetch_base, emit=self.bus.emit,
             )
             status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
             self._optimizers = setup.optimizers
             if self._paused is not None:
                 self._paused.resume_optimizers(setup.optimizers.by_fragment())
-            if setup.mover is None and rules_of(self.run).is_amendable and self.run.averaging.mode == "local":
+            if setup.mover is None and rules_of(self.run).allows_rollback:
                 self._recovery = Recovery(status.averager, self.entry.folder)
                 setup.trainer.on_skipped_step = partial(self._recovery.on_loss, math.inf)
             setup.trainer.start()

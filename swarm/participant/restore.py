@@ -79,7 +79,7 @@ def restore_state(
     held.states |= states
     held_model.load_states(held, states.values())
 
-    paused = PausedState(folder, warn=warn) if run.averaging.mode == "local" else None
+    paused = PausedState(folder, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
 
     async def join() -> tuple[Averager, int]:

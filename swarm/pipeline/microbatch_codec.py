@@ -37,7 +37,7 @@ def wire_bits(run: RunConfig) -> tuple[Bits, Bits]:
     """The run's bits for (activations, gradients). 4 bits are for activations only: the norms and residuals of the next
     layers even out their errors, while those of a gradient go into the weights."""
     chosen = run.pipeline.activation_bits
-    if run.averaging.mode == "sync" or chosen == 32:
+    if run.averaging.method.is_exact or chosen == 32:
         return 32, 32
     return (4 if chosen == 4 else 8), 8
 

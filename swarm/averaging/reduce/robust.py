@@ -87,7 +87,7 @@ def weighting_for_run(
     """`robust_weighting` with the settings of the run, or `plain` if it is switched off."""
     if not averaging.robust:
         return plain(shares)
-    return robust_weighting(contributions, tokens, shares, warmth, exact=averaging.mode == "sync", trusted=trusted)
+    return robust_weighting(contributions, tokens, shares, warmth, exact=averaging.method.is_exact, trusted=trusted)
 
 
 def plain(shares: Mapping[str, float]) -> RobustWeighting:

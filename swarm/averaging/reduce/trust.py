@@ -36,7 +36,7 @@ class Trust:
         """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`."""
         self._fragment, self._emit, self._trusts = fragment, emit, trusts
         self._averaging = averaging
-        self._is_robust = averaging.robust and averaging.mode == "local"
+        self._is_robust = averaging.robust and not averaging.method.is_exact
         self._requires_standing = requires_standing and self._is_robust
         self._paces = PaceTracker()
         self._reported: set[str] = set()
@@ -92,7 +92,7 @@ class Trust:
     ) -> RobustWeighting:
         adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
         shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
-        tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._averaging.mode == "sync")
+        tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._averaging.method.is_exact)
         weighting = robust.weighting_for_run(self._averaging, contributions, tokens, shares, warmth, trusted)
         if not adaptive:
             return weighting

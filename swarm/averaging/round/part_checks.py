@@ -82,7 +82,7 @@ class PartChecker:
         """A commit was applied. Call this before `trust` hears of it."""
         before, proposal = self._applier.ledger.previous, commit.opening
         is_busy = self._checking is not None and not self._checking.done()
-        if is_busy or before is None or self._context.run.averaging.mode == "sync" or not proposal.rules.signs_work:
+        if is_busy or before is None or self._context.run.averaging.method.is_exact or not proposal.rules.signs_work:
             return
         part = self._choose(proposal)
         if part is not None and before.digest == proposal.base:

@@ -88,7 +88,8 @@ class Amendment(Strict):
         if owner is None or not verify(owner, message, bytes.fromhex(self.signature)):
             raise BadMessage("an amendment that the owner of this run did not sign")
         is_rollback = self.changes.rollback_number > 0
-        if len(self.rollback_digests) != run.fragments * is_rollback or (is_rollback and run.averaging.mode == "sync"):
+        is_allowed = not is_rollback or rules_of(run).allows_rollback
+        if len(self.rollback_digests) != run.fragments * is_rollback or not is_allowed:
             raise BadMessage("an amendment with a rollback that does not fit the run")
         if self.changes.added_text is not None and not run.text_digest:
             raise BadMessage("an amendment that adds text to a run that shares none")

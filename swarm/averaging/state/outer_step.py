@@ -1,9 +1,5 @@
 """The outer step: one update of the global weights from the averaged pseudo-gradient.
 
-`local` runs: Nesterov SGD as in DiLoCo (https://arxiv.org/abs/2311.08105), with one buffer for the momentum, if any.
-`sync` runs: peers average the gradient itself, and the step is AdamW (https://arxiv.org/abs/1711.05101) with two
-buffers.
-
 All peers must get the same bits (I1). So every operation is elementary and rounded by itself as IEEE 754 says: add,
 multiply, divide, square root, but never addcmul, lerp or `alpha=`, whose kernels may fuse two of them.
 
@@ -25,10 +21,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
+from torch import Tensor
 
 from swarm.averaging.state import contributor_history, credit, result_size, scaling
 from swarm.averaging.state.contributor_history import ContributorHistory
+from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.policy import is_last_round, round_tokens
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
@@ -61,15 +60,13 @@ class OuterStep:
         short runs. Since the opener only estimates the tokens of the others, the last round may end a little early: an
         eighth of a round is near enough, and the few tokens that remain are averaged plainly too."""
         total = self.run.train.total_tokens
-        near = self.run.averaging.tokens_per_round // 8 if self.run.averaging.mode == "local" else 0
+        near = self.run.averaging.tokens_per_round // 8 if self.run.averaging.method.has_inner_steps else 0
         return self.tokens_before < total <= self.tokens_after + near
 
 
 def num_buffers(run: RunConfig) -> int:
-    """Number of flat vectors of outer optimizer state. A `local` run without outer momentum has none."""
-    if run.averaging.mode == "sync":
-        return 2
-    return 1 if outer_settings(run)[1] > 0 else 0
+    """Number of flat vectors of outer optimizer state."""
+    return outer_optimizer(run).num_buffers(run)
 
 
 def outer_settings(run: RunConfig, tokens: float = math.inf) -> tuple[float, float]:
@@ -130,7 +127,7 @@ def learning_rate(run: RunConfig, swarm_tokens: int) -> float:
 
 
 def advance(
-    run: RunConfig, state: GlobalState, contributions: Mapping[str, int], average: torch.Tensor, decay: torch.Tensor
+    run: RunConfig, state: GlobalState, contributions: Mapping[str, int], average: Tensor, decay: Tensor
 ) -> GlobalState:
     """The next version. `contributions`: peer id -> tokens that count; `average`, `decay`: see `apply`."""
     rate = scaling.outer_rate(
@@ -138,9 +135,7 @@ def advance(
     )
     contributions = progress_of_commit(run, contributions)
     version, tokens = state.version + 1, state.tokens + sum(contributions.values())
-    history = contributor_history.updated_history(
-        state.contributor_history, version, contributions
-    ) if run.averaging.mode == "local" else ()
+    history = outer_optimizer(run).next_history(state, contributions)
     shock = contributor_history.is_membership_shock(
         state.contributor_history, history, version=version, limit=run.averaging.momentum_restart
     )
@@ -156,42 +151,80 @@ def advance(
 
 
 def apply(
-    step: OuterStep, weights: torch.Tensor, buffers: list[torch.Tensor], average: torch.Tensor, decay: torch.Tensor
-) -> tuple[torch.Tensor, list[torch.Tensor]]:
+    step: OuterStep, weights: Tensor, buffers: list[Tensor], average: Tensor, decay: Tensor
+) -> tuple[Tensor, list[Tensor]]:
     """(weights, buffers) after the step, as new tensors; all fp32 [numel]. `average`: the averaged pseudo-gradient, or
     the gradient in `sync` runs; `decay`: 1 where weight decay applies, else 0."""
-    if step.run.averaging.mode == "sync":
-        return _adamw(step, weights, buffers, average, decay)
-    if step.run.averaging.adaptive:
-        change = torch.mul(average, step.adaptive_rate)
-        return torch.sub(weights, change, out=change), []
-    # the outer learning rate of a run that whitens is too high for its last rounds, which are not whitened
-    if step.is_last or (step.run.averaging.whiten and is_last_round(step.run, step.tokens_before)):
-        return weights - average, [torch.zeros_like(buffer) for buffer in buffers]
-    rate, beta = outer_settings(step.run, step.tokens_after)
-    if not buffers:
-        change = torch.mul(average, rate)
-        return torch.sub(weights, change, out=change), []
-    momentum = torch.mul(buffers[0], 0.0 if step.restart else beta)
-    momentum.add_(average)
-    change = torch.mul(momentum, beta)
-    change.add_(average)
-    change.mul_(rate)
-    return torch.sub(weights, change, out=change), [momentum]  # in place, since allocating memory takes longest
+    return outer_optimizer(step.run).apply(step, weights, buffers, average, decay)
 
 
-def _adamw(
-    step: OuterStep, weights: torch.Tensor, buffers: list[torch.Tensor], gradient: torch.Tensor, decay: torch.Tensor
-) -> tuple[torch.Tensor, list[torch.Tensor]]:
-    train = step.run.train
-    rate = learning_rate(step.run, step.tokens_before)
-    beta1, beta2 = train.betas
-    first = torch.add(torch.mul(buffers[0], beta1), torch.mul(gradient, 1 - beta1))
-    second = torch.add(torch.mul(buffers[1], beta2), torch.mul(torch.mul(gradient, gradient), 1 - beta2))
-    # on some machines torch's fp32 square root is MKL's, which is not always correctly rounded (seen on an EPYC). In
-    # fp64 it is, since the root of an fp32 number is never that close to the middle between two fp32 numbers
-    root = torch.sqrt(second.to(torch.float64)).to(torch.float32)
-    denominator = torch.add(torch.div(root, math.sqrt(1 - beta2**step.version)), 1e-8)
-    change = torch.div(torch.mul(first, rate / (1 - beta1**step.version)), denominator)
-    shrink = torch.sub(torch.ones_like(weights), torch.mul(decay, rate * train.weight_decay))
-    return torch.sub(torch.mul(weights, shrink), change), [first, second]
+class OuterSgd:
+    """Nesterov SGD on the average of the peers' drifts, as in DiLoCo (https://arxiv.org/abs/2311.08105)."""
+
+    work_type = Drift
+
+    def num_buffers(self, run: RunConfig) -> int:
+        return 1 if outer_settings(run)[1] > 0 else 0
+
+    def decay_mask(self, layout: FragmentLayout) -> Tensor:
+        """Empty, since only inner steps decay the weights."""
+        return torch.zeros(0)
+
+    def next_history(self, state: GlobalState, contributions: Mapping[str, int]) -> ContributorHistory:
+        return contributor_history.updated_history(state.contributor_history, state.version + 1, contributions)
+
+    def apply(
+        self, step: OuterStep, weights: Tensor, buffers: list[Tensor], average: Tensor, decay: Tensor
+    ) -> tuple[Tensor, list[Tensor]]:
+        if step.run.averaging.adaptive:
+            change = torch.mul(average, step.adaptive_rate)
+            return torch.sub(weights, change, out=change), []
+        # the outer learning rate of a run that whitens is too high for its last rounds, which are not whitened
+        if step.is_last or (step.run.averaging.whiten and is_last_round(step.run, step.tokens_before)):
+            return weights - average, [torch.zeros_like(buffer) for buffer in buffers]
+        rate, beta = outer_settings(step.run, step.tokens_after)
+        if not buffers:
+            change = torch.mul(average, rate)
+            return torch.sub(weights, change, out=change), []
+        momentum = torch.mul(buffers[0], 0.0 if step.restart else beta)
+        momentum.add_(average)
+        change = torch.mul(momentum, beta)
+        change.add_(average)
+        change.mul_(rate)
+        return torch.sub(weights, change, out=change), [momentum]  # in place, since allocating memory takes longest
+
+
+class OuterAdamW:
+    """AdamW (https://arxiv.org/abs/1711.05101) on the average of the peers' gradients."""
+
+    work_type = GradientAccumulator
+
+    def num_buffers(self, run: RunConfig) -> int:
+        return 2
+
+    def decay_mask(self, layout: FragmentLayout) -> Tensor:
+        return layout.decay_mask()
+
+    def next_history(self, state: GlobalState, contributions: Mapping[str, int]) -> ContributorHistory:
+        return ()
+
+    def apply(
+        self, step: OuterStep, weights: Tensor, buffers: list[Tensor], gradient: Tensor, decay: Tensor
+    ) -> tuple[Tensor, list[Tensor]]:
+        train = step.run.train
+        rate = learning_rate(step.run, step.tokens_before)
+        beta1, beta2 = train.betas
+        first = torch.add(torch.mul(buffers[0], beta1), torch.mul(gradient, 1 - beta1))
+        second = torch.add(torch.mul(buffers[1], beta2), torch.mul(torch.mul(gradient, gradient), 1 - beta2))
+        # on some machines torch's fp32 square root is MKL's, which is not always correctly rounded (seen on an EPYC).
+        # In fp64 it is, since the root of an fp32 number is never that close to the middle between two fp32 numbers
+        root = torch.sqrt(second.to(torch.float64)).to(torch.float32)
+        denominator = torch.add(torch.div(root, math.sqrt(1 - beta2**step.version)), 1e-8)
+        change = torch.div(torch.mul(first, rate / (1 - beta1**step.version)), denominator)
+        shrink = torch.sub(torch.ones_like(weights), torch.mul(decay, rate * train.weight_decay))
+        return torch.sub(torch.mul(weights, shrink), change), [first, second]
+
+
+def outer_optimizer(run: RunConfig) -> OuterSgd | OuterAdamW:
+    """The run's outer optimizer. It has no state: its buffers are part of the global state."""
+    return OuterSgd() if run.averaging.method.has_inner_steps else OuterAdamW()

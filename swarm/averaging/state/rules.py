@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from swarm.config import RunConfig
 
@@ -21,6 +21,8 @@ class FormatRules:
     """reducing, votes and the token count depend on what a peer has contributed (standing.py)"""
     is_amendable: bool = False
     """the owner can change the run while it trains (course.py)"""
+    allows_rollback: bool = False
+    """the run can return to earlier weights, by an amendment or after it has diverged"""
     has_seats: bool = False
     """only a bounded number of peers train a fragment at a time (roster.py)"""
 
@@ -30,11 +32,11 @@ FORMAT_RULES = {
     2: FormatRules(signs_work=True, is_protected=True),
     3: FormatRules(
         signs_work=True, is_protected=True, holds_back=True, bounds_results=True, requires_standing=True,
-        is_amendable=True, has_seats=True,
+        is_amendable=True, allows_rollback=True, has_seats=True,
     ),
 }
 _SYNC_RULES = {
-    number: replace(rules, holds_back=False, bounds_results=False, requires_standing=False, has_seats=False)
+    number: FormatRules(signs_work=rules.signs_work, is_protected=rules.is_protected, is_amendable=rules.is_amendable)
     for number, rules in FORMAT_RULES.items()
 }
 """`sync` runs want the exact mean of all gradients, and have neither drift nor a contributor history"""
@@ -47,4 +49,4 @@ def rules_of_format(number: int) -> FormatRules:
 
 def rules_of(run: RunConfig) -> FormatRules:
     """The rules that hold in every round of a run."""
-    return (_SYNC_RULES if run.averaging.mode == "sync" else FORMAT_RULES)[run.lowest_format]
+    return (_SYNC_RULES if run.averaging.method.is_exact else FORMAT_RULES)[run.lowest_format]

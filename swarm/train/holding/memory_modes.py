@@ -105,7 +105,7 @@ def memory_modes(
     `round_bytes`: the results of one round of the largest fragment, which must be kept until they are applied.
     `problem(device, halved=, bits=)`: why a device cannot use a precision, or "". By default it is tried, but only when
     the iteration gets there. `fast_bf16`: whether bfloat16 is fast on it; by default this is detected."""
-    sync, problem = run.averaging.mode == "sync", problem or _problem
+    sync, problem = run.averaging.method.is_exact, problem or _problem
     exact = sync or (run.model.lora is not None and run.model.lora.base == "fp32")
     if exact and config.weights == "bf16":
         kind = "its averaging is sync, which is exact" if sync else "its frozen base is fp32"
@@ -160,8 +160,7 @@ def _with_forward_sizes(
 
 def _kept(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
     for keep in RETENTION_LEVELS:
-        # a step of a sync run averages all fragments at the same time
-        rounds = run.fragments if run.averaging.mode == "sync" else keep.max_rounds
+        rounds = run.fragments if run.averaging.method.is_lockstep else keep.max_rounds
         results_bytes = max(keep.results_bytes, rounds * round_bytes)
         yield replace(mode, retention=replace(keep, max_rounds=rounds, results_bytes=results_bytes))
 

@@ -324,7 +324,8 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         hidden_size=text_config.hidden_size, num_heads=getattr(text_config, "num_attention_heads", 0),
         sequence_length=run.train.sequence_length, microbatch_sequences=microbatch_sequences(run),
         microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=max_bits(run),
-        buffers=outer_step.num_buffers(run), is_sync=run.averaging.mode == "sync", on_gpu=on_gpu, masked=run.is_mixture,
+        buffers=outer_step.num_buffers(run), is_sync=not run.averaging.method.has_inner_steps, on_gpu=on_gpu,
+        masked=run.is_mixture,
         muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
         loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0, adapters=is_adapted(whole),
     )

@@ -34,7 +34,7 @@ from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.holding.next_mode import NextMode
 from swarm.train.loop.boundary import Boundary
-from swarm.train.loop.stage_steps import StageSteps
+from swarm.train.loop.stage_steps import StageSteps, make_steps
 from swarm.train.optim.inner import InnerOptimizer
 from swarm.train.optim.optimizers import OptimizerSet
 
@@ -62,8 +62,7 @@ class PipelineService:
         own training, or all of it if that is waiting (`is_idle`)."""
         self.boundary.run_pending()
         self.work.run_pending(self.boundary.run_pending, is_idle=is_idle)
-        if self.steps.is_sync:  # others wait for the round with their gradients; this peer's own gradient is elsewhere
-            self.steps.step_due()
+        self.steps.after_serving()
 
 
 async def start_pipeline_service(
@@ -89,12 +88,7 @@ async def start_pipeline_service(
     link_calls = transport.LinkTransport(network.endpoint, network.directory)
     config = held.model.config.get_text_config()
     bits, back_bits = microbatch_codec.wire_bits(run)
-
-    def is_ready(start: int, end: int, version: int) -> bool:
-        """Only in `sync` runs does a microbatch wait for a version."""
-        is_sync = run.averaging.mode == "sync"
-        return not is_sync or all(s.version >= version for s in averager.states() if start <= s.fragment < end)
-
+    steps = make_steps(run, inner, compute, averager, announce=lambda: network.submit(averager.announce()))
     router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
     chain = MicrobatchHandler(
         network.peer_id, link_calls, work, compute, router,
@@ -102,7 +96,7 @@ async def start_pipeline_service(
             run, hidden=config.hidden_size, vocabulary=config.vocab_size, positions=max_positions(config)
         ), first=first, end=end,
         max_in_flight=in_flight, holders=lambda: transport.stage_peers(network.directory.alive()), bits=bits,
-        back_bits=back_bits, is_ready=is_ready,
+        back_bits=back_bits, is_ready=steps.is_ready,
         is_alive=lambda peer_id: peer_id in network.directory.alive(),
         first_held=lambda peer_id: transport.first_held(network.directory, peer_id), is_caught=reputation.is_caught,
     )
@@ -118,9 +112,6 @@ async def start_pipeline_service(
             numbers=numbers, max_in_flight=chain.max_in_flight, on_done=on_done, warn=warn,
         )
 
-    steps = StageSteps(
-        run, inner, compute, averager, announce=lambda: network.submit(averager.announce())
-    )
     transport.register_handlers(chain, network.endpoint)
     averager.context.spawn(_forget_forever(chain))  # ends with the averager
     return PipelineService(work, compute, steps, chain, new_origin, boundary)

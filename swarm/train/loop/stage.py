@@ -107,7 +107,7 @@ class StageTrainer(Trainer):
     async def _originate(self, origin: Origin, stream: TextStream) -> None:
         try:
             with contextlib.suppress(TextClosed):  # this peer leaves, and finishes what is under way
-                if self._run.averaging.mode == "sync":
+                if self._run.averaging.method.is_lockstep:
                     await self._step_forever(origin, stream)
                 else:
                     await self._run_while_seated(origin)

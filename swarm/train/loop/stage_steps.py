@@ -1,37 +1,31 @@
-"""Inner steps of the fragments of a stage, with the gradients of microbatches from this and other peers.
+"""Turns finished gradients into steps, at a peer with the whole model and at a pipeline stage alike.
 
-A fragment takes a step when its microbatches have as many tokens as an inner step of a peer with the whole model. The
-gradient is that of the mean loss over all targets in them. `sync` runs have no inner steps: there, gradients go to the
-averager at once.
+In a `local` run the peer's optimizer takes a step. A fragment of a stage does so when its microbatches have as many
+tokens as the batch of a peer with the whole model, with the gradient of the mean loss over all their targets. In a
+`sync` run each gradient goes to the averager instead, and the next step waits for the round.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+import contextlib
+from collections.abc import Callable, Collection, Iterator, Mapping
+
+import torch
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
 from swarm.pipeline.compute import StageCompute
-from swarm.train.loop.updates import LocalUpdate, SyncUpdate
 from swarm.train.optim.optimizers import OptimizerSet
+
+Gradients = Mapping[str, torch.Tensor]
 
 
 class StageSteps:
-    """On the training thread only."""
+    """The steps of a `local` run. Only `is_ready` may be called from another thread than the training thread."""
 
-    def __init__(
-        self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager, *,
-        announce: Callable[[], object] = lambda: None,
-    ) -> None:
-        """`announce` notifies other peers that there are gradients to average, which `sync` runs wait for."""
-        self._run, self._inner, self._compute = run, inner, compute
-        self.is_sync = run.averaging.mode == "sync"
-        self.update: LocalUpdate | SyncUpdate = (
-            SyncUpdate(run, inner, averager, announce) if self.is_sync
-            else LocalUpdate(inner, averager, compute.before_write)
-        )
-        """a peer with the whole model also uses it for its own batches"""
-        self._quota = 1 if self.is_sync else run.train.batch_sequences * run.train.sequence_length
+    def __init__(self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager) -> None:
+        self._run, self._inner, self._compute, self._averager = run, inner, compute, averager
+        self._quota = run.train.batch_sequences * run.train.sequence_length
         self.weighted_tokens = 0.0
         """tokens trained here, times the share of the run's fragments that this peer computed: over all peers of a
         microbatch this adds up to its tokens"""
@@ -39,13 +33,39 @@ class StageSteps:
     def restart_optimizer(self, fragment: int) -> None:
         self._inner.restart(fragment)
 
+    def step_whole(self, *, tokens: int, terms: int, between: Callable[[], None]) -> bool:
+        """Step with the gradients in the parameters. Returns False, and changes nothing, if they are not finite.
+
+        `terms`: the number of targets or pairs that the gradient is the mean of. `between` is called after each
+        fragment, so that rounds need not wait for the whole step, which takes seconds for a large model on a CPU."""
+        @contextlib.contextmanager
+        def within(fragment: int) -> Iterator[None]:
+            with self._averager.weights_lock(fragment):
+                yield
+                self._averager.trained_fragment(fragment, tokens)
+            between()
+
+        self._compute.before_write(None)
+        return self._inner.step(self._averager.learning_rate(), within=within)
+
     def step_due(self) -> None:
-        """Take a step for each fragment that has enough tokens."""
+        """Take a step for each fragment whose microbatches have enough tokens."""
         self._take(self._quota)
 
     def step_rest(self, fragment: int | None = None) -> None:
         """Take a step with the remaining tokens, because this peer leaves or drops `fragment`."""
         self._take(1, None if fragment is None else [fragment])
+
+    def after_serving(self) -> None:
+        """Called when a peer with the whole model has served other peers, possibly in the middle of its own batch."""
+
+    def awaits_round(self) -> bool:
+        """Whether the next step must wait for a round."""
+        return False
+
+    def is_ready(self, start: int, end: int, version: int) -> bool:
+        """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
+        return True
 
     def _take(self, quota: int, fragments: Collection[int] | None = None) -> None:
         for fragment in fragments or self._compute.fragments:
@@ -53,5 +73,72 @@ class StageSteps:
                 continue
             terms = self._compute.gradients.targets(fragment)
             gradients, tokens = self._compute.gradients.take(fragment)
-            if self.update.apply_to_fragment(fragment, gradients, tokens=tokens, terms=terms):
+            if self._step_fragment(fragment, gradients, tokens=tokens, terms=terms):
                 self.weighted_tokens += tokens / self._run.fragments
+
+    def _step_fragment(self, fragment: int, gradients: Gradients, *, tokens: int, terms: int) -> bool:
+        self._compute.before_write(fragment)
+        rate = self._averager.learning_rate()
+        with self._averager.weights_lock(fragment):
+            if is_finite := self._inner.step_fragment(fragment, gradients, rate):
+                self._averager.trained_fragment(fragment, tokens)
+        return is_finite
+
+
+class SyncSteps(StageSteps):
+    """The steps of a `sync` run."""
+
+    def __init__(
+        self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager, *,
+        announce: Callable[[], object],
+    ) -> None:
+        super().__init__(run, inner, compute, averager)
+        self._quota, self._announce = 1, announce
+
+    def step_whole(self, *, tokens: int, terms: int, between: Callable[[], None]) -> bool:
+        if not self._inner.clip():
+            return False
+        gradients = {name: p.grad for name, p in self._inner.parameters.items() if p.grad is not None}
+        scale_gradients(gradients, target_density(terms, tokens=tokens, length=self._run.train.sequence_length))
+        self._averager.trained(tokens, gradients)
+        self._announce()
+        return True
+
+    def after_serving(self) -> None:
+        self.step_due()  # the other peers wait for the round, and this does not touch the parameters' own gradients
+
+    def awaits_round(self) -> bool:
+        return any(self._averager.pending())
+
+    def is_ready(self, start: int, end: int, version: int) -> bool:
+        return all(state.version >= version for state in self._averager.states() if start <= state.fragment < end)
+
+    def _step_fragment(self, fragment: int, gradients: Gradients, *, tokens: int, terms: int) -> bool:
+        scale_gradients(gradients, target_density(terms, tokens=tokens, length=self._run.train.sequence_length))
+        self._averager.trained_fragment(fragment, tokens, gradients)
+        self._announce()
+        return True
+
+
+def make_steps(
+    run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager, *,
+    announce: Callable[[], object] = lambda: None,
+) -> StageSteps:
+    """`announce` notifies other peers that there are gradients to average."""
+    if run.averaging.method.has_inner_steps:
+        return StageSteps(run, inner, compute, averager)
+    return SyncSteps(run, inner, compute, averager, announce=announce)
+
+
+def target_density(targets: int, *, tokens: int, length: int) -> float:
+    """Tokens with a loss, as a share of those in rows of plain text: 1 there, less with prefixes or padding. `length`:
+    of a row."""
+    return targets / (tokens // length * (length - 1))
+
+
+def scale_gradients(gradients: Gradients, density: float) -> None:
+    """`sync` runs weight each peer's gradient by its tokens. The average should be that over all targets, so a gradient
+    with few targets for its tokens is made smaller."""
+    if density != 1:
+        for values in gradients.values():
+            values.mul_(density)

@@ -62,19 +62,18 @@ class WholeModelTrainer(Trainer):
         batch = self._stream.next_batch(self._run.train.batch_sequences)
         tokens, steps = batch.numel(), self._serving.steps
         loss, terms = self._inner.forward_backward(batch), self._inner.loss.count(batch)
-        if not steps.update.apply_to_all(tokens=tokens, terms=terms, between=self._serving.boundary.run_pending):
+        if not steps.step_whole(tokens=tokens, terms=terms, between=self._serving.boundary.run_pending):
             self.on_skipped_step()
             return
         self._tokens += tokens
         self._record_total(self._tokens + steps.weighted_tokens)  # with what it computes for others
         self._record_loss(loss, tokens)
-        if steps.is_sync:
-            self._wait_for_round()
+        self._wait_for_round()
 
     def _wait_for_round(self) -> None:
         """In a `sync` run the next step starts from the weights that this one leads to. If the round does not finish
         within `max_round_s`, training continues, and the gradient goes into a later round."""
         deadline = time.monotonic() + self._run.averaging.max_round_s
-        while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
+        while self._serving.steps.awaits_round() and not self._stop.is_set() and time.monotonic() < deadline:
             self._serving.boundary.run_pending(wait_s=SYNC_POLL_S)
             self._serving.run_pending_work(is_idle=True)

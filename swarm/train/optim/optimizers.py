@@ -24,8 +24,8 @@ class OptimizerSet:
     ) -> None:
         """`bits` of AdamW's moments: 32 or 8. `warn` receives messages for the user."""
         self._train, self._warn = run.train, warn
-        # sync runs take no inner steps, and all peers must clip gradients in the same way
-        self._bits = 32 if run.averaging.mode == "sync" else bits
+        # in an exact run all peers must clip gradients in the same way
+        self._bits = 32 if run.averaging.method.is_exact else bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
         self._was_finite = True
         self._norms: dict[int, list[float]] | None = None

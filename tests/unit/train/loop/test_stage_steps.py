@@ -13,8 +13,7 @@ from swarm.config import AveragingConfig, DataConfig, ModelConfig, RunConfig, Tr
 from swarm.data.base.batch import Batch
 from swarm.pipeline.compute import StageCompute
 from swarm.train.holding.held_model import build_held_model
-from swarm.train.loop.stage_steps import StageSteps
-from swarm.train.loop.updates import scale_gradients, target_density
+from swarm.train.loop.stage_steps import StageSteps, make_steps, scale_gradients, target_density
 
 RUN = RunConfig(
     name="test", fragments=2, data=DataConfig(stdlib=True), train=TrainConfig(sequence_length=12, batch_sequences=2),
@@ -71,7 +70,7 @@ def stage(run: RunConfig) -> tuple[StageCompute, StageSteps, Books, Inner]:
     compute = StageCompute(held.stage, {f.index: f for f in held.fragments}, dict(held.stage.held()))
     books, inner = Books(), Inner()
     own: Any = (run, inner, compute, books)
-    return compute, StageSteps(*own), books, inner
+    return compute, make_steps(*own), books, inner
 
 
 def learn(compute: StageCompute, key: int, batch: Batch) -> None:
