@@ -27,11 +27,10 @@ _MOVED = {  # (old package, new package): modules
         "text_cache text_documents text_parts"
     ),
     ("data", "data.sources"): (
-        "file_samples found_format held_out_split hub hub_samples left_out sample_file shards text_size"
+        "file_samples found_format held_out_split hub hub_samples left_out shards text_size"
     ),
     ("data", "data.stream"): (
-        "concatenated_stream copied_text held_out_data mixture prefetcher readable_samples row_source sample_reader "
-        "token_file"
+        "concatenated_stream held_out_data mixture prefetcher readable_samples row_source sample_reader"
     ),
     ("data", "data.text"): "chat_rows chat_template row_formats special_tokens tokenizer tokenizer_files",
     ("data.shared", "data.sources"): "chunk_writer",
@@ -68,8 +67,11 @@ _RENAMED = {
     "config_peer": "config.peer",
     "config_reader": "config.reader",
     "control.owner_socket": "session.control_socket",
+    "data.copied_text": "data.stream.sample_reader",
     "data.file_places": "data.files.file_offsets",
-    "data.opening_stream": "data.stream.partial_stream",
+    "data.opening_stream": "data.stream.concatenated_stream",
+    "data.sample_file": "data.stream.sample_reader",
+    "data.token_file": "data.stream.concatenated_stream",
     "network.places": "network.transport.connection_limits",
     "train.life.text": "participant.text.training_text",
 }

@@ -1,6 +1,6 @@
 """Which text a run trains on: its sources, and the phases that mix them. Part of the run config.
 
-A run has either `data`, one plain text, or `sources`, several by name, each in its own format. `phases` set the shares
+A run has `sources`, each with a name and a format, or `data`, which stands for one plain text. `phases` set the shares
 in which sources are mixed, the objective, and the length in tokens of the whole swarm. The recipe of GPT-JT
 (https://huggingface.co/togethercomputer/GPT-JT-6B-v1) is two phases over four sources.
 
@@ -123,6 +123,14 @@ class SourceConfig:
     all_files: bool = False
     """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
     that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+
+
+class ConcatenatedSource(SourceConfig):
+    """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
+
+    def __eq__(self, other: object) -> bool:
+        """Sources are compared by their settings."""
+        return isinstance(other, SourceConfig) and vars(self) == vars(other)
 
 
 @dataclass(frozen=True)

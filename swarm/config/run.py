@@ -20,6 +20,7 @@ from typing import Any
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
 from swarm.config.averaging import LATER_AVERAGING, AveragingConfig, check_averaging
 from swarm.config.data import (
+    ConcatenatedSource,
     DataConfig,
     PhaseConfig,
     SourceConfig,
@@ -205,10 +206,15 @@ class RunConfig:
         return self.data is None or bool(self.phases)
 
     def named_sources(self) -> dict[str, SourceConfig]:
-        """All sources by name. The text of a run with `data` has the name "data"."""
+        """All sources by name. `data` is read as one source with the name "data"."""
         if self.data is None:
             return self.sources
-        return {"data": SourceConfig(**dataclasses.asdict(self.data))}
+        return {"data": (SourceConfig if self.phases else ConcatenatedSource)(**dataclasses.asdict(self.data))}
+
+    def with_sources(self, sources: dict[str, SourceConfig], **changes: Any) -> RunConfig:
+        """This run with `sources` in place of its text. They may be derived from `named_sources`."""
+        plain = {name: SourceConfig(**dataclasses.asdict(source)) for name, source in sources.items()}
+        return dataclasses.replace(self, data=None, sources=plain, **changes)
 
     def all_phases(self) -> list[PhaseConfig]:
         """At least one phase, each with the share of every source in it; the shares of a phase add up to 1."""

@@ -16,9 +16,9 @@ from swarm.config import RunConfig
 from swarm.config.data import POST_TRAINING_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.held_out_split import find_documents, split_documents
 from swarm.data.stream import held_out_data as held_out_data
-from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, tokenise_parts
+from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, read_split, tokenise_parts
+from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import text_bytes
 from swarm.errors import ConfigError
 from swarm.inference.generation import InferenceModel
@@ -66,7 +66,7 @@ def make_held_out_batches(
 
     `objectives`: default: those of the run's phases; `files`: those of this machine that may be read (default: all).
     Raises ConfigError if the text is not on this machine."""
-    if run.data is None or run.phases or objectives:
+    if run.is_mixture or objectives:
         own = (phase.objective for phase in run.all_phases())
         wanted = objectives or list(dict.fromkeys("answers" if name in POST_TRAINING_FORMATS else name for name in own))
         return {
@@ -87,7 +87,7 @@ def held_out_tokens(
     ConfigError."""
     def parts() -> Iterator[tuple[str, bool]]:
         chars = 0
-        for text in split_documents(find_documents(run.data, cache=cache, files=files), run.data):
+        for text in read_split(SampleSource("data", run.named_sources()["data"], cache=cache, files=files)):
             if text.is_held_out:
                 yield text.sample.text, text.is_first
                 chars += len(text.sample.text)

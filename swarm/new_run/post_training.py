@@ -43,7 +43,7 @@ def with_objective(run: RunConfig, *, reward: RewardSource | None, may_use_pairs
     (source,) = run.named_sources().values()
     if reward is not None:
         phase = PhaseConfig(objective="grpo", reward=reward.name, reward_digest=reward.digest, max_answer_tokens=1)
-        return replace(run, data=None, sources={"prompts": replace(source, format="prompts")}, phases=[phase])
+        return run.with_sources({"prompts": replace(source, format="prompts")}, phases=[phase])
     if may_use_pairs and source.format == "chat" and holds_pairs(source):
         return replace(run, sources={"pairs": replace(source, format="pairs")}, phases=[PhaseConfig(objective="dpo")])
     return run

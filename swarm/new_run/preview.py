@@ -125,7 +125,7 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
     """Read every file on this machine to its end, which a few samples would not. Returns those that have no text."""
     return [
         shard.name for source in run.named_sources().values() if source.hub is None
-        for shard in find_shards(source, files=files, warn=warn, patterns_together=run.data is not None)
+        for shard in find_shards(source, files=files, warn=warn)
         if not sum(1 for _ in shard.samples())
     ]
 

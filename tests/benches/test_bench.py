@@ -10,8 +10,7 @@ from benches.quality import loss
 
 from swarm.config import RunConfig, load_run
 from swarm.data.base.batch import Batch
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.stream.concatenated_stream import held_out_windows, tokenise_documents
+from swarm.data.stream.concatenated_stream import held_out_windows, load_documents, tokenise_documents
 from swarm.data.text.tokenizer import load_tokenizer
 from tests.swarm.support import write_run
 

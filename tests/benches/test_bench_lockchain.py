@@ -14,8 +14,7 @@ from benches.stages.lockchain import FP32, LockChain, schedule_of
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
 from swarm.data.base.batch import Batch
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, tokenise_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, load_documents, tokenise_documents
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.pipeline import microbatch_codec
 from swarm.train.holding.held_model import build_held_model

@@ -24,8 +24,7 @@ from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.stream.concatenated_stream import held_out_windows, tokenise_documents
+from swarm.data.stream.concatenated_stream import held_out_windows, load_documents, tokenise_documents
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import PeerRefused
 from swarm.model.loss import held_out_loss

@@ -21,8 +21,7 @@ from benches import table as tables
 from benches.quality.lockstep import CPU
 from benches.stages.lockchain import FP32, LockChain, Weights, schedule_of
 from swarm.config import RunConfig
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.stream.concatenated_stream import held_out_windows, tokenise_documents
+from swarm.data.stream.concatenated_stream import held_out_windows, load_documents, tokenise_documents
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.loss import held_out_loss
 from swarm.train.holding.held_model import build_held_model

@@ -9,16 +9,19 @@ import hashlib
 import json
 import os
 import secrets
+import threading
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import CancelledError, Future
 from pathlib import Path
-from typing import IO
+from typing import IO, TypeVar
 
 from swarm.errors import DiskFull
 
 CACHE_VERSION = 2
 """Version of the file format and of the way long texts are split."""
 _PARTIAL = ".partial"
+T = TypeVar("T")
 
 
 class TextCache:
@@ -56,6 +59,28 @@ class TextCache:
         finally:
             with contextlib.suppress(OSError):
                 partial.unlink(missing_ok=True)
+
+    def write_in_background(self, ending: str, blocks: Iterable[bytes], open_file: Callable[[Path], T]) -> Future[T]:
+        """Write the file on a thread. The result is `open_file(path)`; cancelling it abandons the file."""
+        result: Future[T] = Future()
+
+        def work() -> None:
+            try:
+                with self.write(ending) as file:
+                    for block in blocks:
+                        if result.cancelled():
+                            raise CancelledError
+                        file.write(block)
+                opened = open_file(self.path(ending))
+            except BaseException as error:
+                if result.set_running_or_notify_cancel():
+                    result.set_exception(error)
+            else:
+                if result.set_running_or_notify_cancel():
+                    result.set_result(opened)
+
+        threading.Thread(target=work, name="text-cache", daemon=True).start()
+        return result
 
 
 class CachedFile:

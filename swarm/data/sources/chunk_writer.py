@@ -58,7 +58,7 @@ def write_shared_text(
     file that has given any text. Raises ConfigError and DiskFull."""
     sources = {}
     for name, source in file_sources(run).items():
-        shards = find_shards(source, files=files, warn=warn, patterns_together=run.data is not None)
+        shards = find_shards(source, files=files, warn=warn)
         found = _write_source(folder, shards, source, key=f"{run.seed}/{name}", on_file=on_file)
         if found is None:
             raise ConfigError(

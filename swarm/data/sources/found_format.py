@@ -36,7 +36,7 @@ def with_found_formats(run: RunConfig) -> RunConfig:
     first = next(iter(found.values()))
     if run.data is not None and first.format == "text":
         return replace(run, data=replace(run.data, text_field=first.text_field))
-    return replace(run, data=None, sources=found)
+    return run.with_sources(found)
 
 
 def holds_pairs(source: SourceConfig) -> bool:

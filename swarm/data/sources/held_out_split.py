@@ -5,24 +5,12 @@ of which files they have and in which order."""
 
 from __future__ import annotations
 
-import contextlib
-import dataclasses
-import functools
 import hashlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from swarm.config import DataConfig, SourceConfig
 from swarm.data.base.sample import Sample
-from swarm.data.files.local_files import LocalFiles
-from swarm.data.shared.shared_files import SharedFiles
-from swarm.data.sources.shards import Shard, find_shards
-from swarm.errors import ConfigError, NetworkError
-
-if TYPE_CHECKING:
-    from datasets import Dataset
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
 """The most pieces that are held out of a split document, and their minimum length."""
@@ -35,76 +23,6 @@ class SplitSample(NamedTuple):
     is_held_out: bool
     is_first: bool
     """Whether it starts a document or a document's held-out part. The parts of a long document are consecutive."""
-
-
-class HeldOutShard(Shard):
-    """A shard whose samples are all held out."""
-
-
-def load_documents(
-    data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None,
-    warn: Callable[[str], None] = lambda text: None,
-) -> tuple[Dataset, Dataset]:
-    """(train, held_out), map-style, in memory, columns `name` and `text`; empty documents are left out.
-
-    The arguments are those of `find_documents`; raises its errors and those of `split_documents`."""
-    from datasets import Dataset, Features, Value
-
-    # large_string: a column of more than 2 GB does not fit Arrow's 32-bit offsets
-    features = Features({"name": Value("string"), "text": Value("large_string")})
-    sides: tuple[list[list[str]], list[list[str]]] = ([], [])
-    for sample, is_held, is_first in split_documents(find_documents(data, cache=cache, files=files, warn=warn), data):
-        if is_first:
-            sides[is_held].append([sample.name])
-        sides[is_held][-1].append(sample.text)
-    train, held_out = (
-        Dataset.from_dict(
-            {"name": [name for name, *_ in side], "text": ["".join(parts) for _, *parts in side]}, features=features
-        )
-        for side in sides
-    )
-    return train, held_out
-
-
-def find_documents(
-    data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None,
-    warn: Callable[[str], None] = lambda text: None,
-) -> list[Shard]:
-    """The shards of a run with `data`, without reading them. For a shared text, only the held-out part.
-
-    `cache`: folder for hub downloads (default: Hugging Face's own). `files`: the local files that may be read (default:
-    all). `warn` receives a message about what is skipped. Raises ConfigError if the text does not exist."""
-    if data is None:
-        raise ConfigError(
-            "this run has several sources, and no one text", why="it has `sources` instead of `data`",
-            do="use a run with `data` here",
-        )
-    if isinstance(files, SharedFiles) and files.is_shared("data"):
-        return [HeldOutShard("held out", functools.partial(files.held_out, "data"))]
-    with _hub_errors(data):
-        source = SourceConfig(**dataclasses.asdict(data))
-        return find_shards(source, cache=cache, patterns_together=True, files=files, warn=warn)
-
-
-def split_documents(shards: Sequence[Shard], data: DataConfig | None) -> Iterator[SplitSample]:
-    """The documents that `find_documents` found, one after the other.
-
-    Raises ConfigError for text that cannot be read, a missing `text_field`, no text at all, or too little to split."""
-    assert data is not None
-    if shards and isinstance(shards[0], HeldOutShard):
-        yield from (SplitSample(sample, is_held_out=True, is_first=True) for sample in shards[0].samples())
-        return
-    sides = set()
-    with _hub_errors(data):
-        for found in split_samples([shard.samples for shard in shards], held_out_percent=data.held_out_percent):
-            sides.add(found.is_held_out)
-            yield found
-    if not sides:
-        raise ConfigError("the data holds no text", why="every document is empty", do="check `data` in the run config")
-    if sides == {True}:
-        raise ConfigError(
-            "the data is too short to hold some of it out", why="no document has two characters", do="use more text"
-        )
 
 
 def is_held_out(name: str, *, held_out_percent: float) -> bool:
@@ -172,14 +90,3 @@ def _document_chars(
                     del chars[number, sample.name]
                     return chars
     return chars
-
-
-@contextlib.contextmanager
-def _hub_errors(data: DataConfig) -> Iterator[None]:
-    try:
-        yield
-    except NetworkError as error:
-        raise ConfigError(
-            f"cannot load the data set {data.hub!r} from the hub", why=error.why or error.what,
-            do=error.do or "check the internet connection",
-        ) from None

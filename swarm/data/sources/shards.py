@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm.config import SourceConfig
+from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
@@ -60,13 +61,13 @@ class ShardFile(NamedTuple):
 
 def find_shards(
     source: SourceConfig, *, cache: Path | None = None, warn: Callable[[str], None] = lambda text: None,
-    patterns_together: bool = False, files: LocalFiles | None = None,
+    files: LocalFiles | None = None,
 ) -> list[Shard]:
     """`cache`: folder for what is downloaded from the hub; `warn` receives warnings about skipped data; `files`: those
     of this machine that may be read (default: all).
 
-    Files are sorted within each pattern of `source.files`, or with `patterns_together` over all patterns. One that
-    matches again is read once, but without `patterns_together` only if the patterns give it the same name.
+    Files are sorted within each pattern, and one that matches again under the same name is read once. Those of a
+    `ConcatenatedSource` are sorted over all patterns, and each is read once. Stored positions depend on these orders.
     Raises ConfigError if there are no such files or data set; NetworkError if the hub cannot be reached."""
     if source.stdlib:
         return [Shard("stdlib", lambda: (Sample(name, text) for name, text in standard_library()))]
@@ -83,7 +84,7 @@ def find_shards(
     else:
         found = [
             ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
-            for name, path in find_paths(source, files, warn, patterns_together=patterns_together)
+            for name, path in find_paths(source, files, warn)
         ]
         max_tried = None
     left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
@@ -113,12 +114,11 @@ def _from_beginning(
 
 
 def find_paths(
-    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None, *,
-    patterns_together: bool = False,
+    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None
 ) -> list[tuple[str, Path]]:
     """(name, path) of the files of a source on this machine. The arguments are those of `find_shards`."""
     found: list[tuple[str, Path]] = []
-    for patterns in [source.files] if patterns_together else [[pattern] for pattern in source.files]:
+    for patterns in [source.files] if isinstance(source, ConcatenatedSource) else [[one] for one in source.files]:
         folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
         if folder is not None:
             tasks = task_paths(folder, files.may_read)

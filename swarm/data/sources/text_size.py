@@ -34,7 +34,7 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
     for source in run.named_sources().values():
         if source.hub is not None:
             continue
-        for shard in find_shards(source, files=files, patterns_together=run.data is not None):
+        for shard in find_shards(source, files=files):
             for sample in shard.samples():
                 text = sample.prompt + sample.text
                 documents += bool(text)

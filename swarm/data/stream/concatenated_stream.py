@@ -6,23 +6,66 @@ text in independent orders without coordination.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+import contextlib
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future, wait
+from itertools import chain
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import torch
 from transformers import PreTrainedTokenizerBase
 
+from swarm.config import DataConfig, RunConfig
+from swarm.config.data import ConcatenatedSource
 from swarm.data.base.batch import Batch
+from swarm.data.base.sample import Ids
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
+from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.text_cache import CachedFile
 from swarm.data.files.text_parts import split_text
-from swarm.data.stream.token_file import TokenIds
-from swarm.data.text.tokenizer import start_ids, tokenise_texts
-from swarm.errors import ConfigError, StateError
+from swarm.data.sources.held_out_split import SplitSample
+from swarm.data.stream.row_source import SampleSource
+from swarm.data.text.tokenizer import is_byte_tokenizer, start_ids, tokenise_texts
+from swarm.errors import ConfigError, NetworkError, StateError
+
+if TYPE_CHECKING:
+    from datasets import Dataset
 
 TEXTS_AT_ONCE, CHARS_AT_ONCE = 1_000, 2**21
 PART_CHARS = 2**19
 """longer texts are tokenised in parts, since tokenizers need some 100 bytes a character"""
+PREFIX_CHARS = 2**24
+"""A text with fewer tokens is tokenised before training starts, and is kept in memory"""
+REST_PATIENCE_S = 3.0
+"""How long to wait for the rest of a longer text before training starts on its prefix"""
+_ENDING = ".tokens"
+
+
+class TokenIds(Protocol):
+    """An integer tensor [tokens], or an object that can be indexed like one."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> torch.Tensor: ...
+
+
+class TokenFile:
+    """Token ids in a file, read on demand."""
+
+    def __init__(self, path: Path, dtype: torch.dtype) -> None:
+        self._file, self._dtype = CachedFile(path), dtype
+
+    def __len__(self) -> int:
+        return self._file.size // self._dtype.itemsize
+
+    def __getitem__(self, part: slice, /) -> torch.Tensor:
+        first, end, _ = part.indices(len(self))
+        size = self._dtype.itemsize
+        return torch.frombuffer(bytearray(self._file.read(first * size, end * size)), dtype=self._dtype)
 
 
 def tokenise_documents(documents: Iterable[Mapping[str, str]], tokenizer: PreTrainedTokenizerBase) -> torch.Tensor:
@@ -30,14 +73,14 @@ def tokenise_documents(documents: Iterable[Mapping[str, str]], tokenizer: PreTra
     return join_tokens(tokenise_parts(((row["text"], True) for row in documents), tokenizer))
 
 
-def join_tokens(blocks: Iterable[np.ndarray[Any, Any]]) -> torch.Tensor:
+def join_tokens(blocks: Iterable[Ids]) -> torch.Tensor:
     found = list(blocks)
     return torch.from_numpy(np.concatenate(found)) if found else torch.empty(0, dtype=torch.int32)
 
 
 def tokenise_parts(
     parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase
-) -> Iterator[np.ndarray[Any, Any]]:
+) -> Iterator[Ids]:
     """Yield the token ids of the documents, each followed by the end-of-text token, in blocks of uint16 or int32.
 
     Each of `parts` is (text, whether it starts a document)."""
@@ -45,7 +88,7 @@ def tokenise_parts(
     end, start = np.array([tokenizer.eos_token_id], dtype=dtype), np.array(start_ids(tokenizer), dtype=dtype)
     num_documents = 0
     for batch in _batches(parts):
-        block: list[np.ndarray[Any, Any]] = []
+        block: list[Ids] = []
         found = tokenise_texts([text for text, _ in batch], tokenizer, starts=False)
         for ids, (_, is_first) in zip(found, batch, strict=True):
             if is_first:
@@ -161,3 +204,138 @@ def _check_length(tokens: TokenIds, sequence_length: int) -> None:
             why=f"{len(tokens)} tokens, train.sequence_length is {sequence_length}",
             do="use more text, hold out a larger part of it (data.held_out_percent), or set a shorter sequence_length",
         )
+
+
+class PartialTokenStream:
+    """Lets training start while a long text is still being tokenised into a file.
+
+    Until the file is complete, the peer trains on the beginning of the text (the *prefix*), in separate epochs. It then
+    switches to the whole text, at the start or at its saved position. Each batch is therefore determined by (seed,
+    reader, position); timing decides only how long the prefix lasts."""
+
+    may_wait = True  # to shuffle a long text takes seconds
+
+    def __init__(self, prefix: ConcatenatedStream, whole: Future[ConcatenatedStream]) -> None:
+        self._prefix, self._whole = prefix, whole
+        self._stream = prefix
+        self._position: dict[str, Any] = {"pass": 0, "position": 0}
+        """Position at which to resume in the whole text"""
+
+    def next_batch(self, num_sequences: int) -> Batch:
+        """Raises errors from the background reader."""
+        if self._whole.cancelled():
+            raise TextClosed
+        if self._stream is self._prefix and self._whole.done():
+            whole = self._whole.result()
+            with contextlib.suppress(StateError):  # a position in another text: from the beginning
+                whole.load_state(self._position)
+            self._stream = whole
+        return self._stream.next_batch(num_sequences)
+
+    def state(self) -> dict[str, Any]:
+        if self._stream is self._prefix:
+            return {**self._position, "opening": self._prefix.state()}
+        return self._stream.state()
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        self._prefix.load_state(state.get("opening", {}))
+        self._position = {key: value for key, value in state.items() if key != "opening"}
+        self._stream = self._prefix
+
+    def close(self) -> None:
+        """End the reading."""
+        self._whole.cancel()
+
+
+def open_data(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, reader: str, is_resumed: bool, cache: Path,
+    files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None,
+) -> TextStream:
+    """Open the text of a run with `data`. `cache` is the folder for downloads and token files. `is_resumed`: the peer
+    has a position in the whole text, and waits until it can resume there.
+
+    Raises ConfigError for text that cannot be read or is too short, and DiskFull."""
+
+    def make_stream(tokens: TokenIds) -> ConcatenatedStream:
+        return ConcatenatedStream(tokens, sequence_length=run.train.sequence_length, seed=run.seed, reader=reader)
+
+    def open_file(path: Path) -> ConcatenatedStream:
+        return make_stream(TokenFile(path, token_dtype(tokenizer)))
+
+    samples = SampleSource("data", run.named_sources()["data"], cache=cache, files=files, warn=warn)
+    with _hub_errors(samples):
+        store = samples.text_cache(cache, _identity(tokenizer))
+    if store.path(_ENDING).exists():
+        return open_file(store.path(_ENDING))
+    parts = ((text.sample.text, text.is_first) for text in read_split(samples) if not text.is_held_out)
+    blocks, first = tokenise_parts(parts, tokenizer), list[Ids]()
+    while sum(map(len, first)) < (PREFIX_CHARS if is_byte_tokenizer(tokenizer) else PREFIX_CHARS // 4):
+        if (block := next(blocks, None)) is None:
+            return make_stream(join_tokens(first))
+        first.append(block)
+    prefix = join_tokens(first)
+    content = (block.tobytes() for block in chain([prefix.numpy()], blocks))
+    whole = store.write_in_background(_ENDING, content, open_file)
+    if is_resumed or wait([whole], timeout=REST_PATIENCE_S).done:
+        return whole.result()
+    return PartialTokenStream(make_stream(prefix), whole)
+
+
+def read_split(samples: SampleSource) -> Iterator[SplitSample]:
+    """`samples.split()` for the only source of a run, which cannot continue with other text if this one fails.
+
+    Raises ConfigError for text that cannot be read, no text at all, or too little to split."""
+    sides = set()
+    with _hub_errors(samples):
+        for found in samples.split():
+            sides.add(found.is_held_out)
+            yield found
+    if samples.is_shared or False in sides:
+        return
+    if not sides:
+        raise ConfigError("the data holds no text", why="every document is empty", do="check `data` in the run config")
+    raise ConfigError(
+        "the data is too short to hold some of it out", why="no document has two characters", do="use more text"
+    )
+
+
+def load_documents(
+    data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None
+) -> tuple[Dataset, Dataset]:
+    """(train, held_out) in memory, with the columns `name` and `text`. Raises the errors of `read_split`."""
+    from datasets import Dataset, Features, Value
+
+    if data is None:
+        raise ConfigError("this run has `sources` instead of `data`", do="use a run with `data` here")
+    sides: tuple[list[list[str]], list[list[str]]] = ([], [])
+    samples = SampleSource("data", ConcatenatedSource(**dataclasses.asdict(data)), cache=cache, files=files)
+    for sample, is_held_out, is_first in read_split(samples):
+        if is_first:
+            sides[is_held_out].append([sample.name])
+        sides[is_held_out][-1].append(sample.text)
+    # large_string: a column of more than 2 GB does not fit Arrow's 32-bit offsets
+    features = Features({"name": Value("string"), "text": Value("large_string")})
+    train, held_out = (
+        Dataset.from_dict(
+            {"name": [name for name, *_ in side], "text": ["".join(parts) for _, *parts in side]}, features=features
+        )
+        for side in sides
+    )
+    return train, held_out
+
+
+@contextlib.contextmanager
+def _hub_errors(samples: SampleSource) -> Iterator[None]:
+    try:
+        yield
+    except NetworkError as error:
+        raise ConfigError(
+            f"cannot load the data set {samples.source.hub!r} from the hub", why=error.why or error.what,
+            do=error.do or "check the internet connection",
+        ) from None
+
+
+def _identity(tokenizer: PreTrainedTokenizerBase) -> object:
+    """Everything that the token ids depend on."""
+    core = getattr(tokenizer, "backend_tokenizer", None)
+    return [core.to_str() if core is not None else tokenizer.get_vocab(), tokenizer.eos_token_id]

@@ -9,11 +9,13 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig, SourceConfig
+from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample, TrainingExample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.examples.example_maker import make_example_maker
@@ -21,16 +23,18 @@ from swarm.data.examples.row_packing import PackedRow, Packer
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
 from swarm.data.shared.shared_files import SharedFiles
-from swarm.data.sources.held_out_split import split_samples
-from swarm.data.sources.sample_file import SampleFile
+from swarm.data.sources.held_out_split import SplitSample, split_samples
 from swarm.data.sources.shards import Shard, find_shards
-from swarm.data.stream.copied_text import COPY_ENDING, PartialTextReader, TextCopy
 from swarm.data.stream.sample_reader import (
     ChunkCursor,
+    PartialTextReader,
     ReadSettings,
+    SampleFile,
     SampleReader,
     ShuffledReader,
     StreamingReader,
+    TextCopy,
+    encode_samples,
 )
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import is_byte_tokenizer
@@ -44,6 +48,7 @@ OPEN_TASKS, TASK_ROWS = 16, 512
 """For streamed tasks: the number of files that are open at once, and the rows read from each per epoch"""
 CHARS_A_TOKEN = 3
 """Lower bound on the characters per token, for any tokenizer except "bytes"."""
+COPY_ENDING = ".samples"
 
 
 class SampleSource:
@@ -56,7 +61,8 @@ class SampleSource:
         """`files`: those of this machine that may be read (default: all)."""
         self.name, self.source = name, source
         self._cache, self._files = cache, files
-        self.warn = lambda text: warn(f"the source {name!r}: {text}")
+        prefix = "" if isinstance(source, ConcatenatedSource) else f"the source {name!r}: "
+        self.warn = lambda text: warn(prefix + text)
         self._lock = threading.Lock()
         self._shards: list[Shard] | None = None
         self._train: list[Sample] | SampleFile | TextCopy | None = None
@@ -92,9 +98,18 @@ class SampleSource:
 
     def held_out(self) -> Iterator[Sample]:
         """The held-out samples of a source that is shared or not streamed. Raises the errors of `shards`."""
-        if isinstance(self._files, SharedFiles) and self.is_shared:
-            return self._files.held_out(self.name)
         return self._side(is_held_out=True)
+
+    def split(self) -> Iterator[SplitSample]:
+        """All samples in their order, each with its side; of a shared source only the held-out ones."""
+        if isinstance(self._files, SharedFiles) and self.is_shared:
+            return (SplitSample(sample, is_held_out=True, is_first=True) for sample in self._files.held_out(self.name))
+        return split_samples([shard.samples for shard in self._found()], held_out_percent=self.source.held_out_percent)
+
+    def text_cache(self, folder: Path, *settings: object) -> TextCache:
+        """The cache of files that are derived from this source. `settings`: what else they depend on."""
+        stamps = [shard.stamp for shard in self._found()]
+        return TextCache(folder, settings=[self.name, dataclasses.asdict(self.source), *settings], content=stamps)
 
     def open_reader(self, key: str, settings: ReadSettings) -> SampleReader:
         if self.source.streaming:
@@ -110,11 +125,9 @@ class SampleSource:
         return self._shards
 
     def _read(self) -> list[Sample] | SampleFile | TextCopy:
-        shards = self._found()
         if self._cache is None or self.source.format != "text":
             return list(self._side(is_held_out=False))
-        settings = [self.name, dataclasses.asdict(self.source)]
-        store = TextCache(self._cache, settings=settings, content=[shard.stamp for shard in shards])
+        store = self.text_cache(self._cache)
         if store.path(COPY_ENDING).exists():
             return SampleFile(store.path(COPY_ENDING))
         samples, first, chars = self._side(is_held_out=False), list[Sample](), 0
@@ -122,14 +135,12 @@ class SampleSource:
             first.append(sample)
             chars += len(sample.text)
             if chars > CHARS_IN_MEMORY:
-                return TextCopy.start(first, samples, store)
+                content = encode_samples(chain(first, samples))
+                return TextCopy(first, store.write_in_background(COPY_ENDING, content, SampleFile))
         return first
 
     def _side(self, *, is_held_out: bool) -> Iterator[Sample]:
-        shards = [shard.samples for shard in self._found()]
-        for found in split_samples(shards, held_out_percent=self.source.held_out_percent):
-            if found.is_held_out == is_held_out:
-                yield found.sample
+        return (found.sample for found in self.split() if found.is_held_out == is_held_out)
 
 
 class RowSource:

@@ -12,9 +12,12 @@ StreamingReader   a few shards at a time, in a random order for each pass. Each 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from array import array
+from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from itertools import islice
+from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -22,9 +25,41 @@ import numpy as np
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
 from swarm.data.examples.few_shot import SampleGroup, group_samples
+from swarm.data.files.text_cache import CachedFile
 from swarm.data.sources.held_out_split import is_held_out
-from swarm.data.sources.sample_file import SampleFile
 from swarm.data.sources.shards import FIRST_ROWS, Shard
+
+_NUMBER = 8
+
+
+class SampleFile:
+    """Random access to documents in a file, without loading the others. The file has NAME 0 TEXT of each, then the
+    offset at which each ends, then their number, both as uint64."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = CachedFile(path)
+        size = self._file.size
+        count = int.from_bytes(self._file.read(size - _NUMBER, size), "little")
+        self._ends = np.frombuffer(self._file.read(size - _NUMBER * (count + 1), size - _NUMBER), dtype="<u8")
+
+    def __len__(self) -> int:
+        return len(self._ends)
+
+    def __getitem__(self, index: int, /) -> Sample:
+        start = int(self._ends[index - 1]) if index else 0
+        name, _, text = self._file.read(start, int(self._ends[index])).decode().partition("\0")
+        return Sample(name, text)
+
+
+def encode_samples(samples: Iterable[Sample]) -> Iterator[bytes]:
+    """The content of a `SampleFile` with the names and texts of the samples, which is all that plain text has."""
+    ends, end = array("Q"), 0
+    for sample in samples:
+        yield (record := f"{sample.name}\0{sample.text}".encode())
+        end += len(record)
+        ends.append(end)
+    ends.append(len(ends))
+    yield np.array(ends, dtype="<u8").tobytes()
 
 
 class ChunkCursor(NamedTuple):
@@ -171,3 +206,38 @@ def _skip(shard: Shard, count: int) -> tuple[int, Iterator[Sample]]:
     """(how many samples were skipped, the others): `count`, unless there are fewer."""
     passed, samples = (0, shard.samples()) if shard.samples_near is None else shard.samples_near(count)
     return passed + sum(1 for _ in islice(samples, count - passed)), samples
+
+
+class TextCopy(NamedTuple):
+    """A long text that is being copied to a file. Until that is done, training reads its beginning."""
+
+    prefix: list[Sample]
+    whole: Future[SampleFile]
+
+    def has_failed(self) -> bool:
+        return self.whole.done() and self.whole.exception() is not None
+
+
+class PartialTextReader:
+    """Cursors of the prefix have a `shard` over 0. An empty chunk leads there from the first cursor, and another one
+    back, so that each chunk follows from its cursor."""
+
+    def __init__(self, text: TextCopy, *, key: str, settings: ReadSettings) -> None:
+        self._prefix = ShuffledReader(text.prefix, key=f"{key}/opening", settings=settings)
+        self._rows = len(text.prefix) + 1
+        self._whole, self._key, self._settings = text.whole, key, settings
+        self._reader: ShuffledReader | None = None
+
+    def read(self, cursor: ChunkCursor) -> tuple[list[SampleGroup], ChunkCursor]:
+        """Raises the error that stopped the copy."""
+        if cursor.shard and self._whole.done():
+            return [], ChunkCursor()
+        if cursor.shard:
+            number, row = divmod(cursor.shard - 1, self._rows)
+            found, after = self._prefix.read(ChunkCursor(number, 0, row))
+            return found, ChunkCursor(0, 1 + after.pass_number * self._rows + after.row)
+        if cursor == ChunkCursor() and not self._whole.done():
+            return [], ChunkCursor(0, 1)
+        if self._reader is None:
+            self._reader = ShuffledReader(self._whole.result(), key=self._key, settings=self._settings)
+        return self._reader.read(cursor)

@@ -26,7 +26,7 @@ def check_text_found(run: RunConfig, files: LocalFiles) -> None:
             "who started the run to send you files, or to start it with --share-text",
         )
     for source in file_sources(run).values():
-        _usable_shards(run, source, files)
+        _usable_shards(source, files)
 
 
 def own_shards(run: RunConfig, files: LocalFiles, *, warn: Callable[[str], None]) -> dict[str, list[Shard]]:
@@ -34,7 +34,7 @@ def own_shards(run: RunConfig, files: LocalFiles, *, warn: Callable[[str], None]
     found, errors = {}, []
     for name, source in file_sources(run).items():
         try:
-            found[name] = _usable_shards(run, source, files, warn)
+            found[name] = _usable_shards(source, files, warn)
         except ConfigError as error:
             errors.append((name, error))
     if errors and not found:
@@ -67,10 +67,10 @@ def needed_form(source: SourceConfig) -> str:
 
 
 def _usable_shards(
-    run: RunConfig, source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None
+    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None
 ) -> list[Shard]:
     try:
-        shards = find_shards(source, files=files, patterns_together=run.data is not None, warn=warn)
+        shards = find_shards(source, files=files, warn=warn)
         any(next(shard.samples(), None) for shard in shards)
     except ConfigError as error:
         if not isinstance(files, FilesBelow):

@@ -134,7 +134,7 @@ def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
     sources = file_sources(run)
     return {
         shard.name if len(sources) == 1 else f"{name}/{shard.name}": shard.stamp for name, source in sources.items()
-        for shard in find_shards(source, files=files, patterns_together=run.data is not None)
+        for shard in find_shards(source, files=files)
     }
 
 

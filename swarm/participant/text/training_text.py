@@ -11,8 +11,8 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextStream
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.shared.chunk_store import ChunkStore
+from swarm.data.stream.concatenated_stream import open_data
 from swarm.data.stream.mixture import open_mixture
-from swarm.data.stream.partial_stream import open_data
 from swarm.data.stream.shared_stream import ReadingReports, SharedStream, TextRows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import StateError

@@ -19,8 +19,9 @@ from swarm.data.base.sample import Sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.stdlib import standard_library
 from swarm.data.sources import held_out_split
-from swarm.data.sources.held_out_split import is_held_out, load_documents, split_samples
+from swarm.data.sources.held_out_split import is_held_out, split_samples
 from swarm.data.sources.shards import find_shards
+from swarm.data.stream.concatenated_stream import load_documents
 from swarm.errors import ConfigError
 
 

@@ -10,8 +10,8 @@ import pytest
 
 from swarm.config import RunConfig, run_from_dict
 from swarm.data.files.local_files import FilesBelow, LocalFiles
-from swarm.data.sources.held_out_split import load_documents
 from swarm.data.sources.shards import find_shards
+from swarm.data.stream.concatenated_stream import load_documents
 from swarm.errors import ConfigError
 
 MODEL = {"config": {"model_type": "gptj"}}

@@ -20,15 +20,24 @@ from swarm.data.files import text_documents
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.text_parts import split_text
 from swarm.data.sources import file_samples
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.sources.sample_file import SampleFile
 from swarm.data.sources.shards import find_shards
-from swarm.data.stream import partial_stream, row_source
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, tokenise_documents
-from swarm.data.stream.copied_text import PartialTextReader, TextCopy
-from swarm.data.stream.partial_stream import PartialTokenStream, open_data
+from swarm.data.stream import concatenated_stream, row_source
+from swarm.data.stream.concatenated_stream import (
+    ConcatenatedStream,
+    PartialTokenStream,
+    load_documents,
+    open_data,
+    tokenise_documents,
+)
 from swarm.data.stream.row_source import SampleSource
-from swarm.data.stream.sample_reader import ChunkCursor, ReadSettings, ShuffledReader
+from swarm.data.stream.sample_reader import (
+    ChunkCursor,
+    PartialTextReader,
+    ReadSettings,
+    SampleFile,
+    ShuffledReader,
+    TextCopy,
+)
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, DiskFull
 from tests.unit.data.task_sets import run_over
@@ -135,7 +144,7 @@ def test_the_beginning_is_read_while_long_text_is_copied() -> None:
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Lets the rest of a long text be read."""
-    opened, tokenise = threading.Event(), partial_stream.tokenise_parts
+    opened, tokenise = threading.Event(), concatenated_stream.tokenise_parts
 
     def slowly(parts: Any, tokenizer: Any) -> Iterator[Any]:
         for block in tokenise(parts, tokenizer):
@@ -143,9 +152,9 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
                 yield block[at : at + 10_000]
                 assert at < 20_000 or opened.wait(60)
 
-    monkeypatch.setattr(partial_stream, "tokenise_parts", slowly)
-    monkeypatch.setattr(partial_stream, "PREFIX_CHARS", 20_000)
-    monkeypatch.setattr(partial_stream, "REST_PATIENCE_S", 0.0)
+    monkeypatch.setattr(concatenated_stream, "tokenise_parts", slowly)
+    monkeypatch.setattr(concatenated_stream, "PREFIX_CHARS", 20_000)
+    monkeypatch.setattr(concatenated_stream, "REST_PATIENCE_S", 0.0)
     yield opened
     opened.set()
 
@@ -162,7 +171,9 @@ def opened(path: Path, cache: Path, state: dict[str, Any] | None = None) -> Text
 
 def test_training_begins_on_the_opening_of_a_long_text(tmp_path: Path, gate: threading.Event) -> None:
     path, cache = write(tmp_path, "book.txt"), tmp_path / "cache"
+    gate.set()
     tokens = tokenise_documents(load_documents(DataConfig(files=[str(path)]))[0], byte_tokenizer())
+    gate.clear()
     whole = ConcatenatedStream(tokens, sequence_length=64, seed=0, reader="anna")
     one = opened(path, cache)
     assert isinstance(one, PartialTokenStream)

@@ -10,8 +10,7 @@ import pytest
 import torch
 
 from swarm.config import DataConfig, SourceConfig
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, tokenise_documents
+from swarm.data.stream.concatenated_stream import ConcatenatedStream, load_documents, tokenise_documents
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import byte_tokenizer
 

@@ -5,8 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 from swarm.config import canonical_json, load_run
-from swarm.data.sources.held_out_split import load_documents
-from swarm.data.stream.concatenated_stream import ConcatenatedStream, held_out_windows, tokenise_documents
+from swarm.data.stream.concatenated_stream import (
+    ConcatenatedStream,
+    held_out_windows,
+    load_documents,
+    tokenise_documents,
+)
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.model.fragments import cut
 from swarm.model.loss import held_out_loss, sample_text

@@ -13,8 +13,8 @@ from swarm.data.shared.chunk_store import ChunkStore, write_chunk
 from swarm.data.shared.manifest import SharedSource, TextManifest, parse_list
 from swarm.data.shared.shared_files import SharedFiles
 from swarm.data.sources import chunk_writer
-from swarm.data.sources.held_out_split import find_documents, split_documents
 from swarm.data.stream.held_out_data import held_out_rows
+from swarm.data.stream.row_source import SampleSource
 from swarm.errors import BadMessage, ConfigError
 from tests.unit.data.shared.support import TOKENIZER, share, share_numbered
 from tests.unit.data.task_sets import run_over
@@ -56,7 +56,7 @@ def test_one_long_document_is_spread_over_chunks_without_its_held_out_pieces(tmp
     data = DataConfig(files=[str(tmp_path / "book.txt")])
     run, store = share(dataclasses.replace(run_over({"a": {"stdlib": True}}), data=data, sources={}), tmp_path / "text")
     local, shared = (
-        [one.sample.text for one in split_documents(find_documents(data, files=files), data) if one.is_held_out]
+        [sample.text for sample in SampleSource("data", run.named_sources()["data"], files=files).held_out()]
         for files in (None, SharedFiles(run, store.folder))
     )
     assert "".join(local) == "".join(shared) != ""
