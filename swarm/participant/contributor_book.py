@@ -32,6 +32,8 @@ class ContributorBook:
         """`folder`: of the run."""
         self._path, self._names = folder / NAMES_FILE, read_names(folder)
         self._saved = self._names
+        self._met: dict[str, str] = {}
+        """names of recently present peers, including those without credit so far"""
         self._credit = SwarmCredit(network.endpoint, network.directory, num_fragments)
         self._looked_at = float("-inf")
 
@@ -39,9 +41,11 @@ class ContributorBook:
         """Who has trained how much of the model, as far as this peer knows, and the names of contributors by their peer
         id. Any thread may call it."""
         self._looked_at = time.monotonic()
-        credit = self._credit.of_model(_own_credit(averager))
-        self._names = learnt_names(self._names, statuses, credit)
-        return credit, self._names
+        return self._update(averager, statuses)
+
+    def note_names(self, statuses: Mapping[str, Status]) -> None:
+        """Remember the names of present peers, since one can contribute and leave between two calls of `save`."""
+        self._met = learnt_names(self._met, statuses, statuses)
 
     async def refresh(self, averager: Averager | None) -> None:
         """Ask others about the fragments that this peer does not hold, while somebody looks."""
@@ -50,12 +54,17 @@ class ContributorBook:
 
     def save(self, averager: Averager | None, statuses: Mapping[str, Status]) -> None:
         """Write the names that are new. On a full disk it is tried again the next time."""
-        credit = self._credit.of_model(_own_credit(averager))
-        names = self._names = learnt_names(self._names, statuses, credit)
+        _, names = self._update(averager, statuses)
         if names != self._saved:
             with contextlib.suppress(HomeError):
                 atomic_write(self._path, json.dumps(names, indent=1).encode())
                 self._saved = names
+
+    def _update(self, averager: Averager | None, statuses: Mapping[str, Status]) -> tuple[Credit, dict[str, str]]:
+        credit = self._credit.of_model(_own_credit(averager))
+        met = {peer_id: name for peer_id, name in self._met.items() if peer_id in credit}
+        names = self._names = learnt_names({**self._names, **met}, statuses, credit)
+        return credit, names
 
 
 def learnt_names(

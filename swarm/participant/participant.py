@@ -350,6 +350,7 @@ class Participant:
             except Exception:  # the checkpoints below matter more than a line on the screen
                 log.exception("cannot follow the owner's changes, or tell the progress")
             if self._contributors is not None:
+                self._contributors.note_names(self.alive_statuses)
                 self.network.submit(self._contributors.refresh(self.averager))
             if loop.time() - checked > REACHABILITY_CHECK_S:
                 checked = loop.time()

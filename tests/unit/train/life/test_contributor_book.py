@@ -38,6 +38,14 @@ def test_whoever_has_left_keeps_credit_and_name(tmp_path: Path) -> None:
     assert book(tmp_path).poll(holds, {"ada": called("Countess")})[1] == {"ada": "Countess"}
 
 
+def test_a_peer_that_contributes_and_leaves_between_two_checkpoints_keeps_its_name(tmp_path: Path) -> None:
+    names = book(tmp_path)
+    names.note_names({"ada": called("Ada"), "eve": called("Eve")})
+    names.note_names({})
+    names.save(averager({"ada": 300}), {})
+    assert read_names(tmp_path) == {"ada": "Ada"}
+
+
 @pytest.mark.parametrize("text", ["", "[1]", "{", "[" * 5000, '{"ada": 3}'])
 def test_a_damaged_file_has_no_names(tmp_path: Path, text: str) -> None:
     assert read_names(tmp_path) == {}
