@@ -42,7 +42,7 @@ class AveragingConfig:
     tokens_per_round: int = 80_000
     """Tokens that the swarm trains between two rounds of a fragment; with `mode: sync`, in one step. The default suits
     long runs: 20 inner steps of 1,024 tokens at each of four peers. Short runs from random weights learn more with
-    shorter rounds (at 1 million tokens, 48,000 ended 2.2 % above 12,000), so the demo has 32,000"""
+    shorter rounds, so the demo has 32,000"""
     max_round_s: float = 60.0
     """Seconds after which a round opens even with fewer tokens"""
     bits: int = 4

@@ -71,8 +71,7 @@ class TrainConfig:
     """Sequences in one inner step of one peer"""
     optimizer: str = "adamw"
     """Optimizer of the inner steps: `adamw`, or `muon` for the matrices in the blocks. From random weights `muon`
-    learns as much from half the tokens, but each step takes longer, which shows when a step has few tokens. Continue
-    trained weights with the optimizer that they were trained with"""
+    needs fewer tokens, but each step takes longer. Fine-tune a model with the optimizer that it was pretrained with"""
     learning_rate: float = 1e-3
     """Learning rate after the warm-up. It then falls on a cosine"""
     final_learning_rate: float = 0.1
@@ -115,9 +114,8 @@ class PipelineConfig:
     """How microbatches travel between peers that hold parts of the model."""
 
     activation_bits: int = 8
-    """Bits per value of the activations that are sent: 8, 4 (half the bytes, for slow links; the loss is 1 to 3 %
-    higher in the demo's first 200,000 tokens) or 32 (exact). Gradients come back with 8, or with 32 if activations have
-    32. `mode: sync` always uses 32"""
+    """Bits per value of the activations that are sent: 8, 4 (for slow links, at a slightly higher loss) or 32
+    (exact). Gradients come back with 8 bits, or with 32 if activations have 32. `mode: sync` always uses 32"""
 
 
 @dataclass(frozen=True)
