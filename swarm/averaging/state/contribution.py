@@ -38,7 +38,7 @@ def mean_share(kept: KeptShares) -> float:
 
 @dataclass(frozen=True, eq=False)
 class Contribution:
-    """Each contribution is of one of the three classes below."""
+    """Each contribution is of one of the classes below."""
 
     proposal_id: str
     version: int
@@ -127,6 +127,11 @@ class SetAsideContribution(Contribution):
 
     def set_aside(self) -> SetAsideContribution:
         return self
+
+
+@dataclass(frozen=True, eq=False)
+class EstimatedContribution(SetAsideContribution):
+    """One whose values were dropped to save memory. Its tokens are exact, and `decode_sent` returns an estimate."""
 
 
 def all_set_aside(contributions: Iterable[Contribution]) -> list[SetAsideContribution]:

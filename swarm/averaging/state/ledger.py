@@ -28,6 +28,7 @@ import torch
 from swarm.averaging.state import scaling
 from swarm.averaging.state.contribution import (
     Contribution,
+    EstimatedContribution,
     KeptShares,
     OfferedContribution,
     SentContribution,
@@ -36,7 +37,7 @@ from swarm.averaging.state.contribution import (
 )
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.unfinished import UnfinishedWork, open_contributions
+from swarm.averaging.state.unfinished import OpenContribution, UnfinishedWork, open_contributions
 from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import FULL_RETENTION, Retention
 
@@ -45,6 +46,8 @@ T = TypeVar("T")
 
 MIN_SET_ASIDE = 8
 """contributions to failed proposals of one version that are kept at least; there are more where fragments are small"""
+MAX_UNSETTLED = 1024
+"""contributions of which at least the tokens are remembered"""
 
 
 @dataclass(frozen=True)
@@ -101,6 +104,9 @@ class Ledger:
         self._passed_over: deque[SetAsideContribution] = deque(maxlen=kept)
         """contributions to proposals that failed in this history. Others may have committed them after this peer was
         cut off from them"""
+        self._unsettled: dict[str, OpenContribution] = {}
+        """all that was sent and is in no commit of this history, even if its values were dropped. A peer that has
+        missed a commit may join a hundred failing rounds before it hears of it"""
 
     @property
     def previous(self) -> GlobalState | None:
@@ -163,11 +169,36 @@ class Ledger:
                 proposal_id, offered.version, offered.tokens, offered.values, decode_sent, quantisation_error,
                 feedback=offered.feedback,
             )
+            self._remember(offered)
+
+    def _remember(self, contribution: Contribution) -> None:
+        key = contribution.proposal_id
+        self._unsettled[key] = OpenContribution(key, contribution.version, contribution.tokens)
+        if len(self._unsettled) > MAX_UNSETTLED:
+            del self._unsettled[next(iter(self._unsettled))]
+
+    def _recall(self, proposal_id: str) -> None:
+        """If the values of this contribution were dropped, estimate them from the most similar one that is kept."""
+        lost = self._unsettled.get(proposal_id)
+        if lost is None or proposal_id in {*self._contributions, *(old.proposal_id for old in self._passed_over)}:
+            return
+        similar = min(
+            [*all_set_aside(self._contributions.values()), *self._passed_over, *self._absorbed], default=None,
+            key=lambda other: (abs(other.version - lost.version), abs(other.tokens - lost.tokens)),
+        )
+
+        def estimate() -> torch.Tensor:
+            if similar is None:
+                return torch.zeros_like(self.state.weights)
+            return similar.all_values() * (lost.tokens / max(1, similar.tokens))
+
+        self._contributions[proposal_id] = EstimatedContribution(*lost, estimate)
 
     @_alone
     def withdraw(self, proposal_id: str) -> None:
         """Forget a contribution that was not sent in full, and so cannot be committed."""
         self._contributions.pop(proposal_id, None)
+        self._unsettled.pop(proposal_id, None)
 
     @_alone
     def set_aside(self, proposal_id: str) -> None:
@@ -216,6 +247,7 @@ class Ledger:
         self._work.discard(self.state.weights)
         self._count(-self.pending_tokens)
         self._feedback = None
+        self._unsettled.clear()
         self._contributions.clear()
         self._absorbed.clear()
         self._passed_over.clear()
@@ -229,6 +261,7 @@ class Ledger:
         for old in [old for old in self._passed_over if old.proposal_id == proposal_id]:
             self._passed_over.remove(old)
             self._contributions[proposal_id] = old
+        self._recall(proposal_id)
         return self._absorbable(proposal_id)
 
     def _absorbable(self, proposal_id: str) -> Contribution | None:
@@ -242,12 +275,14 @@ class Ledger:
     def _absorb(self, contribution: Contribution) -> None:
         self._work.absorb(contribution.absorbed_values(), contribution.tokens)
         self._count(-contribution.tokens)
+        self._unsettled.pop(contribution.proposal_id, None)
         if isinstance(contribution, SentContribution) and contribution.quantisation_error is not None:
             self._feedback = contribution.quantisation_error
 
     def _release(self, contribution: Contribution) -> None:
         self._work.release(contribution.absorbed_values(), contribution.tokens)
         self._count(contribution.tokens)
+        self._remember(contribution)
 
     @_alone
     def undo_commit(self) -> None:
@@ -278,6 +313,7 @@ class Ledger:
         self._work.move(self.state.weights, state.weights)
         newly, again = [], [old for old in self._absorbed if old.proposal_id in lost]
         for proposal_id in absorbed:
+            self._recall(proposal_id)
             is_new = self._contributions.get(proposal_id) is not already
             if is_new and (contribution := self._absorbable(proposal_id)) is not None:
                 contribution = replace(contribution, kept=kept.get(proposal_id, ()))
@@ -307,8 +343,7 @@ class Ledger:
         with self.weights_lock, self._lock:
             self._work.snapshot(snapshot := torch.zeros_like(self.state.weights))
             drift = self._work.pseudo_gradient(self.state.weights, snapshot)
-            unsettled = [*self._passed_over, *all_set_aside(self._contributions.values())]
-            still_open = open_contributions(unsettled, self._absorbed, self.pending_tokens)
+            still_open = open_contributions(self._unsettled.values(), self._absorbed, self.pending_tokens)
             return UnfinishedWork(self.state.digest, self.pending_tokens, drift, self._feedback, still_open)
 
     def resume(self, work: UnfinishedWork) -> None:
@@ -318,6 +353,7 @@ class Ledger:
         self._count(work.tokens)
         self._feedback = work.feedback
         self._contributions = {contribution.proposal_id: contribution for contribution in work.contributions()}
+        self._unsettled = {one.proposal_id: one for one in work.open_contributions}
         self.write_pending_updates()
 
     @_alone
@@ -331,5 +367,4 @@ class Ledger:
     @_alone
     def outstanding(self) -> dict[str, int]:
         """Openings with a contribution of this peer that may be in another history than its own: id -> version."""
-        passed_over = {old.proposal_id: old.version for old in self._passed_over}
-        return passed_over | {key: contribution.version for key, contribution in self._contributions.items()}
+        return {one.proposal_id: one.version for one in (*self._unsettled.values(), *self._contributions.values())}

@@ -39,11 +39,8 @@ class UnfinishedWork:
 
 
 def open_contributions(
-    unsettled: Iterable[Contribution], absorbed: Iterable[Contribution], pending_tokens: int
+    unsettled: Iterable[OpenContribution], absorbed: Iterable[Contribution], pending_tokens: int
 ) -> tuple[OpenContribution, ...]:
     """Those of the `unsettled` contributions whose tokens are still pending, because no later one was `absorbed`."""
     newest = max((one.version for one in absorbed), default=0)
-    return tuple(
-        OpenContribution(one.proposal_id, one.version, one.tokens) for one in unsettled
-        if one.version > newest and 0 < one.tokens <= pending_tokens
-    )
+    return tuple(one for one in unsettled if one.version > newest and 0 < one.tokens <= pending_tokens)

@@ -33,7 +33,13 @@ from swarm.averaging.commits.messages import Commit
 from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.reduce import reduce_part
 from swarm.averaging.state import outer_step, policy
-from swarm.averaging.state.contribution import Contribution, KeptShares, OfferedContribution, SentContribution
+from swarm.averaging.state.contribution import (
+    Contribution,
+    EstimatedContribution,
+    KeptShares,
+    OfferedContribution,
+    SentContribution,
+)
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
@@ -148,6 +154,7 @@ class Books:
 
         def noted_absorbed(contribution: Contribution) -> None:
             absorb(contribution)
+            peer.has_estimated_drift |= isinstance(contribution, EstimatedContribution)
             held_back = contribution.all_values() - contribution.absorbed_values()
             offer = self.offers[contribution.proposal_id, peer.id]
             offer.held_back, offer.kept = held_back if held_back.any() else None, contribution.kept

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 from dataclasses import dataclass, replace
-from functools import partial
 
 import pytest
 import torch
@@ -20,7 +19,7 @@ from swarm.averaging.state.contribution import Contribution, OfferedContribution
 from swarm.averaging.state.drift import Drift, GradientAccumulator
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.averaging.state.ledger import MIN_SET_ASIDE, Ledger
+from swarm.averaging.state.ledger import Ledger
 from swarm.codec import quantise
 from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION
@@ -412,22 +411,6 @@ def test_of_proposals_that_came_to_nothing_only_what_was_sent_is_kept(
     ledger.undo_commit()
     ledger.write_pending_updates()
     assert ledger.pending_tokens == 10 and torch.allclose(LAYOUT.flatten(parameters), before + draw(1), atol=1e-6)
-
-
-def test_rounds_that_fail_for_hours_take_no_more_memory(
-    peer: tuple[Ledger, dict[str, torch.nn.Parameter]]
-) -> None:
-    ledger, parameters = peer
-    ledger = Ledger(ledger.state, Drift(LAYOUT, parameters), replace(MINIMAL_RETENTION, own_contribution_values=0))
-    ledger.trained(10)
-    for number in range(3 * MIN_SET_ASIDE):
-        contribution = ledger.contribute(str(number), 1)
-        ledger.mark_sent(str(number), partial(torch.clone, contribution.values), None)
-        ledger.set_aside(str(number))
-    newest = range(2 * MIN_SET_ASIDE, 3 * MIN_SET_ASIDE)
-    assert sorted(ledger.outstanding()) == sorted(map(str, newest))
-    ledger.apply(replace(ledger.state, version=1), str(newest[0]), included=True)
-    assert ledger.pending_tokens == 0, "it was committed after all"
 
 
 def test_a_commit_with_a_proposal_this_process_never_saw(peer: tuple[Ledger, dict[str, torch.nn.Parameter]]) -> None:

@@ -13,6 +13,9 @@ from swarm.testing.faults.story import Outcome, outcome_of
 from tests.seeds import slow, some
 
 AWAY_AT_S = 16.0
+FOUND_BUGS = {
+    262: "a committed contribution was displaced by 150 failed ones, and counted twice",
+}
 
 
 def founded(*faults: Fault, peers: int = 4, kept_commits: int = KEPT_COMMITS) -> Schedule:
@@ -75,7 +78,7 @@ def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
     assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
 
 
-@pytest.mark.parametrize("seed", some(range(30), always=3))
+@pytest.mark.parametrize("seed", [*some(range(30), always=3), *map(slow, FOUND_BUGS)])
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2
     outcome = outcome_of(draw_long(seed, liar=liar))
