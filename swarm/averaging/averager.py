@@ -182,9 +182,7 @@ class Averager:
         """Tokens in committed rounds, of the fragment that has fewest. Other holders report the fragments that this
         peer lacks."""
         own = {state.fragment: state.tokens for state in self.states()}
-        if self.standby.tokens:
-            own = {index: max(tokens, self.standby.tokens) for index, tokens in own.items()}
-        return self._token_counter.swarm_tokens(own)
+        return max(self._token_counter.swarm_tokens(own), self.standby.tokens)  # waiting neighbours have old states
 
     def may_train(self) -> bool:
         """False while the run has no seat for this peer."""

@@ -130,8 +130,14 @@ class Mover:
         snapshot, me = self._snapshot_and_self()
         if self._fragments.keys() != set(range(*self.target)) or self.serving != self.target:
             await self._move_one_fragment(snapshot, me)
-        elif self._may_move and self._context.averager.may_train():  # without a seat it sees few peers that serve
+        elif self._may_move and self._should_decide():
             self._decide(snapshot, me)
+
+    def _should_decide(self) -> bool:
+        """In a run with rosters a peer sees few holders of other stages, so a gap is real only if training stops."""
+        averager = self._context.averager
+        has_roster = any(averager.context.rosters.values())
+        return averager.may_train() and not (has_roster and self._context.trainer.tokens_per_s)
 
     def _snapshot_and_self(self) -> tuple[PlacementSnapshot, PlacedPeer]:
         context = self._context

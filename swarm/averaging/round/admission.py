@@ -4,38 +4,49 @@ All peers draw a ticket from the roster's seeds. Only those with a low ticket ap
 applicants however large the swarm is. The opener lists the best ones, each member signs those that it ranks highly
 itself, and the commit admits the applicants that most of the committee has endorsed (state/roster.py). So an opener can
 delay an applicant, but cannot bring in its friends.
+
+Anybody can make keys until one has a low ticket. So members rank applicants by the network that they connect from.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import RoundProposal, Seating
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.roster import Roster, guest_places, is_owner, lot, reserve_places
+from swarm.averaging.state.roster import (
+    DRAW_ROUNDS,
+    MIN_TURN_ROUNDS,
+    Roster,
+    guest_places,
+    is_owner,
+    lot,
+    reserve_places,
+)
 from swarm.config import RunConfig
 from swarm.config.averaging import MAX_SEATS
+from swarm.network.transport.connection_limits import network_of
 from swarm.network.wire.records import Status
 
 WINNERS_PER_PLACE = 2
 """winners of one draw for each place in the reserve or free seat"""
-ESTIMATE_SLACK = 2.0
-"""members accept tickets up to this multiple of their own limit, since peers estimate the swarm's size differently"""
+MAX_DOUBLINGS = 4
+"""of the number of winners. It bounds the links of the committee if no newcomer can get a seat for another reason"""
 MAX_VERSIONS_BEHIND = 2
 """a peer that is further behind is still downloading"""
 
 
-def estimated_holders(context: Context) -> float:
-    """Of one fragment, if other peers hold as many fragments as this one."""
-    return context.directory.estimated_peers() * max(1, len(context.rosters)) / context.run.fragments
-
-
 def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:
-    """The highest ticket that wins among this many holders. From 1 on, all do."""
-    places = reserve_places(run.averaging.seats) + run.averaging.seats - len(roster.with_role("trainer"))
-    return WINNERS_PER_PLACE * places / max(1.0, holders - len(roster.seats))
+    """The highest ticket that wins among this many holders. From 1 on, all do. It doubles with each draw for which a
+    turn has been overdue without any successor, since most of the holders may be keys that never train."""
+    places = reserve_places(run.averaging.seats) + run.averaging.seats - len(roster.committee)
+    proven = [seat for seat in roster.seats if seat.role == "trainer" and seat.was_active]
+    ages = [seat.rounds for seat in proven if not is_owner(run, seat.peer_id)] or [0]
+    doublings = min(MAX_DOUBLINGS, max(0, min(min(ages), max(ages) - MIN_TURN_ROUNDS)) // DRAW_ROUNDS)
+    return (WINNERS_PER_PLACE * places << doublings) / max(1.0, holders - len(roster.seats))
 
 
 def seating_for(context: Context, state: GlobalState) -> Seating | None:
@@ -64,24 +75,23 @@ def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
     others = _other_rosters(context, fragment)
     if roster is None:
         return next((other.with_role("trainer") for other in others.values()), [])
-    listed, limit = set(roster.peers), ESTIMATE_SLACK * winning_ticket(run, roster, estimated_holders(context))
-    ranks: dict[str, tuple[int, float]] = {}
-    for peer_id, status in context.directory.alive().items():
-        if (
-            peer_id in listed or status.tip(fragment) is None or status.duty == "waiting" or status.leaving
-            or context.reputation.is_caught(peer_id)
-        ):
+    listed, statuses = set(roster.peers), context.directory.alive()
+    networks = {peer_id: network_of(context.endpoint.observed_maddr(peer_id) or "") for peer_id in statuses}
+    taken = Counter(networks[peer_id] for peer_id in listed if peer_id in networks)
+    followed = {index for index, other in others.items() if index < fragment and roster.follows(other)}
+    ranks: dict[str, tuple[bool, bool, int, float]] = {}
+    for peer_id in sorted(statuses.keys() - listed, key=roster.ticket):
+        status, network = statuses[peer_id], networks[peer_id]
+        if status.tip(fragment) is None or status.duty == "waiting" or status.leaving:
             continue
-        first = min(status.held())  # a peer draws lots for its first fragment, and the others follow
-        if is_owner(run, peer_id):
-            ranks[peer_id] = 0, 0.0
-        elif first < fragment and first in others:
-            if peer_id in others[first].peers:
-                ranks[peer_id] = 1, others[first].peers.index(peer_id)
-        elif first < fragment and not status.stands_by:  # this peer cannot see the roster of that fragment
-            ranks[peer_id] = 2, roster.ticket(peer_id)
-        elif (ticket := roster.ticket(peer_id)) < limit:
-            ranks[peer_id] = 3, ticket
+        first = min(status.held())
+        is_listed_earlier = first < fragment and first in others and peer_id in others[first].peers
+        if (first in followed and not is_listed_earlier) or context.reputation.is_caught(peer_id):
+            continue
+        # a network gets its second place only after all others have got their first
+        turn = taken[network], lot(state.digest, str(network))
+        ranks[peer_id] = not is_owner(run, peer_id), not is_listed_earlier, *turn
+        taken[network] += 1
     return sorted(ranks, key=ranks.__getitem__)
 
 

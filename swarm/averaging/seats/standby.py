@@ -5,7 +5,8 @@
     applying    its ticket has won: it is linked to the committee, and waits to be admitted
     waiting     it fetches one notice a round from a neighbour, and serves the text and the checkpoint that it has
 
-A peer trains all of its fragments or none, so the first of them that has a roster decides.
+A peer trains all of its fragments or none. The first of them that has a roster decides, and so does each one that the
+trainers of that roster do not keep going, as in a pipeline whose stages overlap. The most active duty counts.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping
+from typing import get_args
 
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake, estimated_holders, winning_ticket
+from swarm.averaging.round.admission import MAX_VERSIONS_BEHIND, awake, winning_ticket
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.averaging.seats.view import RosterView
 from swarm.averaging.state.roster import is_owner
@@ -93,13 +95,20 @@ class Standby:
             self._on_change()
 
     def _decide(self, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
-        in_force = [view for view in views.values() if not view.is_dissolved]
-        view = next(iter(in_force or views.values()))
-        is_behind = any(watch.is_behind(by=MAX_VERSIONS_BEHIND) for watch in views)
-        present = awake(view.roster.committee, statuses)
+        first = next((view for view in views.values() if not view.is_dissolved), None)
+        duties = [
+            self._duty_for(view, views, statuses, now) for view in views.values()
+            if first is None or view is first or view.is_dissolved or not view.roster.follows(first.roster)
+        ]
+        if len(views) < len(self._context.rosters):  # a fragment that has never had a roster needs all its holders
+            duties.append("following" if _is_behind(views) else "training")
+        return min(duties, key=get_args(Duty).index)
+
+    def _duty_for(self, view: RosterView, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
+        is_behind, present = _is_behind(views), awake(view.roster.committee, statuses)
         has_stalled = view.silences(now) > 0 and self._has_linked(now)
         is_deserted = has_stalled and not present
-        if not in_force:
+        if view.is_dissolved:
             if self.duty == "waiting" and not self._wins(view, now):
                 return "waiting"  # all at once would be too many again
             return "following" if is_behind and not is_deserted else "training"
@@ -107,7 +116,7 @@ class Standby:
             return "training"
         has_drift = any(watch.applier.ledger.pending_tokens for watch in views)
         hands_in = has_drift and next(iter(views.values())).version < self._trained_until + HAND_IN_ROUNDS
-        is_listed = any(self._me in one.roster.peers for one in in_force)
+        is_listed = any(self._me in one.roster.peers for one in views.values() if not one.is_dissolved)
         if not (is_listed or hands_in or self._wins(view, now)):
             return "waiting"
         if is_deserted:
@@ -119,7 +128,9 @@ class Standby:
     def _wins(self, view: RosterView, now: float) -> bool:
         """Twice as many tickets win after each silence, until some peers continue the run (I5)."""
         run = self._context.run
-        limit = winning_ticket(run, view.roster, estimated_holders(self._context)) * 2**view.silences(now)
+        # if other peers hold as many fragments as this one
+        holders = self._context.directory.estimated_peers() * len(self._context.rosters) / run.fragments
+        limit = winning_ticket(run, view.roster, holders) * 2**view.silences(now)
         return is_owner(run, self._me) or bool(view.roster.ticket(self._me) < limit)
 
     def _has_linked(self, now: float) -> bool:
@@ -141,3 +152,7 @@ class Standby:
         if limits_links or self._limits_links:
             self._context.directory.keep_linked(needed - {self._me} if limits_links else None)
         self._limits_links = limits_links
+
+
+def _is_behind(views: _Views) -> bool:
+    return any(watch.is_behind(by=MAX_VERSIONS_BEHIND) for watch in views)

@@ -5,10 +5,10 @@ fewer than half of the seats are working. Without one, every holder trains. The 
 digest, and only a commit changes it (`next_roster`). That function needs no weights, so a peer that stands by can
 follow it too.
 
-    applicant --endorsed by most of the committee--> reserve --a seat is free--> trainer --its turn ends--> leaving
+    applicant --endorsed by most of the committee--> reserve --a seat is due--> trainer --its turn ends--> leaving
 
 The *committee* are the trainers whose work a commit has used. Only they open rounds, reduce, vote and admit others, and
-they take turns in the order of their seats. So neither the number of somebody's keys nor their bytes decide anything.
+a turn ends only when a successor has joined them. So keys that do not train decide nothing and displace nobody.
 """
 
 from __future__ import annotations
@@ -92,6 +92,10 @@ class Roster(Strict):
         committee = self.committee
         return 2 * sum(peer_id in peers for peer_id in committee) > len(committee)
 
+    def follows(self, earlier: Roster) -> bool:
+        """Whether the trainers of an `earlier` fragment are most of this committee, and so keep its rounds going."""
+        return self.is_majority(earlier.with_role("trainer"))
+
     def opener_order(self, peers: Sequence[str], *, version: int) -> list[str]:
         """`peers` in the order in which they may open the round to `version`. Those outside the committee are last."""
         committee = self.committee
@@ -151,12 +155,14 @@ def next_roster(run: RunConfig, roster: Roster | None, outcome: RoundOutcome) ->
     )
     # a peer that already contributes has a seat in another fragment
     ready = sorted((seat for seat in reserve if not seat.missed), key=lambda seat: seat.peer_id not in outcome.workers)
-    if ready and (longest := _whose_turn_ends(run, trainers)) is not None:
-        trainers.remove(longest)
-        leaving.append(Seat(peer_id=longest.peer_id, role="leaving"))
-    for seat in ready[:max(0, most - len(trainers))]:
+    due = [s for s in trainers if s.was_active and s.rounds >= MIN_TURN_ROUNDS and not is_owner(run, s.peer_id)]
+    # besides the free seats, one successor a round begins while the trainer that it will replace continues
+    for seat in ready[:max(most - len(trainers), int(len(trainers) < most + len(due)))]:
         reserve.remove(seat)
         trainers.append(Seat(peer_id=seat.peer_id, was_active=seat.peer_id in outcome.workers))
+    for seat in due[:max(0, sum(seat.was_active for seat in trainers) - most)]:
+        trainers.remove(seat)
+        leaving.append(Seat(peer_id=seat.peer_id, role="leaving"))
     if 2 * sum(seat.was_active for seat in trainers) < most:
         return None
     listed = set(roster.peers)
@@ -178,15 +184,6 @@ def _first_roster(run: RunConfig, outcome: RoundOutcome) -> Roster | None:
     drawn = sorted(outcome.workers, key=lambda peer_id: (not is_owner(run, peer_id), lot(outcome.base, peer_id)))
     seated = list(dict.fromkeys([*endorsed, *drawn]))[:most]
     return Roster(seats=[Seat(peer_id=peer_id, was_active=True) for peer_id in seated], seeds=[outcome.base])
-
-
-def _whose_turn_ends(run: RunConfig, trainers: list[Seat]) -> Seat | None:
-    """The trainer that makes room for the reserve. None while seats are free, or while more than an eighth of them have
-    not worked yet: keys that never train must not displace one trainer after the other."""
-    most = run.averaging.seats
-    if len(trainers) < most or sum(not seat.was_active for seat in trainers) > most // 8:
-        return None
-    return next((seat for seat in trainers if seat.rounds >= MIN_TURN_ROUNDS and not is_owner(run, seat.peer_id)), None)
 
 
 def is_owner(run: RunConfig, peer_id: str) -> bool:

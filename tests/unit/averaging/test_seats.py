@@ -140,6 +140,71 @@ def test_all_fragments_seat_the_same_peers():
     play_seats(story, 20, seats=6, values=(640, 640, 640))
 
 
+STAGES = {
+    "disjoint": ((0,), (1,), (2,)),
+    "overlapping": ((0, 1), (1, 2)),
+    "rare last stage": ((0, 1), (0, 1), (0, 1), (0, 1), (0, 1), (1, 2)),
+    "rare first stage": ((0, 1), (1, 2), (1, 2), (1, 2), (1, 2), (1, 2)),
+    "whole and partial": ((0, 1, 2), (0,), (1, 2), (2,)),
+}
+
+
+@slow
+@pytest.mark.parametrize("stages", STAGES.values(), ids=STAGES)
+def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
+    def trainers(swarm, fragment):
+        return [peer for peer in with_duty(swarm, "training") if fragment in peer.holds]
+
+    async def story(loop):
+        swarm = LargeSwarm(loop, 18, seats=4, founders=18, values=(640,) * 3, stages=stages)
+        await swarm.advance(4)
+        assert any(swarm.roster(fragment) for fragment in range(3))
+        for period in range(5):
+            before = [swarm.state(fragment).version for fragment in range(3)]
+            if period == 1:
+                swarm.kill(rows_of(swarm, [trainers(swarm, 2)[-1].id])[0])
+            for _ in range(60):
+                await asyncio.sleep(1)
+                assert all(trainers(swarm, fragment) for fragment in range(3))
+            assert all(swarm.state(fragment).version >= before[fragment] + 2 for fragment in range(3))
+            assert len(with_duty(swarm, "training")) <= 14, "four seats for each fragment, and two successors"
+        await swarm.advance(1)
+        tokens = min(swarm.state(fragment).tokens for fragment in range(3))
+        for peer in swarm.honest():
+            assert peer.averager.swarm_tokens() > tokens / 2 and max(peer.averager.pending()) <= 4000
+
+    BROKEN.clear()
+    play(story, random.Random(0))
+
+
+@slow
+def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
+    """Eight keys of one network always have a winning ticket, and a hundred more are only counted in the DHT."""
+    async def story(loop):
+        swarm = LargeSwarm(loop, 16, seats=4, founders=16)
+        idle, address_of = {swarm.peers[row].id for row in range(8, 16)}, swarm.address_of
+        swarm.size += 100
+        swarm.address_of = lambda peer_id: "/ip4/10.255.0.1/tcp/1" if peer_id in idle else address_of(peer_id)
+        for row in rows_of(swarm, idle):
+            swarm.peers[row].training = False
+            swarm.peers[row].averager.standby._wins = lambda view, now: True
+        while swarm.roster() is None:
+            await swarm.advance(1)
+        voters, tried = set(), set()
+        for _ in range(45):
+            await swarm.advance(1)
+            roster = swarm.roster()
+            assert len(roster.committee) == 4 and idle.isdisjoint(roster.committee)
+            voters.update(roster.committee)
+            tried.update(idle.intersection(roster.with_role("trainer")))
+        assert tried and len(voters) >= 7
+        for commit in applier_of(swarm.peers[0]).history.since(2, limit=99):
+            assert idle.isdisjoint(map(commit.opening.reducer_of, commit.opening.parts))
+
+    BROKEN.clear()
+    play(story, random.Random(0))
+
+
 @slow
 @pytest.mark.parametrize("surviving_seats", [0, 1, 3])
 def test_survivors_go_on_after_most_of_the_roster_has_left(surviving_seats):

@@ -73,19 +73,30 @@ def test_all_take_turns_and_the_roster_stays_within_one_round(seats: int) -> Non
     for number in range(100):
         roster = after(roster, endorsed=waiting, run=run, base=f"{number:064}")
         waiting = [p for p in dict.fromkeys([*waiting, *IDS[:seats + 30]]) if p not in roster.peers]
-        assert len(roster.seats) <= 62 and len(roster.with_role("trainer")) == seats and IDS[0] in roster.committee
+        assert len(roster.seats) <= 62 and len(roster.committee) == seats and IDS[0] in roster.committee
         trained.update(roster.committee)
     assert trained == set(IDS[:seats + 30])
     stored = Course(roster=roster).canonical()
     assert records.parse(Course, json.loads(stored)).roster.hash == roster.hash and len(stored) < 8000
 
 
-def test_keys_that_never_work_take_few_seats_and_no_vote() -> None:
+def test_keys_that_never_work_displace_nobody_and_get_no_vote() -> None:
     run, honest = run_with(48), IDS[:48]
-    roster = after(None, workers=honest, signers=honest, endorsed=honest, run=run)
-    for _ in range(24):
-        roster = after(roster, workers=honest, endorsed=IDS[48:], run=run)
-        assert set(roster.committee) <= set(honest) and len(roster.committee) >= 40
+    roster, tried = after(None, workers=honest, signers=honest, endorsed=honest, run=run), set()
+    for _ in range(60):
+        roster = after(roster, workers=honest, endorsed=[p for p in IDS[48:] if p not in tried], run=run)
+        tried.update(roster.with_role("trainer"))
+        assert roster.committee == honest and len(roster.seats) <= 60
+    assert len(tried - set(honest)) >= 40, "they do not block the reserve either"
+
+
+def test_a_turn_ends_with_the_commit_that_uses_the_work_of_the_successor() -> None:
+    roster = after(FULL, endorsed=IDS[8:9])
+    while IDS[8] not in roster.with_role("trainer"):
+        roster = after(roster)
+    assert roster.committee == IDS[:8]
+    roster = after(roster)
+    assert roster.with_role("leaving") == [IDS[1]] and roster.committee == [IDS[0], *IDS[2:9]]
 
 
 def test_the_roster_ends_when_most_seats_are_gone_and_not_when_no_work_counts() -> None:

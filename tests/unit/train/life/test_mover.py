@@ -39,3 +39,12 @@ def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> 
         assert mover.claim is None and len(warnings) == 1 and "--data FOLDER" in warnings[0]
         asyncio.run(decide(PlacedPeer("first", (0, 2), (0, 2), 2, 1.0)))
         assert mover.claim is not None and mover.claim.stage == (2, 3), "it still moves to others"
+
+
+@pytest.mark.parametrize(("roster", "tokens_per_s", "decides"), [(None, 9, True), ("one", 9, False), ("one", 0, True)])
+def test_a_seated_peer_looks_for_gaps_only_when_training_stops(roster: Any, tokens_per_s: int, decides: bool) -> None:
+    context: Any = SimpleNamespace(
+        planner=SimpleNamespace(fragments=lambda: THREE), trainer=SimpleNamespace(tokens_per_s=tokens_per_s),
+        averager=SimpleNamespace(may_train=lambda: True, context=SimpleNamespace(rosters={1: roster})),
+    )
+    assert Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True)._should_decide() is decides
