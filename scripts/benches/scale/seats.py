@@ -161,7 +161,7 @@ def _invariants(swarm: LargeSwarm) -> dict[str, int]:
     history = books._path_to(swarm.state().digest)
     states = [peer.averager.states()[0] for peer in honest]
     own = books.steps[swarm.state().digest].own
-    pending = sum(peer.averager.pending()[0] for peer in honest)
+    pending = sum(peer.averager.ledgers()[0].pending_tokens for peer in honest)
     views = [peer.watch.view for peer in honest]
     return {
         "histories": 1 + len({state.digest for state in states if state.digest not in history}),
