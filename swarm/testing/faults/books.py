@@ -256,6 +256,11 @@ class Books:
         if is_forgotten or (name, new.fragment) in self.forgone:
             self._write_off(peer, ledger)
 
+    def limited_members(self, commit: Commit) -> list[str]:
+        """The honest contributors, besides the opener, of which only a part was used."""
+        others = sorted(commit.contributions.keys() - self.liars - {commit.opening.opener})
+        return [peer_id for peer_id in others if any(0 < one.share < 1 for one in commit.kept_of(peer_id))]
+
     def _workers(self, commits: list[Commit]) -> set[str]:
         return {peer_id for commit in commits for peer_id in commit.contributions} - self.liars
 

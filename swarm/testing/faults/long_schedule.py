@@ -84,6 +84,9 @@ def _scaled_down(schedule: Schedule, dice: random.Random, *, has_insiders: bool)
     faults = tuple(worsened(fault) if isinstance(fault, Cut) else fault for fault in schedule.faults)
     schedule = replace(schedule, faults=faults)
     if has_insiders or count < 3 or dice.random() < 0.6:
+        if schedule.format == 3 and count >= 4 and not schedule.is_exact:  # reducers use only a part of some work
+            missed = Cut(schedule.until_s + 10.0, (0,), 12.0, at_commit=True)  # enough to fork, and not to forget
+            return replace(schedule, faults=(*faults, missed))
         return schedule
     if count >= 4 and dice.random() < 0.7:
         return replace(schedule, places=count // 2, steady_versions=4)

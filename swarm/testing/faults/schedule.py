@@ -47,7 +47,8 @@ class Cut:
     with_insiders: bool = False
     """all insiders are on this side; otherwise they are with the others"""
     at_commit: bool = False
-    """it begins while the next commit is on its way, so that one side has contributed to it and does not hear of it"""
+    """it begins while the next commit is on its way, so that one side has contributed to it and does not hear of it.
+    A side of one peer is replaced by a contributor of which that commit has used only a part, if there is one"""
 
 
 @dataclass(frozen=True)

@@ -19,6 +19,7 @@ from unittest import mock
 import torch
 
 from swarm.averaging.commits import history
+from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import contributor_history, outer_step, policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
@@ -175,14 +176,18 @@ class Story:
 
     def on_step(self, base: GlobalState, state: GlobalState) -> None:
         self.owner.check_step(base, state)
-        self.begin_next_cuts()
+        self.begin_next_cuts(self.books.steps[state.digest].commit)
 
-    def begin_next_cuts(self) -> None:
+    def begin_next_cuts(self, commit: Commit | None = None) -> None:
         while self.next_cuts:
-            self.cut(*self.next_cuts.pop())
+            fault, side = self.next_cuts.pop()
+            if commit is not None and len(side) == 1 and (limited := self.books.limited_members(commit)):
+                side.clear()  # in place, since `heal` has the same set
+                side.add(limited[0])
+            self.cut(fault, side)
 
     def cut(self, fault: Cut, side: set[str]) -> None:
-        self.books.say(None, f"{fault}")
+        self.books.say(None, f"{fault}: {sorted(peer.name for peer in self.alive() if peer.id in side)}")
         self.network.cut(side)
 
     def heal(self, side: set[str]) -> None:

@@ -41,6 +41,20 @@ def test_it_fails_without_its_safeguard(name: str) -> None:
         assert problem in outcome_of(schedule).problem
 
 
+FINDING_SEEDS = {
+    "one-history": 0, "left-history": 0, "no-rollback": 1, "few-reducers": 1, "negligible-keys": 5, "idle-keys": 5,
+    "result-size": 8, "used-tokens": 8, "committee": 15, "kept-shares": 21, "colleagues": 44,
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", REVERTS)
+def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
+    seed = FINDING_SEEDS[name]
+    with REVERTS[name]():
+        assert outcome_of(draw_long(seed, liar=seed % 3 == 2)).problem
+
+
 def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an_adaptive_run() -> None:
     faults = Cut(14.0, (0,), 15.0), Amend(18.0, "rollback")
     outcome = outcome_of(newest(*faults, has_owner=True, adaptive=True, ends_with_stop=True))
