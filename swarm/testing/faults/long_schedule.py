@@ -65,11 +65,20 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
         rows=(dice.choice((6, 6, 6, 24)),), step_tokens=STEP_TOKENS, has_owner=is_amended,
         ends_with_stop=is_amended and dice.random() < 0.5, adaptive=format == 3 and dice.random() < 0.4,
     )
+    if not is_crowd and not liar and format > 1 and random.Random(f"early {seed}").random() < 0.12:
+        schedule = _with_early_crash(schedule)
     if not is_crowd:
         return _scaled_down(schedule, random.Random(f"scale {seed}"), has_insiders=lie in LIES)
     if count < MAX_PEERS:  # all are members, and the fragment has parts for eight of them
         return replace(schedule, rows=(104,), round_s=CROWD_ROUND_S)
     return replace(schedule, places=8, kept_contributors=16, round_s=CROWD_ROUND_S)  # like 320 peers with 64 places
+
+
+def _with_early_crash(schedule: Schedule) -> Schedule:
+    """The founder crashes while its checkpoint names no other contributor, and is back before its network is."""
+    early = Crash(9.0, 0, 0, 30.0), Cut(38.0, (0,), 12.0)
+    later = [one if isinstance(one, Join) else replace(one, at_s=one.at_s + 45.0) for one in schedule.faults]
+    return replace(schedule, faults=tuple(sorted([*early, *later], key=lambda fault: fault.at_s)))
 
 
 def _scaled_down(schedule: Schedule, dice: random.Random, *, has_insiders: bool) -> Schedule:
