@@ -146,6 +146,8 @@ class Voters:
         """Whether this peer moves from `state` to the history that leads to `tip`. `found`: how they are related."""
         if self.is_newcomer or state.digest == tip.digest or self.decides_by_tokens():
             return outranks(tip.tokens, tip.digest, state)
+        if own.includes(tip.version, tip.digest):
+            return False  # this peer has advanced since it asked; peers that lag behind are not another history
         there = set(self._standing_at({tip.digest}))
         if 2 * len(there.intersection(self.newest_committee)) > len(self.newest_committee):
             self._confirmed.append(tip.digest)

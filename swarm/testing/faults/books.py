@@ -239,6 +239,8 @@ class Books:
             and new.tokens < left.tokens and len(self._workers(theirs)) <= len(self._workers(ours))
         ):
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which no more have worked on")
+        if ours and not theirs:
+            raise Broken(f"{name} goes back from version {left.version} to {new.version} of the same history")
         if self._workers(ours) and theirs and not self._workers(theirs):
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
         if abandoned and not any(abandoned & digests for digests in peer.disk.left):

@@ -182,3 +182,16 @@ def test_the_two_sides_of_a_long_fork_never_swap_and_one_moves_if_they_know_each
         assert yields(Sides(one, one, other, other, set()), is_shorter=False) != yields(
             Sides(other, other, one, one, set()), is_shorter=True
         )
+
+
+def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
+    """It asked for their tip, and has applied the next commit meanwhile."""
+    own, before = CommitHistory(), Tip(version=4, digest=THERE, tokens=900)
+    own.saw(4, THERE)
+    own.saw(5, HERE)
+    own.contributors_at = lambda version: {ME: 100, ANN: 100, BOB: 100}
+    lagging = status().model_copy(update={"heads": [before]})
+    here = voters({ANN: lagging, BOB: lagging})
+    assert not here.prefers_history(own, state(me=100, ann=100, bob=100), before, Reconciliation(common=4))
+    own.saw(4, "c" * 64)
+    assert here.prefers_history(own, state(me=100, ann=100, bob=100), before, Reconciliation(common=3)), "a real fork"
