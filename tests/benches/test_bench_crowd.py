@@ -38,6 +38,14 @@ def test_who_dies_takes_nobody_along(seed: int) -> None:
     assert figures["contributors"] > 5
 
 
+@pytest.mark.ci
+def test_the_largest_crowd_gets_a_commit_while_some_die(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()  # all 64 places
+    figures = crowd.Crowd(448, dying=0.05, seed=0).play()
+    assert figures["contributors"] > 250 and figures["truths"] == 1
+    assert figures["behind"] == figures["lost_tokens"] == 0
+
+
 def test_its_table_has_a_row_for_each_number_and_share_of_deaths() -> None:
     options = bench.make_parser().parse_args(["crowd", "--peers", "9", "12", "--dying", "0", "10"])
     result = crowd.measure(options)
