@@ -24,9 +24,9 @@ from swarm.model.compute.segment_attention import model_inputs
 from swarm.model.model_builder import embed_local_config
 from swarm.model.received_base import RECEIVED_FOLDER
 from swarm.model.support.extras import is_multimodal, persistent_buffers
-from swarm.train.holding.extras_sharing import store_extras
 from swarm.train.holding.held_model import HeldModel, build_held_model
 from swarm.train.holding.model_details import with_model_details
+from swarm.train.holding.model_sharing import store_extras
 
 VOCABULARY = 264
 """enough for the byte tokenizer"""

@@ -23,18 +23,18 @@ _MOVED = {  # (old package, new package): modules
     ("data", "data.base"): "batch sample seeded_rng text_stream",
     ("data", "data.examples"): "chat_examples denoising example_maker few_shot objectives row_packing",
     ("data", "data.files"): (
-        "csv_rows file_content file_patterns file_rows json_rows local_files saved_datasets stdlib task_files "
-        "text_cache text_documents text_parts"
+        "csv_rows file_content file_rows json_rows local_files saved_datasets stdlib task_files "
+        "text_cache text_documents"
     ),
     ("data", "data.sources"): (
-        "file_samples found_format held_out_split hub hub_samples left_out shards text_size"
+        "file_samples found_format held_out_split hub left_out shards text_size"
     ),
     ("data", "data.stream"): (
         "concatenated_stream held_out_data mixture prefetcher readable_samples row_source sample_reader"
     ),
     ("data", "data.text"): "chat_rows chat_template row_formats special_tokens tokenizer tokenizer_files",
     ("data.shared", "data.sources"): "chunk_writer",
-    ("data.shared", "data.stream"): "chunk_rows shared_stream split_reader",
+    ("data.shared", "data.stream"): "shared_stream split_reader",
     ("inference", "cli"): "model_options",
     ("inference", "evaluation"): (
         "answer_metrics evaluation_report held_out_evaluation lm_eval_harness raft_benchmark raft_benchmark_files "
@@ -54,12 +54,14 @@ _MOVED = {  # (old package, new package): modules
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
     ("train.life", "participant"): (
-        "access_file address_book amendment_keeper arrive assemble contributor_book first_part join_line leave mover "
+        "access_file amendment_keeper arrive assemble contributor_book first_part join_line leave mover "
         "own_status participant peer_text recovery report restore run_choice"
     ),
-    ("train.life", "participant.text"): "lazy_text shared_text text_exchange text_found text_origin text_watch",
+    ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
 }
 _RENAMED = {
+    "averaging.reduce.pace": "averaging.reduce.trust",
+    "averaging.round.patience": "averaging.round.deadlines",
     "averaging.sync.heads": "averaging.sync.tips",
     "config_access": "config.access",
     "config_data": "config.data",
@@ -68,11 +70,17 @@ _RENAMED = {
     "config_reader": "config.reader",
     "control.owner_socket": "session.control_socket",
     "data.copied_text": "data.stream.sample_reader",
+    "data.file_patterns": "data.files.local_files",
     "data.file_places": "data.files.file_offsets",
+    "data.hub_samples": "data.sources.hub",
     "data.opening_stream": "data.stream.concatenated_stream",
     "data.sample_file": "data.stream.sample_reader",
+    "data.text_parts": "data.files.text_documents",
     "data.token_file": "data.stream.concatenated_stream",
     "network.places": "network.transport.connection_limits",
+    "pipeline.finished": "pipeline.admission",
+    "train.life.address_book": "participant.arrive",
+    "train.life.lazy_text": "participant.text.training_text",
     "train.life.text": "participant.text.training_text",
 }
 NEW_NAMES = {

@@ -7,8 +7,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.data.files.file_patterns import split_pattern
-from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.local_files import LocalFiles, split_pattern
 from swarm.errors import ConfigError
 
 

@@ -25,8 +25,8 @@ from swarm.participant.mover import Mover, MoverContext
 from swarm.participant.own_status import OwnStatus
 from swarm.participant.report import no_work_warning
 from swarm.participant.run_choice import RunChoice
-from swarm.participant.text.lazy_text import LazyText
 from swarm.participant.text.text_found import check_text_found
+from swarm.participant.text.training_text import LazyText
 from swarm.placement.placement_snapshot import StageSpan
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.fragment_tensors import split_fragments

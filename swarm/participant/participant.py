@@ -53,10 +53,9 @@ from swarm.participant.recovery import Recovery
 from swarm.participant.report import ProgressReporter
 from swarm.participant.restore import restore_state
 from swarm.participant.run_choice import choose_run, noted_folder
-from swarm.participant.text.lazy_text import LazyText
 from swarm.participant.text.text_origin import sharing_checks
-from swarm.train.holding.device_choice import choose_checked_device
-from swarm.train.holding.extras_sharing import serve_extras
+from swarm.participant.text.training_text import LazyText
+from swarm.train.holding.device_check import choose_checked_device
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.holding.model_sharing import HeldTensors, ModelSender, tensors_of
 from swarm.train.holding.planner import HoldingPlan
@@ -172,9 +171,8 @@ class Participant:
             self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
             ModelSender(
                 entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder,
-                cache=self._builder.base_cache,
+                run_folder=entry.folder, cache=self._builder.base_cache,
             )
-            serve_extras(entry.run, network.endpoint, entry.folder)
             self._restore_state(plan, self._held, text)
             if config.new_swarm:
                 self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet

@@ -38,10 +38,9 @@ from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.first_part import plan_part
 from swarm.participant.text.text_origin import TEXT_FOLDER, is_text_origin, prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.extras_sharing import store_extras
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
 from swarm.train.holding.model_details import run_to_start
-from swarm.train.holding.model_sharing import shares_base, shares_tokenizer
+from swarm.train.holding.model_sharing import shares_base, shares_tokenizer, store_extras
 from swarm.train.holding.planner import HoldingPlan
 from swarm.units import is_path
 

@@ -13,7 +13,7 @@ the fewest, so that one with many microbatches cannot starve the others.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 
 from swarm.errors import BadMessage, PeerRefused
@@ -28,6 +28,9 @@ PLACES_PER_SPARE = 8
 """an origin leaves one in this many training slots to others"""
 WAITING_S = 2.0
 """An origin that was refused because all slots were taken is expected to send its microbatch again within this time"""
+MAX_NUMBERS = 1024
+"""of each origin: several times what it can have under way while a repeated message may still come"""
+MAX_ORIGINS = 256
 
 
 def check_size(request: MicrobatchRequest, shape: ModelShape) -> None:
@@ -93,3 +96,30 @@ class Admission:
         if is_full or any(places[other] < places[origin] for other in self._refused_at):
             self._refused_at[origin] = now
             raise PeerRefused(BUSY)
+
+
+class FinishedMicrobatches:
+    """Remembers which microbatches are done, so that a repeated message cannot begin or count one again.
+
+    Each origin has its own quota, so that none can evict the microbatches of another. If there are too many origins,
+    the one that has been idle for longest is forgotten."""
+
+    def __init__(self) -> None:
+        self._numbers: OrderedDict[str, OrderedDict[int, None]] = OrderedDict()
+
+    def __contains__(self, microbatch: tuple[str, int]) -> bool:
+        """`microbatch`: (origin, number)."""
+        origin, number = microbatch
+        return number in self._numbers.get(origin, ())
+
+    def __len__(self) -> int:
+        return sum(map(len, self._numbers.values()))
+
+    def add(self, origin: str, numbers: Iterable[int]) -> None:
+        own = self._numbers.setdefault(origin, OrderedDict())
+        self._numbers.move_to_end(origin)
+        own.update(dict.fromkeys(numbers))
+        while len(own) > MAX_NUMBERS:
+            own.popitem(last=False)
+        while len(self._numbers) > MAX_ORIGINS:
+            self._numbers.popitem(last=False)

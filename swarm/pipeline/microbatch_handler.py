@@ -45,10 +45,9 @@ from swarm.network.transport.link import Link
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import BackgroundTasks
 from swarm.pipeline import microbatch_codec
-from swarm.pipeline.admission import Admission, check_size
+from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import WORKING_S, DownstreamClient, ModelShape, PeerTransport
-from swarm.pipeline.finished import FinishedMicrobatches
 from swarm.pipeline.messages import Bits, Hop, MicrobatchAnswer, MicrobatchNotice, MicrobatchRequest, Verdict
 from swarm.pipeline.routing import Router, StagePeer
 from swarm.pipeline.stage_runner import ReadMicrobatch, StageRunner

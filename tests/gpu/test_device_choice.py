@@ -8,7 +8,7 @@ from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.evaluation import device_benchmark
 from swarm.testing.gpu import kernels
-from swarm.train.holding.device_choice import choose_checked_device
+from swarm.train.holding.device_check import choose_checked_device
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,8 @@ from swarm.model.lora import frozen_tensors, is_adapted
 from swarm.participant import run_choice
 from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.base_reader import BaseReader
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.model_sharing import BaseReader
 from tests.unit.inference.support import adapted, make_home, make_weights
 from tests.unit.train.holding.test_base_loader import lora_run, write_model
 

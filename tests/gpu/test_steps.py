@@ -10,7 +10,7 @@ from swarm.host.device import limit_device_memory
 from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute
-from swarm.train.holding.next_mode import NextMode
+from swarm.train.holding.memory_modes import NextMode
 from tests.gpu.support import BATCH, LLAMA, error, flat, gradient_of, prepared, tiny_run
 from tests.seeds import slow
 

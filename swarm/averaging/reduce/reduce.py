@@ -2,7 +2,7 @@
 
 The sums need not have the same bits on every machine, because only the part's reducer computes them, and all peers
 apply the bytes that it sends. The codec refuses values that are not finite. The weight that a peer can claim is capped
-(averaging/state/policy.py) and compared with its earlier rounds (pace.py), and robust.py limits contributions that
+(averaging/state/policy.py) and compared with its earlier rounds (trust.py), and robust.py limits contributions that
 differ too much from the others. Others make some results again (averaging/round/part_checks.py).
 """
 

@@ -28,7 +28,7 @@ from swarm.averaging.commits.messages import (
     push_message,
 )
 from swarm.averaging.round import admission
-from swarm.averaging.round.patience import OpenerPatience
+from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.subgroup import SubgroupLeader
 from swarm.averaging.state import policy

@@ -39,7 +39,7 @@ class Worksheet(Hashed):
     part: Annotated[int, Field(ge=0, lt=MAX_PARTS)]
     contributions: Annotated[list[Digest], Field(min_length=1, max_length=MAX_MEMBERS)]
     believed: Annotated[list[Tokens], Field(min_length=1, max_length=MAX_MEMBERS)]
-    """tokens that the reducer believes of those that each contributor claims (reduce/pace.py)"""
+    """tokens that the reducer believes of those that each contributor claims (reduce/trust.py)"""
     feedback: Digest | Literal[""]
     """of the quantisation error that was added; "": none"""
     feedback_version: Annotated[int, Field(ge=0, le=2**40)]

@@ -31,13 +31,15 @@ from swarm.averaging.state.contribution import (
     EstimatedContribution,
     KeptShares,
     OfferedContribution,
+    OpenContribution,
     SentContribution,
     SetAsideContribution,
+    UnfinishedWork,
     all_set_aside,
+    open_contributions,
 )
 from swarm.averaging.state.drift import Drift, GradientAccumulator, NoDrift
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.unfinished import OpenContribution, UnfinishedWork, open_contributions
 from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import FULL_RETENTION, Retention
 

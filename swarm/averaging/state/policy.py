@@ -209,9 +209,7 @@ def counted(
     }
 
 
-def deadline_s(
-    recent_s: Sequence[float], *, bytes_each: int, floor_s: float = 3.0, ceiling_s: float = MAX_WAIT_S
-) -> float:
+def deadline_s(recent_s: Sequence[float], *, bytes_each: int, floor_s: float = 3.0) -> float:
     """How long to wait for a step of a round: twice (median + 6 median absolute deviations) of its recent times, and at
     most twice the longest of them, since a few times say little of their spread. Before `MIN_TIMED_ROUNDS` of them are
     known, 10 s and the time for the bytes at 128 kB/s (a 1 Mbit/s uplink). Fixed timeouts fit some networks only
@@ -222,4 +220,4 @@ def deadline_s(
         middle = statistics.median(recent_s)
         spread = statistics.median(abs(value - middle) for value in recent_s)
         guess = 2 * min(middle + 6 * spread, max(recent_s))
-    return min(max(guess, floor_s), ceiling_s)
+    return min(max(guess, floor_s), MAX_WAIT_S)

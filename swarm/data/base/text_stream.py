@@ -7,6 +7,7 @@ import asyncio
 from typing import Any, Protocol
 
 from swarm.data.base.batch import Batch
+from swarm.errors import ConfigError, StateError
 
 
 class TextStream(Protocol):
@@ -35,3 +36,13 @@ async def next_batch_async(stream: TextStream, num_sequences: int) -> Batch:
 
 class TextClosed(Exception):
     """The stream was closed, so there is no more text."""
+
+
+def invalid_position(why: str) -> StateError:
+    do = "delete the checkpoint to start from the beginning"
+    return StateError("the position in the data is not valid", why=why[:200], do=do)
+
+
+def empty_source(name: str, why: str = "every document is empty or held out") -> ConfigError:
+    do = "check its files, or hold less of it out (held_out_percent)"
+    return ConfigError(f"the source {name!r} holds nothing to train on", why=why, do=do)

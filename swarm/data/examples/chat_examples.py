@@ -20,9 +20,8 @@ from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.objectives import AnswersObjective
 from swarm.data.text.chat_rows import is_learnt
 from swarm.data.text.chat_template import ChatTemplate
-from swarm.data.text.messages import Message
+from swarm.data.text.messages import Message, Turns
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
-from swarm.data.text.turns import Turns
 from swarm.errors import ConfigError, one_line
 
 OMISSION = " [...] "

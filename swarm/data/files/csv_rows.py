@@ -8,11 +8,9 @@ from collections.abc import Iterator
 from itertools import chain, islice
 from pathlib import Path
 
-from swarm.data.files.file_content import ending, not_utf8, open_utf8
+from swarm.data.files.file_content import MAX_ROW_BYTES, ending, not_utf8, open_utf8, too_large
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.file_rows import Pick, Row
-from swarm.data.files.limits import MAX_ROW_BYTES, too_large
-from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
+from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header
 from swarm.errors import ConfigError
 
 TSV = ".tsv"

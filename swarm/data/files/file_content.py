@@ -1,4 +1,4 @@
-"""Opens files: decompresses them, and decodes text by its byte-order mark."""
+"""Opens files: decompresses them, and decodes text by its byte-order mark. docs/data.md lists the limits."""
 
 from __future__ import annotations
 
@@ -8,13 +8,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from swarm.data.files.limits import MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO, MAX_WHOLE_BYTES, too_large
 from swarm.errors import ConfigError, one_line
 from swarm.host.installation import require
 
 PACKED = {".gz": "gzip", ".zst": "zstd"}
 BLOCK = 2**16
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+MAX_ROW_BYTES = 2**26
+"""Limit on one line or row of a table or JSON file, which must fit into memory."""
+MAX_WHOLE_BYTES = 2**28
+"""Limit on a file that can only be parsed as a whole: a notebook, a PDF, a task file or compressed parquet."""
+MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO = 2**30, 200
+"""A compressed file may expand to this size, or to this multiple of its own size if that is larger."""
 
 
 def ending(path: Path) -> str:
@@ -141,3 +146,7 @@ def not_utf8(where: str, error: UnicodeError) -> ConfigError:
 def _looks_like_utf16(start: bytes) -> bool:
     zeros = sorted((start[0::2].count(0), start[1::2].count(0)))
     return zeros[0] == 0 and zeros[1] > len(start) / 4
+
+
+def too_large(what: str, limit: int, *, do: str) -> ConfigError:
+    return ConfigError(f"{what} is larger than the limit of {limit // 2**20:,} MiB", do=do)

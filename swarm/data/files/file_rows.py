@@ -1,4 +1,5 @@
-"""Reads the rows of parquet files and of tables saved by `datasets`. One batch of rows is in memory at a time."""
+"""Reads the rows of parquet files and of tables saved by `datasets`, one batch at a time, and finds the header of CSV
+files and spreadsheets, possibly below a title."""
 
 from __future__ import annotations
 
@@ -6,10 +7,20 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from swarm.data.files.file_content import PACKED, ending, explain, open_unpacked, read_whole
+from swarm.data.files.file_content import (
+    MAX_ROW_BYTES,
+    MAX_UNPACKED_BYTES,
+    MAX_UNPACKED_RATIO,
+    PACKED,
+    ending,
+    explain,
+    open_unpacked,
+    read_whole,
+    too_large,
+)
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.limits import MAX_ROW_BYTES, MAX_UNPACKED_BYTES, MAX_UNPACKED_RATIO, too_large
 from swarm.data.text.cell_values import without_nulls
+from swarm.data.text.row_formats import MissingColumn, OtherFormat
 from swarm.errors import ConfigError
 from swarm.host.installation import require
 
@@ -25,6 +36,8 @@ Row = tuple[str, int, dict[str, Any] | ConfigError]
 """(location for error messages, row number, values of the selected columns or an error)."""
 Pick = Callable[[Sequence[str], str], Sequence[str]]
 """Maps (available columns, location) to the columns to read. Raises ConfigError if one is missing."""
+HEADER_LINES = 20
+"""Number of leading lines that are searched for the header."""
 
 
 def read_tables(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
@@ -99,3 +112,34 @@ def _batches(path: Path, pick: Pick, first: int) -> Iterator[tuple[int, pyarrow.
             for batch in table:
                 yield start, batch.select(wanted)
                 start += batch.num_rows
+
+
+def find_header(candidates: Sequence[Sequence[str]], pick: Pick, where: str) -> int:
+    """The index of the first candidate with the columns that `pick` wants.
+
+    Raises OtherFormat for a header of another format, and otherwise the error of the first candidate with several
+    names."""
+    for index, names in enumerate(candidates):
+        try:
+            pick(names, where)
+        except OtherFormat:
+            raise
+        except ConfigError:
+            continue
+        return index
+    likely = next((names for names in candidates if sum(map(bool, names)) > 1), candidates[0] if candidates else [])
+    try:
+        pick(likely, where)
+    except ConfigError as error:
+        do = f"{error.do}. The first line must name the columns"
+        raise MissingColumn(error.what, likely, why=error.why, do=do) from None
+    raise AssertionError("pick is deterministic")
+
+
+def column_indices(header: Sequence[str], pick: Pick, where: str) -> dict[str, int]:
+    """The index of each wanted column. Raises ConfigError if one is missing or ambiguous."""
+    wanted = {name: header.index(name) for name in pick(header, where)}
+    twice = [name for name in wanted if header.count(name) > 1]
+    if twice:
+        raise ConfigError(f"{where} has two columns {twice[0]!r}", do="rename one of them")
+    return wanted

@@ -12,10 +12,9 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from swarm.data.files.file_content import not_utf8, open_utf8
+from swarm.data.files.file_content import MAX_ROW_BYTES, not_utf8, open_utf8, too_large
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import Pick, Row
-from swarm.data.files.limits import MAX_ROW_BYTES, too_large
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 

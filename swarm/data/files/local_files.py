@@ -6,14 +6,14 @@ Credentials and similar files are excluded (file_filter.py)."""
 
 from __future__ import annotations
 
+import glob
 import os
-from collections.abc import Callable, Iterable, Sequence
-from itertools import islice, takewhile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import dropwhile, islice, takewhile
 from pathlib import Path
 
 from swarm.config import RunConfig
 from swarm.data.files.file_filter import Exclusion, FileFilter, describe_excluded
-from swarm.data.files.file_patterns import EVERYTHING_BELOW, match_paths, split_pattern
 from swarm.errors import ConfigError
 from swarm.units import format_bytes, printable
 
@@ -21,6 +21,8 @@ FROM_NETWORK = "the run comes from the network"
 MAX_PATTERNS_SHOWN = 3
 MAX_FILES = 1_000_000
 """Limit on the files and folders that one pattern may match."""
+ANY_FOLDERS = "**"
+EVERYTHING_BELOW = "**/*"
 
 
 class LocalFiles:
@@ -167,16 +169,13 @@ class FilesBelow(LocalFiles):
     _to_include = "to read them, name the file or its own folder with --data"
     _waived_if_empty = frozenset({Exclusion.IGNORED_ABOVE})
 
-    def __init__(
-        self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK, all_files: bool = False
-    ) -> None:
-        """`folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it.
-        `all_files`: nothing below the folder is excluded."""
+    def __init__(self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK) -> None:
+        """`folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it."""
         super().__init__()
         named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
         self._only = named if named is not None and named.is_file() else None
         self._folder = named if named is None or self._only is None else named.parent
-        self._origin, self._all_files = origin, all_files
+        self._origin = origin
         self._patterns = [p for source in run.named_sources().values() if source.hub is None for p in source.files]
         names_by_depth = zip(*map(_folder_names, self._patterns), strict=False)
         self._num_shared = sum(1 for _ in takewhile(lambda names: len(set(names)) == 1, names_by_depth))
@@ -209,8 +208,8 @@ class FilesBelow(LocalFiles):
         return path if path is not None and self._is_inside(path) else None
 
     def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
-        """Only the user can turn the filter off. The run cannot, neither with `all_files` nor by naming a file."""
-        return None if self._all_files or self._only is not None else self._folder
+        """Only a file that the user names is not filtered. The run cannot turn the filter off."""
+        return None if self._only is not None else self._folder
 
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
         top, matches = super()._match(pattern, may_enter)
@@ -257,3 +256,42 @@ def _folder_names(pattern: str) -> tuple[str, ...]:
     fixed, rest = split_pattern(str(Path(*_names(pattern))))
     is_file = not rest and fixed.suffix[1:2].isalpha()
     return (fixed.parent if is_file else fixed).parts
+
+
+def split_pattern(pattern: str) -> tuple[Path, str]:
+    """(the path before the first wildcard, the rest): "/a/b/*/c.txt" -> ("/a/b", "*/c.txt")."""
+    parts = Path(pattern).parts
+    fixed = list(takewhile(lambda name: not glob.has_magic(name), parts))
+    return Path(*fixed), os.path.join("", *parts[len(fixed) :])
+
+
+def match_paths(top: Path, pattern: str, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
+    """Matching files and folders below `top`, possibly with duplicates. Hidden ones need a pattern that starts with a
+    dot.
+
+    `may_enter`: whether `**` may descend into a folder."""
+    parts = Path(pattern).parts
+    if ANY_FOLDERS not in parts:
+        yield from (top / name for name in glob.glob(pattern, root_dir=top))
+        return
+    at = parts.index(ANY_FOLDERS)
+    rest = tuple(dropwhile(lambda name: name == ANY_FOLDERS, parts[at:])) or ("*",)
+    starts = match_paths(top, os.path.join(*parts[:at]), may_enter) if at else [top]
+    for start in starts:
+        for folder in _folders_from(start, may_enter):
+            yield from match_paths(folder, os.path.join(*rest), may_enter)
+
+
+def _folders_from(top: Path, may_enter: Callable[[Path], bool]) -> Iterator[Path]:
+    """`top` and the folders below it, each once, since links can form cycles. Links come last."""
+    starts, seen = [str(top)], set()
+    for start in starts:  # grows by the links that are found
+        for folder, names, _ in os.walk(start):
+            real = os.path.realpath(folder)
+            if real in seen or not may_enter(Path(folder)):
+                names.clear()
+                continue
+            seen.add(real)
+            names[:] = sorted(name for name in names if not name.startswith("."))
+            starts += [path for path in (os.path.join(folder, name) for name in names) if os.path.islink(path)]
+            yield Path(folder)

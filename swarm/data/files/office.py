@@ -15,11 +15,9 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from swarm.data.files.file_content import ending, explain, open_utf8, read_whole
+from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open_utf8, read_whole, too_large
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.file_rows import Pick, Row
-from swarm.data.files.limits import MAX_WHOLE_BYTES, too_large
-from swarm.data.files.tables import HEADER_LINES, column_indices, find_header
+from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header
 from swarm.data.files.text_cache import stamp_of
 from swarm.data.text.cell_values import cell_text
 from swarm.data.text.row_formats import OtherFormat

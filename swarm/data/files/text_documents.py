@@ -4,6 +4,7 @@ them, as TinyStories is published."""
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
@@ -11,7 +12,6 @@ from typing import IO
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending, not_utf8, open_utf8
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.text_parts import split_text
 from swarm.errors import ConfigError
 
 TXT = ".txt"
@@ -28,6 +28,8 @@ CONVERTERS = {
     ".xls": "libreoffice --convert-to csv", ".ods": "libreoffice --convert-to csv",
 }  # fmt: skip
 """Maps an extension to a program that converts such files to text."""
+_LINE_END = re.compile(r"\S\n(?=\S)")
+_SEARCHED = 2**16
 
 
 def read_documents(
@@ -123,3 +125,18 @@ def _document(text: bytes | bytearray, number: int, name: str, path: Path) -> Sa
 
 def _has_zeros(where: str) -> ConfigError:
     return ConfigError(f"{where} is not text", why="it has NUL bytes, as pictures and programs do")
+
+
+def split_text(text: str, size: int) -> list[str]:
+    """Parts of about `size` characters. The last one is not longer than that.
+
+    A part ends with a line whose neighbours have no other white space there. Tokenizers that take words one by one, as
+    those of GPT-2 and Llama 3 do, make the same tokens of the parts as of the whole."""
+    parts, start = [], 0
+    while len(text) - start > size:
+        end = start + size
+        for found in _LINE_END.finditer(text, max(start, end - _SEARCHED), end):
+            end = found.end()
+        parts.append(text[start:end])
+        start = end
+    return [*parts, text[start:]]

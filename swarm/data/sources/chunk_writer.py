@@ -18,8 +18,9 @@ from typing import IO
 from swarm.config import RunConfig, SourceConfig
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
+from swarm.data.base.text_stream import empty_source
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.files.text_parts import split_text
+from swarm.data.files.text_documents import split_text
 from swarm.data.shared.chunk_store import (
     MANIFEST_FILE,
     ChunkStore,
@@ -61,10 +62,7 @@ def write_shared_text(
         shards = find_shards(source, files=files, warn=warn)
         found = _write_source(folder, shards, source, key=f"{run.seed}/{name}", on_file=on_file)
         if found is None:
-            raise ConfigError(
-                f"the source {name!r} holds nothing to train on", why="every document is empty or held out",
-                do="check its files, or hold less of it out (held_out_percent)",
-            )
+            raise empty_source(name)
         sources[name] = found
     return _write_manifest(folder, TextManifest(sources=sources))
 

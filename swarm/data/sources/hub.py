@@ -1,4 +1,4 @@
-"""Data sets of the Hugging Face hub, row by row: downloaded, or streamed.
+"""The samples of data sets on the Hugging Face hub: downloaded, or streamed.
 
 `datasets` 4 and later does not run loading scripts. Data sets that have one are read from the parquet files that the
 hub makes of them (revision refs/convert/parquet). `REPLACED` has advice for the data sets that GPT-JT was trained on.
@@ -10,18 +10,24 @@ files, too. A malicious run could thus read local files, or hosts that only this
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+import zlib
+from collections.abc import Callable, Iterator
+from functools import partial
+from gzip import BadGzipFile
 from pathlib import Path
 from typing import Any
 
-from datasets import DatasetBuilder, IterableDataset, config, load_dataset_builder
+from datasets import Dataset, DatasetBuilder, IterableDataset, config, load_dataset_builder
 from datasets.exceptions import DatasetGenerationError, DatasetNotFoundError
 from datasets.packaged_modules import _PACKAGED_DATASETS_MODULES
 from datasets.packaged_modules.parquet.parquet import ParquetConfig
 
 from swarm.config import SourceConfig
-from swarm.data.text.row_formats import find_columns, is_scored_task
-from swarm.errors import ConfigError, one_line
+from swarm.data.base.sample import Sample
+from swarm.data.files.text_cache import stamp_of
+from swarm.data.text.cell_values import Note, without_nulls
+from swarm.data.text.row_formats import Columns, find_columns, is_scored_task, to_sample
+from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
 from swarm.units import printable
 
@@ -40,6 +46,10 @@ REPLACED = {
     "ought/raft": f"revision: {PARQUET} and a subset",
 }
 """Maps a lower-case hub id to advice for the run file."""
+MAX_TRIED = 4
+"""Number of bad parts after which a data set counts as bad. All parts have the same columns, and each is a download."""
+DAMAGE = (ValueError, BadGzipFile, zlib.error, FileNotFoundError)
+"""The errors of parsers and archives for a damaged file. Other errors, such as those of sockets, may be temporary."""
 
 
 def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[str, Any]] | Any]:
@@ -144,3 +154,55 @@ def _refused(source: SourceConfig, error: Exception) -> ConfigError:
         f"cannot load the data set {source.hub!r} from the hub", why=one_line(error),
         do=f"{general}. For this one: {advice}" if advice else general,
     )
+
+
+def find_parts(
+    source: SourceConfig, cache: Path | None
+) -> list[tuple[str, str, Callable[[Note], Iterator[Sample | ConfigError]]]]:
+    """(name, stamp, samples) of each part of the data set. Raises the errors of `hub.open_rows`."""
+    parts = open_rows(source, cache)
+    prefix = "/".join(part for part in (source.hub, source.subset, source.split) if part)
+    names = [prefix if len(parts) == 1 else f"{prefix}/{number}" for number in range(len(parts))]
+    return [
+        (name, _stamp(part), partial(_read_part, part, source, name)) for name, part in zip(names, parts, strict=True)
+    ]
+
+
+def _stamp(part: Any) -> str:
+    """A string that changes with the content; empty for a part that is not on disk."""
+    files = part.cache_files if isinstance(part, Dataset) else []
+    return "/".join(stamp_of(Path(file["filename"])) for file in files)
+
+
+def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterator[Sample | ConfigError]:
+    """Raises ConfigError if a part is damaged or has other columns, and NetworkError if the download is interrupted."""
+    columns: Columns | None = None
+
+    def pick(fields: list[str]) -> Columns:
+        return find_columns(
+            source.format, fields, f"data set {name}", text_field=source.text_field, prompt_field=source.prompt_field
+        )
+
+    try:
+        if isinstance(part, Dataset):  # on disk: other columns, which may be long, need not be read
+            columns = pick(part.column_names)
+            part = part.select_columns(columns.names())
+        for number, row in enumerate(part):
+            columns = columns or pick(list(row))
+            where = f"data set {name}, row {number}"
+            sample: Sample | ConfigError
+            try:
+                sample = to_sample(columns, without_nulls(row), where, name=f"{name}#{number}", task=name, note=note)
+            except ConfigError as error:
+                sample = error
+            yield sample
+    except ConfigError:
+        raise
+    except Exception as error:  # sockets and their libraries each raise errors of their own
+        what = f"the data set {name!r} broke off"
+        if (answer := find_hub_answer(error)) is not None:
+            raise answer.error(what) from None
+        if isinstance(error, DAMAGE):
+            why = one_line(error)
+            raise ConfigError(f"{name} is damaged", why=why, do="report it to the data set's authors") from None
+        raise NetworkError(what, why=one_line(error)) from None

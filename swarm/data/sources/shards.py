@@ -74,13 +74,13 @@ def find_shards(
     files = files or LocalFiles()
     if source.hub is not None:
         require("datasets", f"the data set {source.hub}")
-        from swarm.data.sources import hub, hub_samples
+        from swarm.data.sources import hub
 
         if not files.may_replace_hub:
             hub.check_leads_to_hub(source)
-        parts = hub_samples.find_parts(source, cache)
+        parts = hub.find_parts(source, cache)
         found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
-        max_tried: int | None = hub_samples.MAX_TRIED
+        max_tried: int | None = hub.MAX_TRIED
     else:
         found = [
             ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))

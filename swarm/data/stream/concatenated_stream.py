@@ -23,10 +23,10 @@ from swarm.config.data import ConcatenatedSource
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import Ids
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
-from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.base.text_stream import TextClosed, TextStream, invalid_position
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import CachedFile
-from swarm.data.files.text_parts import split_text
+from swarm.data.files.text_documents import split_text
 from swarm.data.sources.held_out_split import SplitSample
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import is_byte_tokenizer, start_ids, tokenise_texts
@@ -153,10 +153,7 @@ class ConcatenatedStream:
         """Resume from `state()`. Raises StateError, and changes nothing, if the state belongs to other data."""
         number, position = state.get("pass"), state.get("position")
         if type(number) is not int or type(position) is not int or number < 0 or position < 0:
-            raise StateError(
-                "the position in the data is not valid", why=f"got {state!r}",
-                do="delete the checkpoint to start from the beginning",
-            )
+            raise invalid_position(f"got {state!r}")
         before = self.state()
         self._start_pass(number)
         if position > len(self._order):

@@ -25,14 +25,14 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import PhaseConfig, RunConfig
 from swarm.data.base.batch import Batch
-from swarm.data.base.text_stream import TextClosed
+from swarm.data.base.text_stream import TextClosed, invalid_position
 from swarm.data.examples.row_packing import PackedRow, to_batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream.prefetcher import ChunkSource, Pause, Prefetcher, RowCursor, reason
 from swarm.data.stream.row_source import RowSource, SampleSource
 from swarm.data.stream.sample_reader import ChunkCursor
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.errors import ConfigError, StateError
+from swarm.errors import ConfigError
 
 PREPARE = 0.9
 """Fraction of a phase after which the sources of the next phase are opened"""
@@ -135,10 +135,7 @@ class Mixture:
         try:
             found = {int(number): self._progress_from(int(number), saved) for number, saved in state["phases"].items()}
         except (KeyError, TypeError, ValueError, AttributeError, IndexError) as error:
-            raise StateError(
-                "the position in the data is not valid", why=f"{type(error).__name__}: {error}"[:200],
-                do="delete the checkpoint to start from the beginning",
-            ) from None
+            raise invalid_position(f"{type(error).__name__}: {error}") from None
         with self._changed:
             self._stop_prefetchers()
             self._progress = found

@@ -17,9 +17,10 @@ import weakref
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.stream.sample_reader import ChunkCursor
-from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.errors import SwarmError, one_line
 
 BACKOFF_S, MAX_BACKOFF_S = 1.0, 300.0
 CHUNK_TIMEOUT_S = 20.0
@@ -130,10 +131,7 @@ class Prefetcher:
             try:
                 rows, after = self._source.read_chunk(cursor)
                 if not rows and after.pass_number - empty_since >= EMPTY_PASSES:
-                    raise ConfigError(
-                        f"the source {self.name!r} holds nothing to train on", why="there is no row in a whole pass",
-                        do=f"check sources.{self.name}, or hold less of it out (held_out_percent)",
-                    )
+                    raise empty_source(self.name, "a whole epoch yields no row")
             except Exception as error:  # a library's error must not disable the source permanently
                 with self._changed:
                     self.error = error

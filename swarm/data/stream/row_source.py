@@ -18,6 +18,7 @@ from swarm.config import RunConfig, SourceConfig
 from swarm.config.data import ConcatenatedSource
 from swarm.data.base.sample import Sample, TrainingExample
 from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.base.text_stream import empty_source
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.row_packing import PackedRow, Packer
 from swarm.data.files.local_files import LocalFiles
@@ -38,7 +39,6 @@ from swarm.data.stream.sample_reader import (
 )
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.data.text.tokenizer import is_byte_tokenizer
-from swarm.errors import ConfigError
 
 CHUNK_TOKENS = 2**18
 """Approximate chunk size: less than a second of work, and enough shuffled text for a batch to have many documents"""
@@ -89,11 +89,7 @@ class SampleSource:
             if self._train is None or (isinstance(self._train, TextCopy) and self._train.has_failed()):
                 self._train = self._read()
                 if not len(self._train):
-                    raise ConfigError(
-                        f"the source {self.name!r} holds nothing to train on",
-                        why="every document is empty or held out",
-                        do=f"check sources.{self.name}, or hold less of it out (held_out_percent)",
-                    )
+                    raise empty_source(self.name)
             return self._train
 
     def held_out(self) -> Iterator[Sample]:

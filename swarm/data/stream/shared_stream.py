@@ -23,15 +23,13 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.data.base.batch import Batch
-from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.base.text_stream import TextClosed, TextStream, invalid_position
 from swarm.data.examples.row_packing import PackedRow, to_batch
 from swarm.data.shared.additions import AddedPart, TextAdditions
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.pass_split import ReadingReport, Slots
-from swarm.data.stream.chunk_rows import ChunkRows, part_name
-from swarm.data.stream.split_reader import SplitReader
+from swarm.data.stream.split_reader import ChunkRows, SplitReader, part_name
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.errors import StateError
 
 ROW_CLAIM_S = 4.0
 """A peer claims as many rows as it has read in this time: a report takes up to 2 s to reach another peer, and that
@@ -148,10 +146,7 @@ class SharedStream:
             tokens, own_rows = ({key: int(n) for key, n in state[part].items()} for part in ("tokens", "own_rows"))
             unshared = state["unshared"]
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise StateError(
-                "the position in the shared text is not valid", why=f"{type(error).__name__}: {error}"[:200],
-                do="delete the checkpoint to start from the beginning",
-            ) from None
+            raise invalid_position(f"{type(error).__name__}: {error}") from None
         if self._unshared is not None:
             self._unshared.load_state(unshared)
         self._restart(shared, own, tokens, own_rows)

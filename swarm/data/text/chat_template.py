@@ -16,10 +16,9 @@ from transformers import PreTrainedTokenizerBase
 from swarm.data.text.cell_values import Note, ignore_note
 from swarm.data.text.chat_rows import is_learnt
 from swarm.data.text.chat_tokens import BREAK, ChatTokens, Spans
-from swarm.data.text.messages import REASONING, Message
+from swarm.data.text.messages import REASONING, Message, Turns
 from swarm.data.text.template_fitting import fit_chat, think_block
 from swarm.data.text.template_traits import THINKING_OPTIONS, TemplateTraits, with_reasoning
-from swarm.data.text.turns import Turns
 from swarm.errors import ConfigError
 
 PLAIN = (

@@ -52,7 +52,7 @@ class BaseLoader:
         self._embedding: torch.Tensor | None = None
         self._cache = cache
         is_slow = run.model.lora.base == "nf4" and sum(self._counts.values()) >= MIN_CACHED_WEIGHTS
-        # only the training thread may use Apple's GPU, so newcomers get the base from a file (base_reader.py)
+        # only the training thread may use Apple's GPU, so newcomers get the base from a file (model_sharing.py)
         self._stores = is_slow or (is_single_threaded(device) and run.model.source is None)
         self.digests: dict[int, str] = {}
         """of the fragments that are loaded"""

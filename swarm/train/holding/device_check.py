@@ -1,21 +1,31 @@
-"""Checks that a device trains correctly: two inner steps of a tiny model, on the device and in fp32 on the CPU.
+"""Chooses a peer's device, and checks a GPU at the first start on it. The home folder remembers which have passed.
 
-This takes about a second, and finds drivers and builds of torch that fail in an operator or compute something else.
+The check takes two inner steps of a tiny model, on the device and in fp32 on the CPU. This takes about a second, and
+finds drivers and builds of torch that fail in an operator or compute something else.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import functools
+import hashlib
+from collections.abc import Callable
+from pathlib import Path
 from typing import NamedTuple
 
 import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
-from swarm.errors import one_line
+from swarm.errors import ConfigError, one_line
+from swarm.events import Event, Warning
+from swarm.host import sensors
+from swarm.host.device import choose_device, device_name, release_cached_memory
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
 from swarm.train.optim.inner import InnerOptimizer
+from swarm.version import VERSION
 
 CHECK_MODEL = {
     "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 128, "intermediate_size": 256,
@@ -25,6 +35,7 @@ CHECK_TEXTS = (((1, 40), (8, 24)),) * 2
 CHECK_RATE = 1e-3
 FP32_TOLERANCE, HALF_TOLERANCE, PROGRESS_TOLERANCE = 1e-3, 0.05, 0.1
 """relative errors: of the gradient in each precision, and of what one step takes off the loss"""
+REPORT_DEVICE = "swarm doctor --benchmark prints a block for a bug report"
 
 
 class DeviceCheck(NamedTuple):
@@ -88,3 +99,42 @@ def _two_steps(lora: bool, device: torch.device, mode: MemoryMode) -> tuple[torc
     gradient = torch.cat([one.flatten().to("cpu", torch.float32) for one in gradients if one is not None])
     inner.step(CHECK_RATE)
     return gradient, before - inner.forward_backward(batch)
+
+
+def choose_checked_device(
+    config: PeerConfig, home: Path, emit: Callable[[Event], None]
+) -> tuple[torch.device, str, PeerConfig]:
+    """The device, the reason for it, and the config to train with. A GPU that fails the check in 16 bits is used in
+    fp32. One that fails in fp32 gives way to the CPU, or raises ConfigError if `config` names it."""
+    device, reason = choose_device(config.device, config.threads)
+    if device.type == "cpu" or config.role != "trainer":
+        return device, reason, config
+    if config.on_busy_gpu == "pause" and sensors.is_wsl():
+        emit(Warning("--on-busy-gpu has no effect under WSL2, where nvidia-smi lists no programs"))
+    problem, name = _problem(device, config.weights, home), device_name(device)
+    if not problem:
+        return device, reason, config
+    if config.weights == "auto" and not _problem(device, "fp32", home):
+        emit(Warning(f"{name} does not train correctly in 16 bits ({problem}): using fp32. {REPORT_DEVICE}"))
+        return device, reason, dataclasses.replace(config, weights="fp32")
+    if config.device != "auto":
+        raise ConfigError(
+            f"{name} does not train correctly", why=problem,
+            do=f"use --device cpu, or update the driver and torch. {REPORT_DEVICE}",
+        )
+    emit(Warning(f"{name} does not train correctly ({problem}): using the CPU. {REPORT_DEVICE}"))
+    return torch.device("cpu"), f"{name} has failed its check", config
+
+
+def _problem(device: torch.device, weights: str, home: Path) -> str:
+    setup = [device_name(device), weights, torch.__version__, VERSION, *sensors.query_gpus("driver_version")]
+    passed = home / "cache" / "devices" / hashlib.sha256(repr(setup).encode()).hexdigest()[:16]
+    if passed.exists():
+        return ""
+    problem = check_device(device, weights=weights).problem
+    release_cached_memory()  # the plan looks at what is free
+    if not problem:
+        with contextlib.suppress(OSError):  # then the next start checks again
+            passed.parent.mkdir(parents=True, exist_ok=True)
+            passed.touch()
+    return problem

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
@@ -21,11 +22,13 @@ from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
 from swarm.model.compute.plain_positions import use_plain_positions
+from swarm.model.fragments import find_blocks
 from swarm.model.lora import cast_frozen_parameters, is_adapted
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
 from swarm.train.holding.microbatches import forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
+from swarm.train.optim.optimizers import OptimizerSet
 
 RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
 ROOMY_CHUNK_TARGETS = 2048
@@ -194,3 +197,31 @@ def bfloat16_problem(device: torch.device) -> str:
         return f"{device} does not compute with bfloat16: {(str(error).splitlines() or [type(error).__name__])[0]}"
     right = values.grad is not None and bool((values.grad == 2).all())
     return "" if right else f"{device} computes wrong results with bfloat16"
+
+
+class NextMode:
+    """The memory modes that a peer can switch to while it trains, after one sequence at a time has run out of memory.
+
+    Recomputation comes first here, unlike in a plan, because a switch to 8-bit moments resets the optimizer."""
+
+    def __init__(self, mode: MemoryMode, model: Callable[[], CausalModel], optimizers: OptimizerSet) -> None:
+        """`model` returns the model that computes now; that of a stage is replaced when the peer moves."""
+        self._mode, self._model, self._optimizers = mode, model, optimizers
+        self._recomputed = weakref.WeakSet[CausalModel]()
+        self._may_use_eight_bits = mode.may_use_eight_bits
+
+    def __call__(self) -> str:
+        """Switch, on the training thread, and describe the change. Returns "" if no mode is left."""
+        model = self._model()
+        if not self._mode.recompute and model not in self._recomputed:
+            self._recomputed.add(model)
+            for block in model.get_submodule(find_blocks(model)[0]).children():
+                vars(block).pop("forward", None)  # that of compiled blocks, which recompute_blocks would keep
+            set_chunk_targets(model, 0)
+            recompute_blocks(model, self._mode.block_forward)
+            return "blocks that are computed twice"
+        if self._may_use_eight_bits and not eight_bit_problem(model.device):
+            self._may_use_eight_bits = False
+            self._optimizers.use_eight_bits()
+            return "8-bit moments"
+        return ""

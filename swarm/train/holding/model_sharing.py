@@ -1,31 +1,38 @@
-"""Peers give newcomers what a run never changes: the frozen base of its adapters, and a tokenizer from a folder.
+"""Peers give newcomers what a run never changes: the frozen base of its adapters, and files from a model's folder.
 
     base        {fragment, name, start}  ->  some values of one tensor, from the memory of a peer that holds it
     tokenizer   {name, start}            ->  some bytes of one file
+    extras      {start}                  ->  some bytes of the extras file (model/support/extras.py)
 
-The run config has the digests of both, so it does not matter who sends them. All of a fragment comes from one peer,
-so that a wrong digest identifies the sender. Runs of format 1 share neither.
+The run config has the digests of all three, so it does not matter who sends them. All of a fragment comes from one
+peer, so that a wrong digest identifies the sender. Runs of format 1 share none of them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
+import hashlib
 import random
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any
 
 import torch
 from pydantic import Field
+from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
-from swarm.errors import BadMessage, NetworkError, PeerRefused
+from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
+from swarm.host.device import is_single_threaded
 from swarm.host.home import atomic_write
 from swarm.model.lora import base_digest
-from swarm.model.received_base import base_file, base_layouts, wire_dtype
+from swarm.model.received_base import RECEIVED_FOLDER, base_file, base_layouts, wire_dtype
+from swarm.model.support.extras import EXTRAS_FILE, extras_digest, pack_extras
 from swarm.network.network import Network
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
@@ -33,14 +40,13 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.records import Strict, parse
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.base_reader import BaseReader
-from swarm.train.holding.extras_sharing import fetch_extras, lacks_extras
 from swarm.train.holding.fragment_tensors import split_fragments
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage.state_file import write_tensors
 from swarm.units import format_bytes, is_path
 
 SHARED_CHUNK_BYTES, CHUNKS_AT_ONCE, SHARED_CHUNK_S = 2**18, 4, 30.0
+EXTRAS_CHUNK_BYTES = SHARED_CHUNK_BYTES
 SHARED_CHUNKS = CallRate(400.0, burst=400)
 """enough to fill a line of 800 Mbit/s"""
 MAX_TOKENIZER_BYTES = 200_000_000
@@ -49,6 +55,10 @@ SENDERS_TRIED = 8
 
 HeldTensors = Callable[[int], Mapping[str, torch.Tensor]]
 """fragment -> its tensors in this peer's memory, by name; none if it is not held"""
+
+
+class ExtrasChunk(Strict):
+    start: Annotated[int, Field(ge=0, lt=2**53)]
 
 
 class SharedChunk(Strict):
@@ -75,7 +85,7 @@ class ModelSender:
     """Answers newcomers, on the network's event loop."""
 
     def __init__(
-        self, run: RunConfig, endpoint: Endpoint, tensors: HeldTensors, *, base: str | None,
+        self, run: RunConfig, endpoint: Endpoint, tensors: HeldTensors, *, base: str | None, run_folder: Path,
         cache: BaseCache | None = None,
     ) -> None:
         """`base`: the folder where this machine has the run's model."""
@@ -86,9 +96,12 @@ class ModelSender:
         self._files = {} if folder is None else read_tokenizer_files(str(folder))
         endpoint.register_handler("base", self._on_base, rate=SHARED_CHUNKS)
         endpoint.register_handler("tokenizer", self._on_tokenizer, rate=SHARED_CHUNKS)
+        self._extras_file = run_folder / RECEIVED_FOLDER / EXTRAS_FILE
+        if run.extras_digest:
+            endpoint.register_handler("extras", self._on_extras, rate=SHARED_CHUNKS)
 
     async def _on_base(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        asked = self._admit(link, header)
+        asked = parse(SharedChunk, self._admit(link, header))
         is_frozen = asked.fragment < len(self._layouts) and asked.name in self._layouts[asked.fragment]
         tensor = self._tensors(asked.fragment).get(asked.name) if is_frozen else None
         if tensor is None or asked.start >= tensor.numel():
@@ -104,16 +117,28 @@ class ModelSender:
         return None if cached is None else cached[0]
 
     async def _on_tokenizer(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        asked = self._admit(link, header)
+        asked = parse(SharedChunk, self._admit(link, header))
         if not self._files:
             raise PeerRefused("the tokenizer is not here")
         content = self._files.get(asked.name, b"")
         return {"exists": asked.name in self._files}, content[asked.start:asked.start + SHARED_CHUNK_BYTES]
 
-    def _admit(self, link: Link, header: dict[str, Any]) -> SharedChunk:
+    async def _on_extras(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        def read(start: int) -> bytes:
+            with self._extras_file.open("rb") as file:
+                file.seek(min(start, self._run.extras_bytes))
+                return file.read(EXTRAS_CHUNK_BYTES)
+
+        asked = parse(ExtrasChunk, self._admit(link, header))
+        try:
+            return {}, await asyncio.to_thread(read, asked.start)
+        except OSError:
+            raise PeerRefused("the extras are not here") from None
+
+    def _admit(self, link: Link, header: dict[str, Any]) -> dict[str, Any]:
         if self._endpoint.waiting_bytes(link.peer_id) > 64 * SHARED_CHUNK_BYTES:
             raise PeerRefused("earlier answers have not been read")
-        return parse(SharedChunk, header)
+        return header
 
 
 class ModelReceiver:
@@ -131,10 +156,10 @@ class ModelReceiver:
         if shares_tokenizer(self._run) and not await asyncio.to_thread(tokenizer_folder, self._run, str(self._folder)):
             holders = [peer_id for peer_id, status in alive().items() if status.held()]
             await self._from_any(holders, "the tokenizer", self._fetch_tokenizer)
-        if lacks_extras(self._run, self._folder):
+        if self._run.extras_digest and not (self._folder / EXTRAS_FILE).is_file():
             holders = [peer_id for peer_id, status in alive().items() if status.held()]
-            fetch = functools.partial(fetch_extras, self._run, self._network.endpoint, self._folder)
-            await self._from_any(holders, f"the model's other files ({format_bytes(self._run.extras_bytes)})", fetch)
+            what = f"the model's other files ({format_bytes(self._run.extras_bytes)})"
+            await self._from_any(holders, what, self._fetch_extras)
         for index in fragments:
             if index < len(self._layouts) and not base_file(self._folder, index).is_file():
                 size = sum(one.numel() * wire_dtype(self._run, one).itemsize for one in self._layouts[index].values())
@@ -196,8 +221,85 @@ class ModelReceiver:
         for name, content in files.items():
             await asyncio.to_thread(atomic_write, self._folder / name, content)
 
+    async def _fetch_extras(self, peer_id: str) -> None:
+        """Only a few chunks are in memory at a time."""
+        async def ask(start: int) -> bytes:
+            _, body = await self._ask(peer_id, "extras", start=start)
+            if len(body) != min(EXTRAS_CHUNK_BYTES, self._run.extras_bytes - start):
+                raise BadMessage("it sent a chunk of another length")
+            return body
+
+        partial = self._folder / f"{EXTRAS_FILE}.partial"
+        digest, starts = hashlib.sha256(), range(0, self._run.extras_bytes, EXTRAS_CHUNK_BYTES)
+        try:
+            with partial.open("wb") as file:
+                for first in range(0, len(starts), CHUNKS_AT_ONCE):
+                    content = b"".join(await asyncio.gather(*map(ask, starts[first:first + CHUNKS_AT_ONCE])))
+                    digest.update(content)
+                    await asyncio.to_thread(file.write, content)
+            if digest.hexdigest() != self._run.extras_digest:
+                raise BadMessage("what it sent does not match the run's digest")
+            partial.replace(self._folder / EXTRAS_FILE)
+        except OSError as error:
+            why = str(error.strerror or error)
+            raise HomeError(f"cannot write {partial}", why=why, do="check permissions and free space") from None
+        finally:
+            partial.unlink(missing_ok=True)
+
     async def _ask(self, peer_id: str, method: str, **header: Any) -> Answer:
         await asyncio.sleep(CHUNKS_AT_ONCE / SHARED_CHUNKS.per_s)  # within the sender's rate, also on a fast line
         return await self._network.endpoint.call(
             peer_id, method, header, deadline_s=SHARED_CHUNK_S, max_answer=SHARED_CHUNK_BYTES
         )
+
+
+class BaseReader:
+    """Reads parts of a frozen base for other peers, without disturbing the device that trains with it.
+
+    Used on the network's event loop."""
+
+    def __init__(self, file_of: Callable[[int], Path | None]) -> None:
+        """`file_of(fragment)`: the file in the home folder with that part of the base, if there is one."""
+        self._file_of = file_of
+        self._stream: torch.cuda.Stream | None = None
+        self._computed: weakref.WeakValueDictionary[str, torch.Tensor] = weakref.WeakValueDictionary()
+
+    async def read(self, fragment: int, name: str, tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
+        """A span of the flattened `tensor`, which is in memory under this name. Raises PeerRefused."""
+        if is_single_threaded(tensor.device):
+            return await asyncio.to_thread(self._from_file, fragment, name, span, dtype)
+        if not tensor.is_cuda:
+            return await asyncio.to_thread(_to_bytes, tensor, span, dtype)
+        # on the training stream, each chunk would wait for all queued kernels. Frozen values are written only once
+        stream = self._stream = self._stream or torch.cuda.Stream(tensor.device)  # type: ignore[no-untyped-call]
+        if self._computed.get(name) is not tensor:
+            stream.wait_stream(torch.cuda.current_stream(tensor.device))
+            self._computed[name] = tensor
+
+        def copy() -> bytes:
+            with torch.cuda.stream(stream):
+                return _to_bytes(tensor, span, dtype)
+
+        return await asyncio.to_thread(copy)
+
+    def _from_file(self, fragment: int, name: str, span: slice, dtype: torch.dtype) -> bytes:
+        if (file := self._file_of(fragment)) is not None:
+            with contextlib.suppress(OSError, SafetensorError), safe_open(file, framework="pt") as mapped:
+                return _to_bytes(mapped.get_tensor(name), span, dtype)
+        raise PeerRefused("that part of the base is only in an Apple GPU, which cannot be read beside the training")
+
+
+def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
+    return tensor.detach().reshape(-1)[span].cpu().to(dtype).view(torch.uint8).numpy().tobytes()
+
+
+def store_extras(run: RunConfig, source: str | None, run_folder: Path) -> None:
+    """At the peer that starts a run from the folder `source`. Raises ConfigError and HomeError."""
+    file = run_folder / RECEIVED_FOLDER / EXTRAS_FILE
+    if not run.extras_digest or source is None or file.is_file():
+        return
+    content = pack_extras(run, source)
+    if extras_digest(content) != run.extras_digest:
+        raise ConfigError(f"the files in {source} have changed while the run was starting", do="start it again")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    atomic_write(file, content)

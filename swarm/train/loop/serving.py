@@ -30,9 +30,8 @@ from swarm.pipeline.origin import Origin
 from swarm.pipeline.routing import Router
 from swarm.pipeline.work_queue import WorkQueue
 from swarm.train.holding.held_model import HeldModel
-from swarm.train.holding.memory_modes import MemoryMode
+from swarm.train.holding.memory_modes import MemoryMode, NextMode
 from swarm.train.holding.microbatches import microbatch_sequences
-from swarm.train.holding.next_mode import NextMode
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.stage_steps import StageSteps, make_steps
 from swarm.train.optim.inner import InnerOptimizer

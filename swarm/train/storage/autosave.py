@@ -1,10 +1,17 @@
-"""Writes checkpoints while a peer trains, and warns where that fails."""
+"""Writes checkpoints while a peer trains, and keeps the newest ones and older ones at growing distances.
+
+Three checkpoints a minute apart are no way back from a mistake that is noticed the next morning. So the first
+checkpoint of each of the last ten-minute periods, hours and days is kept as well, within a disk budget. Periods without
+a checkpoint do not count, so a long pause deletes nothing.
+"""
 
 from __future__ import annotations
 
+import itertools
+import shutil
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +19,16 @@ from swarm.averaging.averager import Averager
 from swarm.errors import HomeError
 from swarm.events import Event, Warning
 from swarm.host.write_budget import WriteBudget
-from swarm.train.storage import checkpoint, thinning
-from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage import checkpoint, state_file
+from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
 
 AUTOSAVE_S = 60.0
 """the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
+PERIODS = ((3600, 12), (86_400, 14), (600, 6))
+"""(seconds, number of periods kept). With little room, one of each is kept in this order, then a second, and so on"""
+DISK_SHARE = 0.1
+"""of the room that is free or taken by checkpoints"""
+MAX_DISK_BYTES = 20 * 10**9
 
 
 class Autosave:
@@ -48,10 +60,42 @@ class Autosave:
             try:
                 saved = Checkpoint(states, position(), averager.commits(states))
                 path = checkpoint.write_checkpoint(folder, saved, num_fragments=num_fragments, keep=None)
-                self._written, num_bytes = newest, thinning.checkpoint_bytes(path)
-                thinning.thin_out(folder)
+                self._written, num_bytes = newest, checkpoint_bytes(path)
+                thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
                 self._emit(Warning(f"a checkpoint was not written, training goes on: {error.summary}"))
             except OSError as error:  # an older checkpoint cannot be read
                 self._emit(Warning(f"a checkpoint was not written, training goes on: {error}"))
             self._next_at = began + max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
+
+
+def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:
+    """Indices of the checkpoints to keep, given when each was written and its bytes, oldest first. The newest
+    `KEPT_CHECKPOINTS` are kept even if they exceed the budget."""
+    kept = set(range(len(times))[-KEPT_CHECKPOINTS:])
+    tiers = [_period_starts(times, period_s)[:count] for period_s, count in PERIODS]
+    for index in itertools.chain.from_iterable(itertools.zip_longest(*tiers)):
+        if index is not None and sum(sizes[i] for i in kept | {index}) <= budget_bytes:
+            kept.add(index)
+    return kept
+
+
+def _period_starts(times: Sequence[float], period_s: int) -> list[int]:
+    """The index of the first checkpoint in each period, newest first."""
+    periods = itertools.groupby(range(len(times)), lambda index: times[index] // period_s)
+    return [next(indices) for _, indices in periods][::-1]
+
+
+def thin_out(folder: Path) -> None:
+    """Delete the checkpoints in `folder` that are not to be kept. Raises OSError."""
+    paths = checkpoint.all_checkpoints(folder)
+    sizes = [checkpoint_bytes(path) for path in paths]
+    budget_bytes = min(MAX_DISK_BYTES, int(DISK_SHARE * (state_file.free_bytes(folder) + sum(sizes))))
+    kept = checkpoints_to_keep([path.stat().st_mtime for path in paths], sizes, budget_bytes)
+    for index, path in enumerate(paths):
+        if index not in kept:
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def checkpoint_bytes(path: Path) -> int:
+    return sum(file.stat().st_size for file in path.iterdir())

@@ -8,7 +8,7 @@
 A peer writes the fragments that it holds, and the manifest says which they are, and how many the run has. A peer that
 starts again with other fragments reads those that it still holds, and gets the rest from other peers.
 
-A checkpoint is written under a temporary name, synced, and renamed, so it is always whole. thinning.py decides which
+A checkpoint is written under a temporary name, synced, and renamed, so it is always whole. autosave.py decides which
 are kept. On a full disk older ones are deleted to make room, but never the newest. The newest one that verifies is
 loaded: the digest of each state is computed from what was read, so that a flipped bit never gets into the swarm.
 

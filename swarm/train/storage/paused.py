@@ -21,8 +21,8 @@ import torch
 from pydantic import BaseModel, NonNegativeInt, ValidationError
 from safetensors import SafetensorError, safe_open
 
+from swarm.averaging.state.contribution import OpenContribution, UnfinishedWork
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.state.unfinished import OpenContribution, UnfinishedWork
 from swarm.codec.quantise import QuantisedVector
 from swarm.errors import HomeError
 from swarm.host.home import atomic_write, sync_folder

@@ -10,8 +10,8 @@ from swarm.errors import PeerRefused
 from swarm.model.lora import frozen_tensors
 from swarm.train.holding import base_cache
 from swarm.train.holding.base_cache import BaseCache
-from swarm.train.holding.base_reader import BaseReader
 from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.model_sharing import BaseReader
 from tests.unit.train.holding.test_base_loader import lora_run
 
 

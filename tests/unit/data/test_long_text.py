@@ -18,7 +18,7 @@ from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.data.files import file_offsets as file_places
 from swarm.data.files import text_documents
 from swarm.data.files.file_offsets import FilePosition
-from swarm.data.files.text_parts import split_text
+from swarm.data.files.text_documents import split_text
 from swarm.data.sources import file_samples
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream import concatenated_stream, row_source

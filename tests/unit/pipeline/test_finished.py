@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swarm.pipeline.finished import MAX_NUMBERS, MAX_ORIGINS, FinishedMicrobatches
+from swarm.pipeline.admission import MAX_NUMBERS, MAX_ORIGINS, FinishedMicrobatches
 
 
 def test_no_origin_makes_a_peer_forget_the_microbatches_of_another() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.reduce import pace
-from swarm.averaging.reduce.pace import PaceTracker
+from swarm.averaging.reduce import trust
+from swarm.averaging.reduce.trust import PaceTracker
 
 
 def after(*commits: dict[str, int], first: int = 1) -> PaceTracker:
@@ -65,7 +65,7 @@ def test_what_missed_rounds_may_all_come_at_once() -> None:
     paces = after(*[EQUAL] * 4, *[{"a": 100, "b": 100, "c": 100}] * 3)
     assert paces.believed({**EQUAL, "d": 400}, version=8)["d"] == 400
     assert paces.believed({**EQUAL, "d": 4000}, version=8)["d"] == 800, "twice its pace, four times over"
-    assert paces.believed({**EQUAL, "d": 10**9}, version=10_000)["d"] == 200 * pace.MAX_GAP
+    assert paces.believed({**EQUAL, "d": 10**9}, version=10_000)["d"] == 200 * trust.MAX_GAP
     paces.saw({**EQUAL, "d": 400}, version=8)
     assert paces.believed({**EQUAL, "d": 4000}, version=9)["d"] == 200, "its pace is what it was"
 
@@ -93,11 +93,11 @@ def test_rounds_of_two_say_nothing_of_paces() -> None:
 
 def test_only_so_many_are_remembered() -> None:
     paces = PaceTracker()
-    for version in range(1, 5 * pace.MAX_PACED_PEERS):
+    for version in range(1, 5 * trust.MAX_PACED_PEERS):
         paces.saw({"a": 10, "b": 10, f"passer-by {version}": 10}, version=version)
-    assert len(paces._pasts) == pace.MAX_PACED_PEERS
+    assert len(paces._pasts) == trust.MAX_PACED_PEERS
     assert {"a", "b"} < paces._pasts.keys(), "who contributes is not forgotten"
-    assert all(len(past.paces) <= pace.PACE_WINDOW_ROUNDS for past in paces._pasts.values())
+    assert all(len(past.paces) <= trust.PACE_WINDOW_ROUNDS for past in paces._pasts.values())
 
 
 claims = st.dictionaries(st.sampled_from("abcdefgh"), st.integers(1, 2**40), min_size=1, max_size=8)

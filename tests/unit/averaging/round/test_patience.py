@@ -1,6 +1,6 @@
 """Who opens rounds and never ends them is refused for a while; who has bad luck is not."""
 
-from swarm.averaging.round.patience import MAX_PAUSE_S, PAUSE_S, OpenerPatience
+from swarm.averaging.round.deadlines import MAX_PAUSE_S, PAUSE_S, OpenerPatience
 
 
 def refuses(patience: OpenerPatience, now: float, *, version: int = 1, opener: str = "ann") -> bool:

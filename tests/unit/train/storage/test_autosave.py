@@ -18,7 +18,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import DiskFull
 from swarm.events import Event
 from swarm.host.write_budget import WriteBudget
-from swarm.train.storage import checkpoint, thinning
+from swarm.train.storage import autosave, checkpoint
 from swarm.train.storage.autosave import AUTOSAVE_S, Autosave
 from swarm.train.storage.checkpoint import Checkpoint
 
@@ -73,8 +73,8 @@ def times_of_checkpoints(folder: Path, monkeypatch: pytest.MonkeyPatch, num_byte
     """When a peer that commits all the time writes checkpoints of that size."""
     peer, times = Peer(folder), list[float]()
     monkeypatch.setattr(checkpoint, "write_checkpoint", lambda *_, **__: times.append(peer.now))
-    monkeypatch.setattr(thinning, "checkpoint_bytes", lambda path: num_bytes)
-    monkeypatch.setattr(thinning, "thin_out", lambda folder: None)
+    monkeypatch.setattr(autosave, "checkpoint_bytes", lambda path: num_bytes)
+    monkeypatch.setattr(autosave, "thin_out", lambda folder: None)
     for peer.now in range(0, days * DAY_S, 20):
         if peer.saving.is_due():
             peer.goes_on()
@@ -124,7 +124,7 @@ def ages_after(minutes: int, *, room: int) -> list[int]:
     times: list[float] = []
     for minute in range(0, minutes + 1, 5):
         times.append(60.0 * minute)
-        times = [times[i] for i in sorted(thinning.checkpoints_to_keep(times, [1] * len(times), room))]
+        times = [times[i] for i in sorted(autosave.checkpoints_to_keep(times, [1] * len(times), room))]
     return [minutes - int(time) // 60 for time in reversed(times)]
 
 
