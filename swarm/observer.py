@@ -122,7 +122,7 @@ class Observer:
     def seen(self) -> list[Seen]:
         """Peers that answered in the last minute, trainers first. Raises NetworkError if libp2p's daemon has ended."""
         if not self._network.daemon_alive():
-            raise NetworkError("libp2p's daemon has ended", why="something killed p2pd", do="start again")
+            raise NetworkError("the libp2p daemon has exited", why="something killed p2pd", do="start again")
         alive = self._network.directory.alive()
         if not alive:
             self._network.call_soon(self._meet_initial)  # the directory forgets peers that are silent for minutes
@@ -252,7 +252,7 @@ class Observer:
         found = await choose_tip(self._network.endpoint, directory, ask_holders, fragment=fragment)
         if found is None:
             raise StateError(
-                f"nobody here holds fragment {fragment}", why="no peer that trains it has answered",
+                f"no peer holds fragment {fragment}", why="no peer that trains it has answered",
                 do="check the swarm with swarm monitor, or export from a home folder with --home",
             )
         if len(found.peers) == 1:

@@ -283,7 +283,7 @@ class Averager:
             await asyncio.sleep(TICK_S)
         fragment.enter(Lifecycle.GONE)
         del self._fragments[index]
-        if self.spares is not None and not self._tips_elsewhere(index):  # nobody else has it
+        if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
             await self.spares.write(fragment.ledger.state, fragment.applier.history)
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
         self._look()

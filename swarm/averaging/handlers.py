@@ -122,7 +122,7 @@ class RequestHandlers:
         fragment = self._fragment({"fragment": proposal.fragment})
         proposal.check(fragment.applier.layout.num_blocks)
         if proposal.opener != link.peer_id or self._context.keypair.peer_id not in proposal.members:
-            raise BadMessage("a proposal by somebody else, or for somebody else")
+            raise BadMessage("a proposal with the wrong sender or recipient")
         coming = self._context.spawn(self._say_that_it_comes(proposal))
         try:
             return await self._take_part(fragment, invitation, link), b""

@@ -1,6 +1,6 @@
 """How much the holders of a fragment have trained since its last commit, estimated from their statuses.
 
-Statuses come every 1.5 s; in between a peer is assumed to go on at its speed. The tokens in a commit are taken off at
+Statuses come every 1.5 s; in between a peer is assumed to keep its speed. The tokens in a commit are taken off at
 once: waiting for the next status would delay each round by a heartbeat.
 """
 

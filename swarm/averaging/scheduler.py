@@ -62,7 +62,7 @@ class RoundScheduler:
         is_leaving: Callable[[], bool],
     ) -> None:
         """`fragments` are those held, by their index in the run; they may change. `is_leaving` says whether this peer
-        has stopped training for good."""
+        has permanently stopped training."""
         self._context, self._fragments, self._follower, self._is_leaving = context, fragments, follower, is_leaving
         self._standby = standby
         self._lockstep = context.run.averaging.method.is_lockstep
@@ -78,7 +78,7 @@ class RoundScheduler:
                     fragment.applier.voters.poll(loop.time())
                     self._maybe_open(fragment, statuses, loop.time())
                 except Exception:  # a bug of ours in one round must not end all rounds
-                    log.exception("fragment %d: cannot tell whether to open a round", fragment.index)
+                    log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
             await asyncio.sleep(TICK_S / 20 if self._lockstep else tick_s)
 

@@ -19,8 +19,8 @@ class AccessConfig:
     owner: str | None = None
     """Peer id of the person who may remove people, and invite them. Default: the peer that starts the run"""
     join: str = "open"
-    """`open`: anybody who has the address of a peer can join. `invite`: only people with an invitation of the owner, or
-    of somebody who may invite others"""
+    """`open`: anyone who has the address of a peer can join. `invite`: only people with an invitation of the owner, or
+    of a delegate who may invite others"""
 
     def __post_init__(self) -> None:
         if self.join not in ("open", "invite"):

@@ -62,7 +62,7 @@ class AveragingConfig:
     """Swarm tokens over which rounds grow. Set it together with `first_round_tokens`"""
     warm_steps: int = 40
     """Inner steps after which a new peer's contributions have their full weight, since its optimizer starts without
-    moments. Use more if the loss jumps when somebody joins. 0: at once"""
+    moments. Use more if the loss jumps when a peer joins. 0: at once"""
     momentum_restart: float = 0.5
     """The outer momentum starts again when more than this share of the swarm, by weight, joins or leaves at once. Use
     less if the loss jumps then. 1: never"""
@@ -122,7 +122,7 @@ def check_averaging(averaging: AveragingConfig) -> None:
     need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
     for key in ("first_round_tokens", "whiten", "adaptive"):
         is_allowed = averaging.method.has_inner_steps or not getattr(averaging, key)
-        need(is_allowed, f"averaging.{key} is for runs with mode local")
+        need(is_allowed, f"averaging.{key} requires mode local")
     fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)
@@ -131,4 +131,4 @@ def check_averaging(averaging: AveragingConfig) -> None:
     need(0 <= averaging.warm_steps <= 10_000, "averaging.warm_steps must be 0 to 10000")
     need(0 < averaging.momentum_restart <= 1, "averaging.momentum_restart must be over 0 and at most 1")
     need(1 <= averaging.last_bits <= 4, "averaging.last_bits must be 1, 2, 3 or 4", f"got {averaging.last_bits}")
-    need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback is a share, 0 to 1")
+    need(0 <= averaging.error_feedback <= 1, "averaging.error_feedback must be 0 to 1")

@@ -175,8 +175,8 @@ def check_sources(sources: dict[str, SourceConfig]) -> None:
         need(source.stdlib or bool(source.files) or source.hub is not None, f"{at} needs stdlib, files or hub")
         why = f"got {source.format[:60]!r}"
         need(source.format in FORMATS, f"{at}.format must be {one_of(FORMATS)}", why)
-        need(not source.stdlib or source.format == "text", f"{at}.stdlib is text: its format cannot be another")
-        need(not (source.stdlib and source.streaming), f"{at}.stdlib is 10 MB: it is not streamed")
+        need(not source.stdlib or source.format == "text", f"{at}.stdlib requires format: text")
+        need(not (source.stdlib and source.streaming), f"{at}.stdlib cannot be streamed")
         need(0 <= source.shots <= MAX_SHOTS, f"{at}.shots must be 0 to {MAX_SHOTS}")
         need(0 < source.held_out_percent <= 50, f"{at}.held_out_percent must be over 0 and at most 50")
 
@@ -209,9 +209,9 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
         )
     elif phases:
         what = "the phases' tokens do not add up to train.total_tokens"
-        need(sum(counts) == total_tokens, what, f"{sum(counts)} and {total_tokens}: leave the last phase's out")
+        need(sum(counts) == total_tokens, what, f"{sum(counts)} and {total_tokens}: omit the last phase's tokens")
     unused = [name for name in sources if phases and not any(name in (p.mixture or sources) for p in phases)]
-    need(not unused, f"sources.{', sources.'.join(unused)}: no phase mixes it", "leave it out, or give it a share")
+    need(not unused, f"sources.{', sources.'.join(unused)}: no phase uses it", "leave it out, or give it a share")
 
 
 def _check_objective(phase: PhaseConfig, at: str, sources: dict[str, SourceConfig], *, is_alone: bool) -> None:

@@ -33,7 +33,7 @@ def parse_hours(text: str) -> Hours:
         if max(begin, end) > DAY_MINUTES or max(times[1], times[3]) > 59:
             raise ValueError(f"{part.strip()!r} is not of the form 22:00-07:00")
         if begin == end:
-            raise ValueError(f"{part.strip()!r} begins when it ends")
+            raise ValueError(f"{part.strip()!r} has the same start and end")
         spans.append((begin % DAY_MINUTES, end or DAY_MINUTES))
     return Hours(tuple(spans))
 

@@ -36,7 +36,7 @@ class LoraConfig:
         need(known, "model.lora.base must be one of nf4, bf16, fp32", f"got {short_repr(self.base)}")
         named = all(re.fullmatch(r"[A-Za-z0-9_]{1,64}", name) for name in self.targets)
         need(named, "model.lora.targets must be names of layers, such as q_proj", f"got {short_repr(self.targets)}")
-        need(len(set(self.targets)) == len(self.targets), "model.lora.targets has a name twice")
+        need(len(set(self.targets)) == len(self.targets), "model.lora.targets has a duplicate name")
         need(0 <= (self.expert_rank or 0) <= 1024, "model.lora.expert_rank must be 0 to 1024")
         tokens = self.tokens or []
         are_ids = len(set(tokens)) == len(tokens) and all(token >= 0 for token in tokens)

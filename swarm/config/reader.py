@@ -120,7 +120,7 @@ def _check_keys(top: yaml.Node) -> None:
                 name, line = f"{at}.{key.value}".lstrip("."), key.start_mark.line + 1
                 if name in lines:
                     why = f"in lines {lines[name]} and {line}"
-                    raise ConfigError(f"the key {name!r} is there twice", why=why, do="join them, or rename one")
+                    raise ConfigError(f"the key {name!r} appears twice", why=why, do="join them, or rename one")
                 lines[name] = line
                 waiting.append((name, value))
 
@@ -207,7 +207,7 @@ def short_repr(value: Any) -> str:
     try:
         return repr(value)[:200]
     except (ValueError, RecursionError):  # Python writes no integer of more than 4300 digits
-        return "something too long to show"
+        return "a value too long to show"
 
 
 def has_text_keys(value: Any) -> bool:

@@ -155,11 +155,11 @@ class RunConfig:
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
-    """Who may take part. Default: everybody; from format 3 on, the peer that starts the run is its owner"""
+    """Who may take part. Default: everyone; from format 3 on, the peer that starts the run is its owner"""
     tokenizer_digest: str = ""
     """Digest of the tokenizer's files, from format 2 on. Filled in by the peer that starts the run"""
     nonce: str = ""
-    """Tells apart runs that were started from the same file, from format 2 on. Drawn by the peer that starts the run"""
+    """Distinguishes runs started from the same file, from format 2 on. Drawn by the peer that starts the run"""
     share_text: bool = False
     """Send the files of the peer that starts the run to all peers that join, so that they need no text of their own.
     Needs format 3"""
@@ -312,7 +312,7 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
     if run.model.source is not None and is_path(run.model.source):
         raise ConfigError(
             "the run config from the swarm names a folder in model.source",
-            why="it could be any folder of this machine", do="join another run",
+            why="it could point to any folder on this machine", do="join another run",
         )
     return run
 
@@ -346,7 +346,7 @@ def _check_run(run: RunConfig) -> None:
     need(8 <= train.sequence_length <= 2**20, "train.sequence_length must be 8 to 2**20 tokens")
     need(1 <= train.batch_sequences <= 2**16, "train.batch_sequences must be 1 to 65536")
     need(0 < train.learning_rate <= 10, "train.learning_rate must be over 0 and at most 10")
-    need(0 <= train.final_learning_rate <= 1, "train.final_learning_rate is a fraction, 0 to 1")
+    need(0 <= train.final_learning_rate <= 1, "train.final_learning_rate must be 0 to 1")
     need(train.warmup_tokens >= 0 and train.total_tokens > 0, "train.warmup_tokens or total_tokens is negative")
     need(all(0 <= beta < 1 for beta in train.betas), "train.betas must be 0 to below 1")
     need(
@@ -356,21 +356,21 @@ def _check_run(run: RunConfig) -> None:
     check_averaging(averaging)
     whole = averaging.method.has_inner_steps and model.lora is None
     why = "a run that averages gradients, or trains adapters, has AdamW"
-    need(train.optimizer == "adamw" or whole, "train.optimizer muon is not for this run", why)
+    need(train.optimizer == "adamw" or whole, "train.optimizer muon does not apply to this run", why)
     need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
     need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
     need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
     why = "a run that averages gradients, or trains adapters, takes no inner steps of its embeddings"
-    need(not train.embeddings_differ or whole, "train.embedding_epsilon and embedding_rate are not for this run", why)
+    need(not train.embeddings_differ or whole, "train.embedding_epsilon and embedding_rate do not apply here", why)
     need(train.weight_decay >= 0 and train.clip_norm >= 0, "train.weight_decay and clip_norm must not be negative")
     bits = run.pipeline.activation_bits
     need(bits in (4, 8, 32), "pipeline.activation_bits must be 4, 8 or 32", f"got {short_repr(bits)}")
     rough = averaging.method.is_exact and bits == 4
     need(not rough, "averaging.mode sync is exact: it cannot have pipeline.activation_bits 4")
-    need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest a fragment")
+    need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest per fragment")
     need(all(re.fullmatch(r"[0-9a-f]{64}", d) for d in run.initial_digests), "initial_digests must be SHA-256 in hex")
-    need(not run.base_digests or model.lora is not None, "base_digests are of runs with model.lora only")
-    need(len(run.base_digests) in (0, run.fragments), "base_digests needs one digest a fragment")
+    need(not run.base_digests or model.lora is not None, "base_digests requires model.lora")
+    need(len(run.base_digests) in (0, run.fragments), "base_digests needs one digest per fragment")
     need(all(re.fullmatch(r"[0-9a-f]{32}", d) for d in run.base_digests), "base_digests must be 32 hex digits each")
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")

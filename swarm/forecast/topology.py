@@ -182,7 +182,7 @@ def parse_pairs(document: Any, names: Collection[str], settings: Settings) -> di
             raise ValueError(f"a pair is between two hosts, not {between!r}; the hosts are: {', '.join(names)}")
         a, b = map(str, between)
         if a == b or (a, b) in found or (b, a) in found:
-            raise ValueError(f"the pair {a}, {b} " + ("is one host" if a == b else "is there twice"))
+            raise ValueError(f"the pair {a}, {b} " + ("is one host" if a == b else "appears twice"))
         own = {key: value for key, value in entry.items() if key != "between"}
         found[a, b] = _parse_fields(own, f"pair {a}, {b}", settings)
     return found

@@ -54,8 +54,8 @@ def warn_of_little_text(num_bytes: int) -> str:
     if not 0 < num_bytes < LITTLE_TEXT_BYTES:
         return ""
     return (
-        f"warning: {format_bytes(num_bytes)} is very little text: the model will learn it by heart, and little else. "
-        "Some 100 kB are a good start"
+        f"warning: {format_bytes(num_bytes)} is very little text: the model will memorise it, and learn little else. "
+        "Start with a few 100 kB"
     )
 
 

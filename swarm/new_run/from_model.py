@@ -89,7 +89,7 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
             is_ready_made = config.model is None and not Path(config.run or "").is_file()
             do = f"copy the file, set {lines} in it, and start it with --run" if is_ready_made else f"set {lines} there"
             raise ConfigError(
-                f"{flag} does not agree with the run file {file}", why="a run file has its own setting for that",
+                f"{flag} conflicts with the run file {file}", why="a run file has its own setting for that",
                 do=f"{do}, or leave out {flag}",
             )
 

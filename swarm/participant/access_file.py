@@ -104,8 +104,8 @@ def prepare_membership(
 
 
 def accept_ticket(word: str, home: Home, keypair: Keypair, *, now: float) -> Ticket:
-    """This peer's ticket, from the word that its user was given. With an invitation the peer signs one for itself, or
-    uses the one that it has signed before. Raises ConfigError if the word is of no use to it."""
+    """This peer's ticket, from the `word` that its user gave. With an invitation the peer signs one for itself, or
+    uses the one that it has signed before. Raises ConfigError if it cannot be used."""
     try:
         ticket, secret = decode(word.strip().lower())
         if ticket.owner == keypair.peer_id:

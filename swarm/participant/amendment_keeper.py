@@ -1,4 +1,4 @@
-"""Connects a peer's amendments with its disk, and tells its user about them."""
+"""Loads and saves a peer's amendments, and reports them to the user."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class AmendmentKeeper:
         self._load_at = -math.inf
 
     async def refresh(self) -> None:
-        """Take what `swarm run` has written, and write what other peers have told. Call it about once a second."""
+        """Load what `swarm run` has written, and save what other peers have sent. Call it about once a second."""
         known = self._context.amendments
         try:
             stored = await asyncio.to_thread(load_amendment, self._folder)
@@ -43,7 +43,7 @@ class AmendmentKeeper:
         except SwarmError as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                self._context.emit(Warning(f"a change of the run cannot be used or kept: {error}"))
+                self._context.emit(Warning(f"an amendment to the run cannot be applied or saved: {error}"))
 
     async def _load_earlier_states(self, amendment: Amendment) -> None:
         """From this peer's checkpoints, if it has them. Raises StateError if it is the owner's and does not.

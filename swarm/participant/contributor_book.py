@@ -48,7 +48,7 @@ class ContributorBook:
         self._met = learnt_names(self._met, statuses, statuses)
 
     async def refresh(self, averager: Averager | None) -> None:
-        """Ask others about the fragments that this peer does not hold, while somebody looks."""
+        """Ask others about the fragments that this peer does not hold, while the page is being viewed."""
         if time.monotonic() - self._looked_at < LOOKED_S:
             await self._credit.refresh(_own_credit(averager))
 

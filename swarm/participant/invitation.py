@@ -25,7 +25,7 @@ class FriendLine:
 def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "member", uses: int = 1) -> FriendLine:
     """`until`: when the ticket expires, in seconds since 1970. Raises ConfigError if this peer may not invite."""
     if not home.join_maddrs:
-        raise ConfigError("nobody can join through this peer yet", why="it has no address", do="start it once")
+        raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
     if run.access is None or run.access.join == "open":
         return FriendLine(join_command(home.join_maddrs, others=home.address_book))
     if uses > MAX_RELEASED_USES and run.lowest_format < 3:

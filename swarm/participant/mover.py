@@ -1,4 +1,4 @@
-"""Moves a peer with a part of the model to other fragments, while it goes on serving those that it has.
+"""Moves a peer with a part of the model to other fragments, while it keeps serving those that it has.
 
 placement/placement.py decides which fragments the peer should hold, and placement/stage_transition.py in which order it
 loads them and which ones it serves meanwhile. The mover carries that out, one fragment at a time:
@@ -98,10 +98,10 @@ class Mover:
             except SwarmError as error:  # a peer with the fragment may join, or memory may be freed
                 if str(error) != self._last_warning:
                     self._last_warning = str(error)
-                    self._context.emit(Warning(f"fragments {_name(self.target)} are not all here yet: {error}"))
+                    self._context.emit(Warning(f"fragments {_name(self.target)} are not all loaded yet: {error}"))
                 wait_s = LOAD_RETRY_S
             except Exception:  # after a bug, too, the next try may work
-                log.exception("cannot go on to fragments %s", _name(self.target))
+                log.exception("cannot move to fragments %s", _name(self.target))
                 wait_s = LOAD_RETRY_S
             await asyncio.sleep(wait_s)
 
@@ -154,7 +154,7 @@ class Mover:
         declines = self._first_allowed > 0 and bool(snapshot.gaps(me)[0])
         if declines and not self._has_declined:
             self._context.emit(Warning(
-                "nobody holds fragment 0, where text is read. This peer does not move there, because you have not said "
+                "no peer holds fragment 0, where text is read. This peer does not move there, since you have not said "
                 "which files it may read: to let it, start it again with --data FOLDER"
             ))
         self._has_declined = declines
@@ -164,7 +164,7 @@ class Mover:
         claim = decision.claim if decision.act is PlacementAction.CLAIM else None
         if decision.act is PlacementAction.GO and decision.claim is not None:
             self.target = self._shrink_to_fit(decision.claim.stage, snapshot, me)
-            why = "nobody else holds some of them" if decision.claim.heals else "the swarm is faster so"
+            why = "some of them have no other holder" if decision.claim.heals else "this makes the swarm faster"
             self._context.emit(Check("moving", f"fragments {_name(self.serving)} to {_name(self.target)}: {why}", 0.0))
         if claim != self.claim or decision.act is PlacementAction.GO:
             self.claim = claim
@@ -199,7 +199,7 @@ class Mover:
         while not planner.max_in_flight({*self._fragments, index}):
             old = self._fragments.keys() - set(range(*self.target))
             if not old:
-                raise SwarmError(f"there is no room for fragment {index}", why="memory was planned for fewer")
+                raise SwarmError(f"not enough memory for fragment {index}", why="the plan has fewer fragments")
             await self._drop(self._most_replaceable(old, snapshot, me))
         self._context.trainer.limit_in_flight(planner.max_in_flight({*self._fragments, index}))
 
@@ -231,7 +231,7 @@ class Mover:
         context.emit(Check("fragment", f"{index} at version {tip.version}: {origin}", round(self._load_s, 1)))
 
     def _add(self, fragment: FragmentTensors) -> None:
-        """On the training thread, or while that stands still."""
+        """On the training thread, or while that is stopped."""
         self._context.optimizers.add(fragment.spec, fragment.parameters)
         self._context.serving.compute.fragments[fragment.spec.index] = fragment.spec
         self._fragments[fragment.spec.index] = fragment
@@ -278,11 +278,11 @@ class Mover:
         await context.averager.context.at_boundary(lambda: context.serving.steps.step_rest(index))
         lost = await context.averager.remove(index, deadline_s=REMOVE_S)
         if lost:
-            context.emit(Warning(f"{lost} tokens of fragment {index} did not get into a round before it was dropped"))
+            context.emit(Warning(f"{lost} tokens of fragment {index} were not averaged before it was dropped"))
         await context.averager.context.at_boundary(lambda: self._free(index))
 
     def _free(self, index: int) -> None:
-        """On the training thread, or while that stands still."""
+        """On the training thread, or while that is stopped."""
         fragment = self._fragments.pop(index)
         del self._context.serving.compute.fragments[index]
         self._context.optimizers.remove(fragment.spec)

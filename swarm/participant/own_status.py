@@ -78,8 +78,8 @@ def standby_activity(averager: Averager) -> Activity | None:
     """What a peer without a seat tells its user. None: it may train."""
     doing = {
         "following": "it follows the rounds, checks them, and measures the model",
-        "applying": "this one was drawn, and asks for the next free seat",
-        "waiting": "this one uses next to no power until it is drawn",
+        "applying": "this one was selected, and takes the next free seat",
+        "waiting": "this one is idle until it is selected",
     }.get(averager.standby.duty)
     seats = averager.context.run.averaging.seats
     return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}") if doing else None

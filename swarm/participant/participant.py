@@ -275,14 +275,14 @@ class Participant:
                 self.leave()
                 raise error
             raise SwarmError(
-                "training has ended with an error", why=f"{type(error).__name__}: {error}",
+                "training failed with an error", why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
         if self._recovery is not None and self._recovery.error is not None:
             raise self._recovery.error
         if not self.network.daemon_alive():
             raise NetworkError(
-                "libp2p's daemon has ended", why="something killed p2pd", do="start again: the same command resumes"
+                "the libp2p daemon has exited", why="something killed p2pd", do="start again: the same command resumes"
             )
         is_alone = not self.network.directory.alive()
         if reason := self.network.membership.reason_to_leave(self.network.peer_id, is_alone=is_alone):
@@ -346,7 +346,7 @@ class Participant:
                 if self._peer_text is not None and self.trainer is not None:
                     self._peer_text.report_changes()
             except Exception:  # the checkpoints below matter more than a line on the screen
-                log.exception("cannot follow the owner's changes, or tell the progress")
+                log.exception("cannot apply the owner's changes or report progress")
             if self._contributors is not None:
                 self._contributors.note_names(self.alive_statuses)
                 self.network.submit(self._contributors.refresh(self.averager))
@@ -382,7 +382,7 @@ class Participant:
             self.bus.emit(event)
 
     def write_checkpoint(self) -> None:
-        """Save the global state as it is now; a full disk is a warning, and training goes on."""
+        """Save the global state as it is now; a full disk is a warning, and training continues."""
         if self._contributors is not None:
             self._contributors.save(self.averager, self.alive_statuses)
         if self.averager is not None and self._text is not None:
@@ -407,7 +407,7 @@ class Participant:
             if self._amendments is not None:
                 self.network.run(self._amendments.refresh())
             if lost:
-                late = f"{lost} tokens of this peer did not get into a round within {leave.FINAL_ROUND_S:.0f} s"
+                late = f"{lost} tokens of this peer were not averaged within {leave.FINAL_ROUND_S:.0f} s"
                 self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
             if warning := outdated_model_warning(self.averager):
                 self.bus.emit(warning)

@@ -39,7 +39,7 @@ def find_reward(run: RunConfig, option: str | None) -> RewardSource | None:
     if phase.objective == "grpo":
         return reward_source(phase, option)
     if option is not None:
-        raise ConfigError("--reward is not for this run", why="its objective is not grpo", do="leave it out")
+        raise ConfigError("--reward does not apply to this run", why="its objective is not grpo", do="leave it out")
     return None
 
 

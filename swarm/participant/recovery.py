@@ -62,7 +62,7 @@ class Recovery:
         self._attempts, self._good_steps = self._attempts + 1, 0
         if self._attempts == 1:
             self._context.emit(Warning(
-                "training has diverged: the loss has exploded or is not finite. Going back to earlier weights with a"
+                "training has diverged: the loss has exploded or is not finite. Rolling back to earlier weights with a"
                 " lower learning rate", DIVERGED_TOPIC,
             ))
         for ledger in self._averager.ledgers().values():
@@ -71,7 +71,7 @@ class Recovery:
         self._forget_losses()
         if self._attempts > MAX_RECOVERIES:
             self.error = SwarmError(
-                "training has diverged, and going back with a lower learning rate has failed twice",
+                "training has diverged, and two rollbacks with a lower learning rate have failed",
                 why="the loss has exploded or is not finite",
                 do="the run's owner can return to an earlier checkpoint with swarm run rollback, and lower the rate"
                 " with swarm run set --learning-rate; then start again",

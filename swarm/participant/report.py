@@ -80,7 +80,7 @@ class ProgressReporter:
             idle = no_work_warning(span, others.values(), self._run.fragments) if span and not missing else None
             if (idle is not None) != self._was_idle:
                 self._was_idle = idle is not None
-                yield idle or Warning("this peer has a part in the training", NO_WORK_TOPIC, is_over=True)
+                yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
             standing_by = standby_activity(averager) if averager is not None else None
             activity = standing_by or self._activity_of(trainer, missing, span, is_idle=idle is not None)
             if activity != self._activity:
@@ -96,11 +96,11 @@ class ProgressReporter:
             layers = format_layers(block for index in missing for block in range(*self._blocks[index]))
             return Activity("waiting", f"for a peer with {layers}")
         if is_idle:
-            return Activity("waiting", "for a peer that holds only earlier layers: nobody else sends this one work")
+            return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
         if span and span[0] > 0 and not trainer.tokens:
             return Activity("waiting", "for its first microbatch from a peer with earlier layers")
         if trainer.tokens and not trainer.tokens_per_s:
-            return Activity("waiting", "for text or for other peers: nothing was trained here lately")
+            return Activity("waiting", "for text or for other peers: this peer has not trained recently")
         return Activity("training")
 
 
@@ -199,4 +199,4 @@ def missing_fragments_warning(missing: list[int]) -> Warning:
         return Warning("every fragment has a holder", "fragments", is_over=True)
     names = ", ".join(map(str, missing))
     flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
-    return Warning(f"nobody here holds fragment {names}: training waits for a peer that does ({flag})", "fragments")
+    return Warning(f"no peer holds fragment {names}: training waits for a peer that does ({flag})", "fragments")

@@ -118,7 +118,7 @@ def draft_run(file: str | None, base: str | None = None) -> RunDraft:
         check_has_safetensors(run.model.source, revision=run.model.revision)
     check_model(run)
     check_positions(architecture(run), run.train.sequence_length)
-    load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # nobody could use the run without
+    load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size)  # the run is unusable without it
     run = _with_tokenizer_digest(run)
     return RunDraft(run, base, base or (source if run.model.source is None else None))
 
@@ -133,7 +133,7 @@ def complete_run(
     if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
         raise ConfigError(
             "a run from weights in a folder must be started by a peer that holds all of it",
-            why=f"nobody else could read the other fragments' weights from {folder}",
+            why=f"no other peer could read the other fragments' weights from {folder}",
             do="start it on a machine that fits it whole, without --fragments, or name a model of the hub",
         )
     held = build_held_model(run, part=part, weights_from=folder, device=device, cache=cache)
@@ -206,7 +206,7 @@ def check_has_base(run: RunConfig, base: str | None) -> None:
     """Raises ConfigError where a `base` folder is given to a run that has no frozen base model, or is no folder."""
     if base is not None and run.model.lora is None:
         raise ConfigError(
-            "--base is not for this run", why="it trains all weights, and has no frozen base", do="leave it out"
+            "--base does not apply to this run", why="it trains all weights, and has no frozen base", do="leave it out"
         )
     if base is not None and not Path(base).expanduser().is_dir():
         raise ConfigError(
@@ -217,7 +217,7 @@ def check_has_base(run: RunConfig, base: str | None) -> None:
 
 def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str | None:
     """The folder with the frozen base model and the tokenizer: the user's copy, or the one for what other peers send.
-    A given `base` is written down in the run's `folder` and found there at the next start. None: the run needs none.
+    A given `base` is saved in the run's `folder` and found there at the next start. None: the run needs none.
     Raises ConfigError."""
     file, received = folder / "base.txt", folder / RECEIVED_FOLDER
     if base == FROM_PEERS:
@@ -247,9 +247,9 @@ def join_command_note(run: RunConfig) -> str:
 
 
 def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[str] = ()) -> list[str]:
-    """Whom this peer believes before it has a history of its own: itself if it has started the run, else the peers in
-    its join line and those whom they trusted in their turn (`told`). So all who join a young run trust the peer that
-    began it. It is written down in the run's `folder`, and holds at the next start."""
+    """The peers that this one trusts before it has a history: itself if it has started the run, else the peers in
+    its join line and those that they trusted (`told`). So all who join a young run trust the peer that
+    began it. It is saved in the run's `folder` for the next start."""
     file = folder / TRUSTED_FILE
     joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
     named = [me] if config.new_swarm else list(dict.fromkeys([*told[:MAX_TRUSTED - len(joined)], *joined]))
@@ -260,7 +260,7 @@ def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[s
 
 def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed: bool = False) -> LocalFiles:
     """The files of this machine that the run may read: all that it names, if it was started here, or those below the
-    folder of `config.data`. Which of the two is written down in the run's `folder`, and holds at the next start.
+    folder of `config.data`. Which of the two is saved in the run's `folder` for the next start.
     `is_resumed`: the run is from the home folder, and not from the swarm."""
     if config.data is not None:
         atomic_write(folder / DATA_FILE, os.fsencode(os.path.abspath(os.path.expanduser(config.data))))

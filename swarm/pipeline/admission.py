@@ -70,7 +70,7 @@ class Admission:
         if not request.train:
             return
         if self._is_caught(asker):
-            raise PeerRefused("this peer has found work of yours to be wrong")
+            raise PeerRefused("your work has failed this peer's verification")
         first = self._first_held(asker)
         if first is None or self._first_held(request.origin) is None:
             raise PeerRefused("only peers that train in this run may send microbatches to train on")

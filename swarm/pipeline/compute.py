@@ -203,7 +203,7 @@ class StageCompute:
             inputs, reference = inputs.chunk(2) if start else (inputs, inputs)
         batch = Batch(torch.empty(inputs.shape[:2], device="meta"), tuple(map(tuple, segments or ())) or None)
         if not loss.accepts(batch):
-            raise BadMessage("a microbatch that does not suit the run's objective")
+            raise BadMessage("the microbatch does not match the run's objective")
         targets = None if targets is None else targets.to(self.device)
         return MicrobatchGraph(fragments, inputs, reference, targets, batch, loss, self._current_weights(), tokens)
 

@@ -159,8 +159,8 @@ class DownstreamClient:
                 limit = failing_since + HOLDER_WAIT_S if request.train else began + INFERENCE_HOLDER_WAIT_S
                 if clock() > limit:
                     held = any(holder.first <= start < holder.end for holder in holders)
-                    what = "can go on at" if held else "holds"
-                    raise PeerRefused(f"nobody {what} fragment {start}", why=last_error)
+                    what = "can continue at" if held else "holds"
+                    raise PeerRefused(f"no peer {what} fragment {start}", why=last_error)
                 failed.clear()
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
                 continue
@@ -228,7 +228,7 @@ class DownstreamClient:
             answer = records.parse(MicrobatchAnswer, header)
             answer.check(request, peer_id, self._shape.num_fragments)
             if len(data) != (size if answer.finite else 0):
-                raise BadMessage("the answer has a wrong size")
+                raise BadMessage("the response has the wrong size")
         except PeerRefused:
             self._router.refused(peer_id)
             raise

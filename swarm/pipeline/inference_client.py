@@ -83,19 +83,19 @@ class InferenceClient:
                     if complete_at - began > INFERENCE_TIMEOUT_S:
                         raise NetworkError(
                             "the swarm did not answer", why=str(error),
-                            do="try again later; swarm monitor shows who is there",
+                            do="try again later; swarm monitor lists the online peers",
                         ) from None
             elif clock() - complete_at > MISSING_HOLDER_S:
                 raise StateError(
-                    f"nobody here holds fragment {', '.join(map(str, missing))}",
+                    f"no peer holds fragment {', '.join(map(str, missing))}",
                     why="without it the model cannot answer",
-                    do="ask somebody to join with it (--fragments A:B); swarm monitor shows who holds what",
+                    do="start a peer with it (--fragments A:B); swarm monitor lists each peer's fragments",
                 )
             await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if not answer.finite:
             raise StateError(
                 "the model's answer is not finite", why="the weights of the run, or of one of its peers, are bad",
-                do="ask again later; if it stays so, the run needs a lower learning rate",
+                do="ask again later; if it persists, the run needs a lower learning rate",
             )
         return answer, data
 

@@ -61,7 +61,7 @@ def decode_segments(data: bytes, shape: tuple[int, int]) -> tuple[tuple[Segment,
             rows.append(tuple(row))
             row, filled = [], 0
     if row or len(rows) != shape[0] or not all(is_valid_row(one, shape[1]) for one in rows):
-        raise BadMessage("segments that do not make its rows", why=f"{len(flat)} in {shape[0]} rows of {shape[1]}")
+        raise BadMessage("the segments do not match the rows", why=f"{len(flat)} in {shape[0]} rows of {shape[1]}")
     return tuple(rows)
 
 
@@ -75,11 +75,11 @@ def encode_tokens(tokens: torch.Tensor, *, vocabulary: int) -> bytes:
 def decode_tokens(data: bytes, shape: tuple[int, int], *, vocabulary: int) -> torch.Tensor:
     """int64 [sequences, length]. Raises BadMessage for a wrong size, or an id that the model does not have."""
     if len(data) != tokens_bytes(shape, vocabulary=vocabulary):
-        raise BadMessage("token ids of a wrong size", why=f"{len(data)} bytes for {shape[0]} x {shape[1]} ids")
+        raise BadMessage("the token ids have the wrong size", why=f"{len(data)} bytes for {shape[0]} x {shape[1]} ids")
     dtype = torch.uint16 if vocabulary <= WIDE_VOCABULARY else torch.int32
     tokens = torch.frombuffer(bytearray(data), dtype=dtype).to(torch.int64).view(shape)
     if int(tokens.max()) >= vocabulary or int(tokens.min()) < 0:
-        raise BadMessage("a token id that the model does not have", why=f"its vocabulary is {vocabulary}")
+        raise BadMessage("a token id is outside the vocabulary", why=f"its vocabulary is {vocabulary}")
     return tokens
 
 

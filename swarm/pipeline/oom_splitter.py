@@ -37,7 +37,7 @@ class OomSplitter:
                 change = f"{self.max_sequences} of a microbatch's sequences at once"
             elif not (change := self.next_mode()):
                 raise failure
-            self.warn(f"out of memory: going on with {change}")
+            self.warn(f"out of memory: continuing with {change}")
 
 
 def sequence_slices(sequences: int, at_once: int) -> list[slice]:

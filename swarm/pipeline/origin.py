@@ -167,7 +167,7 @@ class Origin:
         now = asyncio.get_running_loop().time()
         if now - self._warned_at >= WARN_EVERY_S:
             self._warned_at = now
-            self._warn(f"a loss or gradient was not finite: left that microbatch out ({self._left_out} so far)")
+            self._warn(f"a loss or gradient was not finite: skipped that microbatch ({self._left_out} so far)")
 
     def _verdicts(self, number: int, answer: MicrobatchAnswer) -> dict[str, list[Verdict]]:
         """Peer id -> its fragments of the microbatch. Each fragment has one peer."""
@@ -184,11 +184,11 @@ class Origin:
             try:
                 header, _ = await self._transport.call(peer_id, "verdicts", message, deadline_s=VERDICT_S)
                 if header.get("missing"):
-                    log.warning("%s had forgotten a microbatch that is done", peer_id[-6:])
+                    log.warning("%s no longer knew a finished microbatch", peer_id[-6:])
                 return
             except NetworkError:
                 await asyncio.sleep(DOWNSTREAM_RETRY_S * 2**attempt)
-        log.info("%s could not be told that a microbatch is done, and its gradients of it are lost", peer_id[-6:])
+        log.info("%s could not be notified of a finished microbatch, so its gradients for it are lost", peer_id[-6:])
 
     async def stop(self) -> None:
         """Abandon unfinished microbatches and notify their peers. In a peer with room for few microbatches, those that

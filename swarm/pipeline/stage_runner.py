@@ -71,7 +71,7 @@ class StageRunner:
         began, queue = clock(), self._work.num_waiting
         while request.version and not self._is_ready(request.start, end, request.version):
             if clock() > began + downstream.HOLDER_WAIT_S:
-                raise PeerRefused(f"version {request.version} did not come within {downstream.HOLDER_WAIT_S:.0f} s")
+                raise PeerRefused(f"version {request.version} did not arrive within {downstream.HOLDER_WAIT_S:.0f} s")
             await asyncio.sleep(DOWNSTREAM_RETRY_S / 10)
         try:
             if end == self._shape.num_fragments:

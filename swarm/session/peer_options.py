@@ -157,7 +157,7 @@ class _ConfigFile(configargparse.ConfigFileParser):  # type: ignore[misc]
             raise ConfigError(f"{origin} must be keys and values", why=f"got {type(document).__name__}")
         names = [f"{key}".replace("_", "-") for key in document]
         if twice := [name for name in names if names.count(name) > 1]:
-            raise ConfigError(f"{origin}: the key {twice[0]!r} is there twice", do="remove one of its two spellings")
+            raise ConfigError(f"{origin}: the key {twice[0]!r} appears twice", do="remove one of its two spellings")
         return {
             f"{key}".replace("_", "-"): _spelled(value, origin=origin, key=f"{key}")
             for key, value in document.items()

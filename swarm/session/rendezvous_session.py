@@ -107,7 +107,7 @@ class _RendezvousSession:
         refreshed_at = time.monotonic()
         while not self._stop.asked and not self._steering.pause_reason():
             if not network.daemon_alive():
-                raise NetworkError("libp2p's daemon has ended", why="something killed p2pd", do="start again")
+                raise NetworkError("the libp2p daemon has exited", why="something killed p2pd", do="start again")
             network.endpoint.limit_upload(self._steering.config.max_upload or math.inf)
             self._forwarded_bytes = network.endpoint.forwarded_bytes
             peers, links = len(network.endpoint.linked_peers()), len(network.forwarder)

@@ -117,8 +117,8 @@ def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(met
         gradient_of(inner, batch.split(1)[0])
     with meter.limited(int(0.9 * (one_sequence.peak_bytes - meter.allocated_bytes))):
         assert error(gradient_of(inner, batch), exact) < 0.01
-    assert [text.partition("going on with ")[2] for text in said] == [
-        "1 of a microbatch's sequences at once", "blocks that are computed twice"
+    assert [text.partition("continuing with ")[2] for text in said] == [
+        "1 of a microbatch's sequences at once", "activation recomputation"
     ]
     with meter.limited(0), pytest.raises(torch.OutOfMemoryError):
         inner.forward_backward(batch)
@@ -134,7 +134,7 @@ def test_the_last_mode_has_8_bit_moments(meter):
     inner.step(1e-3)
     with meter.limited(100_000):
         inner.forward_backward(row)
-    assert inner.step(1e-3) and said == ["out of memory: going on with 8-bit moments"]
+    assert inner.step(1e-3) and said == ["out of memory: continuing with 8-bit moments"]
 
 
 def test_max_memory_is_enforced_by_the_allocator(meter):

@@ -153,7 +153,7 @@ def test_where_a_fragment_has_no_holder_both_say_so(
     for script, more in ((evaluate, ALL_FILES), (chat, ["--prompt", PROMPT])):
         code = script.main([*more, "--initial-peers", *exact[0].maddrs])
         out, err = capsys.readouterr()
-        assert code == 1 and "nobody here holds fragment 3" in err and "why:" in err and "do:" in err
+        assert code == 1 and "no peer holds fragment 3" in err and "why:" in err and "do:" in err
         assert out == "" and "Traceback" not in err
 
 

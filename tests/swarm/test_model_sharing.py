@@ -81,5 +81,5 @@ def test_a_run_of_the_first_format_gives_nothing_away(make, folder, nets, method
 def test_a_tokenizer_that_has_changed_is_refused(make, folder):
     run = start(make, folder).participant.run
     (folder / "model" / "chat_template.jinja").write_text("{{ messages }}")
-    with pytest.raises(ConfigError, match="not the one that this run began with"):
+    with pytest.raises(ConfigError, match="differs from the one that this run started with"):
         load_tokenizer(run)

@@ -85,7 +85,7 @@ def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: P
             what=f"fragment {rarest} to be back",
         )
         print(f"fragment {rarest} was served again {time.monotonic() - killed_at:.0f} s after its holders were killed")
-        assert moves and all("nobody else holds some of them" in text for text in moves)
+        assert moves and all("some of them have no other holder" in text for text in moves)
         before = newest_of(alive)  # not of the dead: a spare copy may be some rounds older
         swarm.wait_for(
             lambda: all(newest_of(alive)[index] >= before[index] + 2 for index in range(4)), timeout_s=90,

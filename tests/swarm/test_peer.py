@@ -148,7 +148,7 @@ def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
         assert twin.returncode == 1 and "identity" in said and "--home" in said and "Traceback" not in said, said
 
         leave(swarm, second)
-        assert not [text for text in second.warnings if "did not get into a round" in text], second.warnings
+        assert not [text for text in second.warnings if "were not averaged" in text], second.warnings
         settled = checkpoint_of(second)
         swarm.wait_for(
             lambda: all(first.tips[entry["fragment"]][0] > entry["version"] for entry in settled),

@@ -152,7 +152,7 @@ def test_a_damaged_newest_checkpoint_costs_its_rounds_and_no_more(tmp_path: Path
         assert peer.participant.averager is not None
         found = [state.version for state in peer.participant.averager.states()]
         assert all(old <= now for old, now in zip(older, found, strict=True)) and found[1] < newest[1]
-        [warning] = [text for text in texts(peer, "warning") if "is damaged and was left out" in text]
+        [warning] = [text for text in texts(peer, "warning") if "is damaged and was ignored" in text]
         assert folders[-1].name in warning
         peer.participant.start()
         wait_for_rounds([peer])
@@ -167,7 +167,7 @@ def test_a_checkpoint_that_cannot_be_written_is_a_warning_and_training_goes_on(t
         folder.write_text("in the way")
         peer.participant.write_checkpoint()
         [warning] = texts(peer, "warning")[-1:]
-        assert warning.startswith("a checkpoint was not written, training goes on: ") and str(folder) in warning
+        assert warning.startswith("a checkpoint was not written; training continues: ") and str(folder) in warning
         wait_for_rounds([peer])
         folder.unlink()
         leave(peer)

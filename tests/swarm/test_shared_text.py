@@ -243,7 +243,7 @@ def test_a_later_stage_beside_whole_models_says_that_it_has_no_work(make, tmp_pa
     assert kinds.index("no work") < kinds.index("state"), "before the download"
     later.participant.start()
     wait_until(lambda: said(later, Activity), timeout_s=WAIT_S, what="its activity")
-    assert said(later, Activity) == ["for a peer that holds only earlier layers: nobody else sends this one work"]
+    assert said(later, Activity) == ["for a peer that holds only earlier layers: only such peers send work here"]
 
     earlier = join(make, tmp_path / "earlier", first, fragments="0:1")
     earlier.participant.start()
@@ -270,4 +270,4 @@ def test_without_sharing_a_friends_text_is_checked_before_any_download_and_a_tin
     (mine / "a.txt").write_text("A few words of my own. " * 50)
     friend = join(make, tmp_path / "friend", first, data=str(mine))
     train(friend, tokens=7_000)
-    assert "this peer has gone over its text (1.2k tokens) 5 times" in said(friend, Warning)[0]
+    assert "this peer has trained on its text (1.2k tokens) 5 times" in said(friend, Warning)[0]

@@ -72,7 +72,7 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
             "--initial-peers", *last.last("ready", "maddrs"), "--fragments", STAGES[1], number=7
         )
         assert newcomer.home != victim.home
-        swarm.wait_for(lambda: "went on from a spare copy" in watch.of(newcomer), timeout_s=90, what="its word")
+        swarm.wait_for(lambda: "resumed from a spare copy" in watch.of(newcomer), timeout_s=90, what="its word")
         version = int(watch.of(newcomer).split("spare copy of version ")[1].split(",")[0])
         assert 2 <= version <= at_death
         swarm.wait_for(lambda: newcomer.tips.get(1, (0, ""))[0] >= version + 2, timeout_s=90, what="rounds of it")

@@ -255,8 +255,8 @@ def test_numbers_beyond_all_bounds_are_stated_errors():
         ({"train__sequence_length": 4}, "train.sequence_length"),
         ({"train__total_tokens": 0}, "total_tokens"),
         ({"train__optimizer": "sgd"}, "train.optimizer must be adamw or muon"),
-        ({"train__optimizer": "muon", "averaging__mode": "sync", "averaging__bits": 32}, "muon is not for this run"),
-        ({"train__optimizer": "muon", "model__lora": {}}, "muon is not for this run"),
+        ({"train__optimizer": "muon", "averaging__mode": "sync", "averaging__bits": 32}, "muon does not apply"),
+        ({"train__optimizer": "muon", "model__lora": {}}, "muon does not apply to this run"),
         ({"train__weight_decay": -1}, "weight_decay"),
         ({"fragments": 0}, "fragments must be 1 to 256"),
         ({"model": {}}, "model needs config, source, or both"),
@@ -286,17 +286,17 @@ def test_numbers_beyond_all_bounds_are_stated_errors():
         ({"averaging__first_round_tokens": 10**6, "averaging__ramp_tokens": 9}, "at most tokens_per_round"),
         (
             {"averaging__mode": "sync", "averaging__bits": 32, "averaging__first_round_tokens": 5,
-             "averaging__ramp_tokens": 9}, "first_round_tokens is for runs with mode local",
+             "averaging__ramp_tokens": 9}, "first_round_tokens requires mode local",
         ),
         ({"averaging__warm_steps": -1}, "warm_steps must be 0 to 10000"),
         ({"train__embedding_epsilon": -1}, "embedding_epsilon must be 0 to 100"),
         ({"train__embedding_rate": 0}, "embedding_rate must be over 0"),
-        ({"train__embedding_rate": 2, "averaging__mode": "sync", "averaging__bits": 32}, "are not for this run"),
+        ({"train__embedding_rate": 2, "averaging__mode": "sync", "averaging__bits": 32}, "do not apply here"),
         ({"averaging__last_bits": 5}, "last_bits must be 1, 2, 3 or 4"),
         ({"averaging__warm_steps": 0.5}, "averaging.warm_steps must be int"),
         ({"averaging__momentum_restart": 0}, "momentum_restart must be over 0"),
         ({"averaging__momentum_restart": 1.5}, "momentum_restart must be over 0"),
-        ({"initial_digests": ["0" * 64]}, "one digest a fragment"),
+        ({"initial_digests": ["0" * 64]}, "one digest per fragment"),
         ({"initial_digests": ["x" * 64] * 4}, "SHA-256 in hex"),
         ({"tokenizer": "x" * 9000}, "too long for a DHT record"),
     ],
@@ -424,7 +424,7 @@ def test_adapters_are_spelt_where_they_are_used_and_only_there():
 @pytest.mark.parametrize(("lora", "said"), [
     ({"rank": 0}, "rank must be 1 to 1024"), ({"rank": 5000}, "rank must be"), ({"alpha": 0}, "alpha must be"),
     ({"base": "int3"}, "base must be one of nf4, bf16, fp32"), ({"targets": ["q proj"]}, "names of layers"),
-    ({"targets": ["q", "q"]}, "twice"), ({"rank": "x"}, "must be int"),
+    ({"targets": ["q", "q"]}, "duplicate name"), ({"rank": "x"}, "must be int"),
     ({"ranks": 2}, "unknown key 'model.lora.ranks'"),
 ])
 def test_adapters_that_cannot_be_are_refused(lora, said):
@@ -436,7 +436,7 @@ def test_adapters_that_cannot_be_are_refused(lora, said):
 def test_digests_of_a_base_are_one_a_fragment(digests):
     with pytest.raises(ConfigError, match="base_digests"):
         run_from_dict({**LORA, "base_digests": digests}, origin="test")
-    with pytest.raises(ConfigError, match="of runs with model"):
+    with pytest.raises(ConfigError, match="requires model"):
         run_from_dict({**SMALLEST, "base_digests": ["0" * 32] * 4}, origin="test")
 
 

@@ -121,7 +121,7 @@ REFUSED = [
     ({"sources__P3": {"hub": "x"}}, ["a name in sources", "'P3'"]),
     ({"sources__code": {"stdlib": True, "format": "p3"}}, ["sources.code.stdlib"]),
     ({"sources__code": {"stdlib": True, "streaming": True}}, ["sources.code.stdlib"]),
-    ({"sources__code": {"stdlib": True}}, ["sources.code: no phase mixes it"]),
+    ({"sources__code": {"stdlib": True}}, ["sources.code: no phase uses it"]),
     ({"sources__code": 3}, ["sources.code must be keys and values"]),
     ({"sources": ["a"]}, ["sources must be dict"]),
     ({"sources": {3: {"stdlib": True}}}, ["every key in sources must be text"]),

@@ -91,7 +91,7 @@ def test_a_whole_number_may_be_spelled_in_any_way(spelling, tmp_path):
 
 
 @pytest.mark.parametrize(("text", "says"), [
-    ("a: {x: 1}\na: {y: 2}", "'a' is there twice"), ("a:\n  - b:\n      c: 1\n      c: 1", "'a[0].b.c' is there twice"),
+    ("a: {x: 1}\na: {y: 2}", "'a' appears twice"), ("a:\n  - b:\n      c: 1\n      c: 1", "'a[0].b.c' appears twice"),
 ])  # fmt: skip
 def test_a_key_given_twice_is_named_with_its_lines(text, says, tmp_path):
     (tmp_path / "a.yaml").write_text(text)
@@ -112,7 +112,7 @@ def test_what_windows_programs_save_is_read(encoding, tmp_path):
 
 
 def test_what_is_shown_is_short():
-    assert len(short_repr("x" * 1000)) == 200 and short_repr(10**5000) == "something too long to show"
+    assert len(short_repr("x" * 1000)) == 200 and short_repr(10**5000) == "a value too long to show"
 
 
 def test_keys_that_json_would_rename_are_seen():

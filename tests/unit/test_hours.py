@@ -36,7 +36,7 @@ def test_the_whole_day_is_the_whole_day():
 
 @pytest.mark.parametrize("text", ["", "night", "22:00", "22-25", "7-7", "24:30-2", "7:60-9", "22:00-07:00,", "-3-5"])
 def test_what_is_no_time_is_refused(text):
-    with pytest.raises(ValueError, match=r"22:00-07:00|begins when it ends"):
+    with pytest.raises(ValueError, match=r"22:00-07:00|has the same start and end"):
         parse_hours(text)
 
 

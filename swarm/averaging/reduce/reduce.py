@@ -3,7 +3,7 @@
 The sums need not have the same bits on every machine, because only the part's reducer computes them, and all peers
 apply the bytes that it sends. The codec refuses values that are not finite. The weight that a peer can claim is capped
 (averaging/state/policy.py) and compared with its earlier rounds (trust.py), and robust.py limits contributions that
-differ too much from the others. Others make some results again (averaging/round/part_checks.py).
+differ too much from the others. Other peers recompute some results (averaging/round/part_checks.py).
 """
 
 from __future__ import annotations

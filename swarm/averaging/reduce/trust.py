@@ -19,7 +19,7 @@ from swarm.config import AveragingConfig
 from swarm.events import Event, Warning
 
 MIN_CONTRIBUTORS = 3
-"""with fewer, the median says nothing"""
+"""with fewer, the median is not meaningful"""
 SLACK = 2.0
 """a peer is believed up to this multiple of its pace, since rounds vary in length and computers have other work"""
 PACE_WINDOW_ROUNDS = 8
@@ -186,7 +186,7 @@ class Trust:
         for peer_id, kept in weighting.kept.items():
             if peer_id in weighting.too_large and version > 1 and self._is_news(f"left out {peer_id}"):
                 self._emit(Warning(
-                    f"what {peer_id[-6:]} contributes to fragment {self._fragment} is out of all proportion and is left"
+                    f"what {peer_id[-6:]} contributes to fragment {self._fragment} has an abnormal size and is left"
                     " out; if it is yours, look at its loss. It can also happen for a while after a crash"
                 ))
             elif kept < LOG_IF_KEPT_BELOW and peer_id not in weighting.too_large and self._is_news(f"limit {peer_id}"):

@@ -42,7 +42,7 @@ from swarm.network.wire.records import Status
 
 PUSH_RETRY_S = 0.5
 """delay before a contribution is sent again after its link closed"""
-OVER = "that opening is over"
+OVER = "that proposal is over"
 KEPT_OVER, MAX_ID = 16, 64
 MAX_SHARE = 2.0
 """a member reduces at most this many times its fair share of a fragment: half of the others may have failed"""
@@ -99,9 +99,9 @@ class Member:
         if proposal.version != state.version + 1 or proposal.base != state.digest:
             return f"this peer is at version {state.version}"
         if not proposal.has_right_bits(self._applier.run, state.tokens):
-            return "that round would have other bits a value"
+            return "that round has a different bit width"
         if not proposal.has_right_seating(self._context.run, state):
-            return "that round would have another roster"
+            return "that round has a different roster"
         self._context.amendments.check_proposal(proposal, state)
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= proposal.format <= newest:
@@ -111,7 +111,7 @@ class Member:
             if reason is not None:
                 return reason
         if proposal.party_of and not self._knows_a_crowd():
-            return "there is room for all in a round"  # else any peer could keep others from a round with a subgroup
+            return "the round needs no subgroups"  # else any peer could keep others from a round with a subgroup
         is_busy = self._current is not None and self.in_round()
         current = self._current.proposal.round_opener if self._current and is_busy else proposal.round_opener
         if proposal.opener != self._me and not self._context.has_room_for(self._fragment):
@@ -126,15 +126,15 @@ class Member:
         if status is None or status.tip(self._fragment) is None:
             return "only holders of the fragment open its rounds"
         if self._context.reputation.is_caught(proposal.opener):
-            return "its work was wrong"
+            return "its work has failed verification"
         if not self._applier.may_lead(proposal.opener) and not proposal.party_of and self._has_known_leaders(statuses):
-            return "somebody who has trained will open it"
+            return "a known contributor will open it"
         if admission.has_too_many_guests(self._context, self._applier.ledger.state, proposal):
             return "too many of its members have no seat"
         if self._patience.refuses(
             proposal.opener, version=proposal.version, limit_s=self._patience_s(proposal), now=now
         ):
-            return "its last round had no end"
+            return "its last round did not finish"
         allowed = proposal.members if proposal.party_of else [proposal.opener, *self._applier.proven(proposal.members)]
         blocks: Counter[str] = Counter()
         for part in proposal.parts:
@@ -389,10 +389,10 @@ class Member:
         if proposal is None:
             return  # the round is over, or this peer came too late for it
         if type(index) is not int or not 0 <= index < len(proposal.parts) or not isinstance(raw, list):
-            raise BadMessage("a result of no part")
+            raise BadMessage("a result for an unknown part")
         part = proposal.parts[index]
         if proposal.reducer_of(part) != sender or len(data) > self._applier.part_bytes(proposal, part):
-            raise BadMessage("a result of somebody else's part, or one that is too long")
+            raise BadMessage("a result for another reducer's part, or one that is too long")
         if len(raw) > len(proposal.members):
             raise BadMessage("a result of too many contributors")
         result = records.parse(PartResult, {key: header[key] for key in PartResult.model_fields if key in header})

@@ -79,7 +79,7 @@ class Opener:
             for peer_id in proposal.members[1:]:
                 self._spawn_tell(peer_id, "abort", {"fragment": self._fragment, "id": proposal.id})
             self._member.abort(proposal.id, by=proposal.opener)
-            if self._announced != proposal.id:  # nobody can commit it, so it must not displace contributions that count
+            if self._announced != proposal.id:  # it cannot be committed, so it must not displace other contributions
                 self._applier.ledger.withdraw(proposal.id)
             if not failed or self.at_other_version:
                 return None
@@ -152,7 +152,7 @@ class Opener:
         endorsements = [replies.endorsements[member] if said else 0 for member, said in enumerate(signatures)]
         commit = make_commit(self._context.keypair, proposal, named, results, signatures, endorsements)
         if not self._applier.has_majority(commit):
-            return None, set()  # nobody would follow it: those who are missing may be in a round of their own
+            return None, set()  # no peer would follow it: the missing ones may be in a round of their own
         self._announced = proposal.id
         for peer_id in proposal.members[1:]:
             self._spawn_tell(peer_id, "commit", {"commit": commit.document})

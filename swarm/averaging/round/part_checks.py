@@ -6,7 +6,7 @@ differs between processors: in 10 of 12 measured cases the bytes were the same, 
 values differed.
 
 What it finds goes into its `Reputation`, and the commit stands in any case. `sync` runs are not checked: their rounds
-are over before anybody could ask.
+are over before a check could start.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class PartChecker:
             log.info("fragment %d: a result of %s is wrong: %s", self._applier.fragment, reducer[-6:], error)
             reputation.failed(reducer, "results of rounds")
         except NetworkError as error:
-            log.info("fragment %d: %s does not show its work: %s", self._applier.fragment, reducer[-6:], error)
+            log.info("fragment %d: %s does not provide its inputs: %s", self._applier.fragment, reducer[-6:], error)
             if not isinstance(error, PeerGone) or self._context.endpoint.is_responsive(reducer):
                 reputation.evaded(reducer, "results of rounds")
 
@@ -132,7 +132,7 @@ class PartChecker:
         if data is None or work is None:
             return False
         if _moved_weight(work.believed, before.believed) > MOST_MOVED:
-            raise WrongWork("it has weighted the contributors as it liked")
+            raise WrongWork("it used the wrong weights for the contributors")
         num_blocks, fine = part.end - part.start, self._applier.layout.fine_in(part.start, part.end)
         known = before.contributor_history
         in_order = contributors_of({one.member: one.tokens for one in commit.contributors})
@@ -159,7 +159,7 @@ class PartChecker:
             return work.left is None or _is_close(wanted.sub_(said), work.left.read(), size)
 
         if not await self._context.compute(is_same, num_values=num_blocks * BLOCK_VALUES * len(work.believed)):
-            raise WrongWork("made again, the result is another one", why=result.hash[:12])
+            raise WrongWork("the recomputed result differs", why=result.hash[:12])
         return True
 
     async def _fetch(self, commit: Commit, index: int) -> _Work | None:
@@ -187,11 +187,11 @@ class PartChecker:
         worksheet = records.parse(Worksheet, header.get("worksheet"))
         contributors = contributors_of({one.member: one.tokens for one in commit.contributors})
         if worksheet.hash != result.worksheet or (worksheet.opening, worksheet.part) != (proposal.id, index):
-            raise WrongWork("it shows another worksheet than it signed")
+            raise WrongWork("its worksheet differs from the signed one")
         if not len(worksheet.contributions) == len(worksheet.believed) == len(contributors):
-            raise WrongWork("it lists other contributors than the commit")
+            raise WrongWork("its contributors differ from the commit's")
         if bool(worksheet.left) != (proposal.bits < 32):
-            raise WrongWork("it does not say what quantising has left")
+            raise WrongWork("it does not report its quantisation error")
         if worksheet.feedback and not self._knows_feedback(proposal, part, worksheet, header.get("earlier")):
             return None
         work = _Work({}, {}, {}, None, None)
@@ -220,7 +220,7 @@ class PartChecker:
         sheet = records.parse(Worksheet, earlier)
         made = committed_result(history, version, part, proposal.reducer_of(part), sheet)
         if made is None or sheet.left != worksheet.feedback:
-            raise WrongWork("its feedback is not what its last result has left")
+            raise WrongWork("its error feedback does not match its last result")
         return True
 
 

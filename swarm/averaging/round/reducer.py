@@ -145,7 +145,7 @@ class PartReducer:
         if type(peers) is not int or not 1 <= peers <= MAX_SUBGROUP_PEERS:
             raise BadMessage("a push of an impossible number of peers")
         if not await self._comes_to(lambda: proposal_id in self._gathered, PROPOSAL_KNOWN_S):
-            raise PeerRefused("this peer does not know that opening")
+            raise PeerRefused("this peer does not know that proposal")
         await self._keep(
             proposal_id, header.get("part"), sender, tokens, data, peers=peers, signature=header.get("signature")
         )
@@ -155,14 +155,14 @@ class PartReducer:
     ) -> None:
         gathered = self._gathered.get(proposal_id)
         if gathered is None:
-            raise PeerRefused("that opening is over")
+            raise PeerRefused("that proposal is over")
         if not self._is_current(proposal_id):
             raise PeerRefused(IN_OTHER_ROUND)
         proposal = gathered.proposal
         part_index, part = self._my_part(proposal, index)
         received = gathered.received.setdefault(part_index, {})
         if sender not in proposal.members or proposal.members.index(sender) in received:
-            raise PeerRefused("not a member of that opening, or a second push")
+            raise PeerRefused("not a member of that proposal, or a second push")
         signed = None
         if proposal.rules.signs_work:
             signed = _check_signature(proposal, part_index, sender, tokens, peers, data, signature)
@@ -188,7 +188,7 @@ class PartReducer:
         {"missing": members} whose contribution has not come within the proposal's `push_s`."""
         gathered = self._gathered.get(str(header.get("id")))
         if gathered is None or asker != gathered.proposal.opener:
-            raise PeerRefused("this peer does not know that opening, or the asker did not open it")
+            raise PeerRefused("this peer does not know that proposal, or the asker did not open it")
         if not self._is_current(gathered.proposal.id):
             raise PeerRefused(IN_OTHER_ROUND)
         proposal, raw = gathered.proposal, header.get("contributors")
@@ -331,7 +331,7 @@ class PartReducer:
             part = proposal.parts[index]
             if proposal.reducer_of(part) == self._context.keypair.peer_id:
                 return index, part
-        raise PeerRefused("this peer does not own that part of that opening")
+        raise PeerRefused("this peer does not reduce that part of that proposal")
 
 
 def _check_signature(

@@ -128,7 +128,7 @@ class ResultCollector:
                 raise BadMessage("a result that its reducer did not sign")
             return result
         if not isinstance(missing, list) or not all(type(member) is int for member in missing):
-            raise BadMessage("a list of missing members that is none")
+            raise BadMessage("an invalid list of missing members")
         return set(missing)
 
 

@@ -152,7 +152,7 @@ class WorkArchive:
         """Answer a request for an item of the work with this worksheet. Raises NetworkError."""
         work = self._works.get(str(header.get("worksheet")))
         if work is None:
-            raise PeerRefused("this peer cannot show that work any more")
+            raise PeerRefused("this peer no longer has that worksheet")
         if work.worksheet.opening in self._ends_at:
             _, latest = self._ends_at[work.worksheet.opening]
             self._ends_at[work.worksheet.opening] = asyncio.get_running_loop().time() + KEPT_S, latest

@@ -80,7 +80,7 @@ class OfferedContribution(Contribution):
 
     def to_encode(self, run: RunConfig, layout: FragmentLayout) -> torch.Tensor:
         """The values, whitened if the run says so, plus the error feedback: a new tensor, fp32 [numel]. It needs no
-        lock, so training goes on meanwhile."""
+        lock, so training continues meanwhile."""
         whitens = is_whitened(run, self.base_tokens, self.base_history)
         offered = replace(self, values=whitened(layout, self.values)) if whitens else self
         return offered.with_feedback(run.averaging.error_feedback)

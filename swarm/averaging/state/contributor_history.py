@@ -64,7 +64,7 @@ class _EntryMessage(Strict):
 
 def updated_history(history: ContributorHistory, version: int, contributions: Mapping[str, int]) -> ContributorHistory:
     """The history after the commit that makes `version`. `contributions`: peer id -> tokens, only peers that have
-    some. Without any, nobody ages: commits in which nothing counts must not end the votes of those who have trained."""
+    some. Without any, no entry ages: commits in which nothing counts must not end the votes of contributors."""
     if not contributions:
         return tuple(replace(entry, version=entry.version + 1) for entry in history)
     entries = {entry.peer_id: entry for entry in history if entry.version > version - KEPT_VERSIONS}

@@ -90,13 +90,13 @@ def parse_credit(document: Any, rest: bytes = b"") -> Credit:
     """The table that another peer or a file has, from the parts of `split_credit`. Raises BadMessage where it is
     malformed."""
     if len(rest) > MAX_REST_BYTES:
-        raise BadMessage("a table of credit that is too long", why=f"the limit is {MAX_REST_BYTES} bytes")
+        raise BadMessage("a credit table that is too long", why=f"the limit is {MAX_REST_BYTES} bytes")
     said = records.parse(_CreditMessage, {"credit": document, "rest": frames.parse_json(rest) if rest else {}})
     if not said.rest:
         return said.credit
     others = said.credit.get(OTHERS, 0) - sum(said.rest.values())
     if others < 0 or said.rest.keys() & said.credit.keys():
-        raise BadMessage("a table of credit whose parts do not fit together")
+        raise BadMessage("a credit table with inconsistent parts")
     listed = {peer_id: tokens for peer_id, tokens in (said.credit | said.rest).items() if peer_id != OTHERS}
     return {**listed, OTHERS: others} if others else listed
 

@@ -1,7 +1,7 @@
 """What a peer has learnt that no commit has absorbed, and what commits change in its working weights.
 
-The books change as soon as a round's results are there. Working weights change between two microbatches, which are many
-seconds apart on a slow machine; until then the change is owed to them. They stand still during a microbatch, so what
+The ledger changes when a round's results arrive. Working weights change between two microbatches, which are many
+seconds apart on a slow machine; until then the change is owed to them. They are constant during a microbatch, so what
 was learnt before it can be read at any time. So rounds do not wait for training, and a peer whose microbatches take
 longer than a round is still in every round.
 """

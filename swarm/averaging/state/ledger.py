@@ -290,7 +290,7 @@ class Ledger:
     def undo_commit(self) -> None:
         """Undo the newest commit, because a better one of the same version has arrived."""
         applied = self._applied
-        assert applied is not None, "there is one commit to undo, once"
+        assert applied is not None, "only the newest commit can be undone"
         if applied.contribution is not None:
             self._release(applied.contribution)
             if self._absorbed and self._absorbed[-1].proposal_id == applied.proposal_id:
@@ -327,7 +327,7 @@ class Ledger:
                 self._absorb(newly[-1])
         for old in again:
             self._release(old)
-        # the swarm may still go on in a third history, or in the one that this peer leaves
+        # the swarm may still continue in a third history, or in the one that this peer leaves
         settled = [*(old for old in self._absorbed if old not in again), *newly]
         names = {old.proposal_id for old in settled}
         open_still = [*again, *all_set_aside(self._contributions.values())]

@@ -35,7 +35,7 @@ CROWDED_BITS = 4
 """the fewest bits of a value in a crowded round"""
 LONE_BITS = 8
 WEIGHT_CAP = 2.0
-"""a contribution weighs at most this many times the median, so that nobody takes a round over by claiming tokens"""
+"""a contribution weighs at most this many times the median, so that no peer dominates a round by claiming tokens"""
 
 
 def rendezvous_order(peers: Sequence[str], *, fragment: int, version: int) -> list[str]:
@@ -124,7 +124,7 @@ def round_bits(run: RunConfig, tokens: int, *, crowded: bool = False, alone: boo
 
     The last round of a run, and any after it, have at least `last_bits`, since no later round can correct their
     quantisation error through error feedback. In a run of 35 rounds with 1 bit, 4 cost a seventeenth of the bytes and
-    improve the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4, since nobody keeps the
+    improve the loss by 0.2 % (eight peers, one seed). A `crowded` round has at least 4, since no peer keeps the
     quantisation error of the subgroups' averages. A peer that is `alone` in a round of an adaptive run sends nothing,
     so it keeps 8.
     """

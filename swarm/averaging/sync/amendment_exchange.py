@@ -115,7 +115,7 @@ class AmendmentExchange:
                 self._context.endpoint, wanted, others[:MAX_STATE_DONORS], maddrs=self._context.directory.maddrs
             )
         except StateError as error:
-            raise PeerRefused("nobody gave the state to which the run returns", why=error.summary) from None
+            raise PeerRefused("no peer sent the state for the rollback", why=error.summary) from None
 
 
 def _is_long_in_force(number: int, state: GlobalState) -> bool:

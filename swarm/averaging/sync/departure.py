@@ -61,13 +61,13 @@ class Departures:
             try:
                 path = await asyncio.to_thread(self.keep, states, tokens)
             except HomeError as error:
-                where = f"The model that it leaves could not be kept: {error.summary}"
+                where = f"Its previous model could not be saved: {error.summary}"
             else:
                 self._kept = {state.fragment: (state.version, state.digest) for state in states}
                 is_whole = len(states) == self._context.run.fragments
                 where = (
-                    f"The model that it leaves is kept; to use it: swarm export FOLDER --home {path}" if is_whole
-                    else f"Its part of the model that it leaves is kept in {path}"
+                    f"Its previous model is saved; to use it: swarm export FOLDER --home {path}" if is_whole
+                    else f"Its part of the previous model is saved in {path}"
                 )
             self._context.emit(Warning(
                 f"the swarm was split, and this peer continues with the other side: fragment {left.fragment} goes from"

@@ -1,7 +1,7 @@
 """Downloads a fragment's state, which is its weights and outer optimizer buffers, in hashed chunks from several peers
 at once; and serves it to others.
 
-A peer that serves a state (a donor) keeps that version as long as somebody downloads it, even if newer rounds end
+A peer that serves a state (a donor) keeps that version while a peer downloads it, even if newer rounds end
 meanwhile. A donor without the memory for this delays its next round instead (averaging/scheduler.py). If a donor dies
 or sends wrong chunks, they are fetched from another one. The state is used only after its digest was compared with the
 one that the swarm attests.
@@ -54,7 +54,7 @@ class Donor:
         """time of the last request for a version that there was no room to keep"""
 
     def has_unleased_download(self) -> bool:
-        """Whether somebody is downloading a version that is not kept for it, so that the next round would end its
+        """Whether a peer is downloading a version that is not kept for it, so that the next round would end its
         download."""
         return self._clock() - self._unleased_request_at < ASKED_S
 
@@ -70,7 +70,7 @@ class Donor:
                 if has_room:
                     self._leases[state.digest] = (state, now + LEASE_S)
                 return state
-        raise PeerRefused("this peer does not have that version any more")
+        raise PeerRefused("this peer no longer has that version")
 
     def manifest(self, digest: object) -> tuple[dict[str, Any], bytes]:
         """(version, tokens and contributor history; hash of each chunk) of the state with this digest; None: of the
@@ -90,7 +90,7 @@ class Donor:
         for state in [*self._states(), *(lease[0] for lease in self._leases.values())]:
             if digest in (None, state.digest):
                 return state.credit
-        raise PeerRefused("this peer does not have that version any more")
+        raise PeerRefused("this peer no longer has that version")
 
     def chunk(self, digest: object, index: object) -> bytes:
         state = self.find(digest)
@@ -120,7 +120,7 @@ class DownloadTarget:
 
 @dataclass
 class _Transfer:
-    """A download under way. `todo`: indices of the chunks that nobody has been asked for, the next one last."""
+    """A download under way. `todo`: indices of the chunks that have not been requested, the next one last."""
 
     wanted: DownloadTarget
     version: int
@@ -153,7 +153,7 @@ async def download(
     if transfer.done < total:
         raise StateError(
             f"fragment {wanted.fragment}: {total - transfer.done} of {total} chunks are missing",
-            why="every peer that had this version has left or replaced it", do="it is tried again with a newer version",
+            why="every peer that had this version has left or replaced it", do="retrying with a newer version",
         )
     weights, *buffers = transfer.tensors
     history = transfer.contributor_history
@@ -204,7 +204,7 @@ async def _manifest(
         except NetworkError as error:
             log.info("no manifest from %s: %s", donor[-6:], error)
             problem = error
-    raise StateError(f"fragment {wanted.fragment}: nobody gave the manifest of {wanted.digest[:12]}", why=str(problem))
+    raise StateError(f"fragment {wanted.fragment}: no peer sent the manifest of {wanted.digest[:12]}", why=str(problem))
 
 
 def _check_manifest(header: dict[str, Any], hashes: bytes, total: int) -> tuple[int, int, ContributorHistory, Course]:

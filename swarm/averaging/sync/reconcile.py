@@ -1,7 +1,7 @@
 """Finds out which of a peer's own contributions are in another history, before it switches to that one (I2).
 
-Two histories of a fragment arise when the swarm was split, or when this peer missed some commits that nobody has any
-more. The peer has the tip of the new history and walks back from there, commit by commit, until it finds a digest of
+Two histories of a fragment arise when the swarm was split, or when this peer missed some commits that no peer still
+has. The peer has the tip of the new history and walks back from there, commit by commit, until it finds a digest of
 its own past: up to that version both are the same. On the way it sees which of its contributions are in the new
 history. Those that are only in its own commits are lost with them, and must go back into the drift.
 
@@ -52,7 +52,7 @@ async def reconcile_with(
                 context, applier.fragment, tip, donors
             ):
                 raise StateError(
-                    f"fragment {applier.fragment}: version {tip.version} was given up while it was downloaded",
+                    f"fragment {applier.fragment}: version {tip.version} was abandoned during its download",
                     do="the version that replaced it is downloaded",
                 )
             commits |= {commit.opening.version: commit for commit in found}
@@ -70,7 +70,7 @@ async def reconcile_with(
     is_related = applier.history.includes(version, digest)
     following = applier.ledger.state.version + 1
     if not is_related and following <= min(version, tip.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)):
-        # this peer left in the middle of a round, too long ago for anybody to remember whether that round had it
+        # this peer left in the middle of a round, too long ago for any peer to remember whether that round had it
         absorbed += [key for key, made in outstanding.items() if made == following][-1:]
     return Reconciliation(
         known=frozenset(recent), absorbed=tuple(absorbed), kept=kept,
@@ -109,8 +109,8 @@ async def _leading_to(
     if silent:
         names = ", ".join(peer_id[-6:] for peer_id in silent)
         raise StateError(
-            f"fragment {applier.fragment}: cannot tell yet what version {tip.version} includes of this peer's work",
-            why=f"{names} did not answer", do="it is tried again",
+            f"fragment {applier.fragment}: cannot yet determine which local work version {tip.version} includes",
+            why=f"{names} did not answer", do="retrying",
         )
     return []
 

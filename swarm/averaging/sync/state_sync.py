@@ -63,15 +63,15 @@ class Synchroniser:
         self._moving: set[int] = set()
         """fragments whose preferred history is being downloaded"""
         self.rebuilt: list[int] = []
-        """fragments that were made anew"""
+        """fragments that were recreated"""
         self._unanswered: dict[int, tuple[str, float, float]] = {}
         """fragment -> (digest of this peer's version, when a comparison with a better history first and last failed
-        because somebody did not answer)"""
+        because a peer did not answer)"""
         self._listens_until: float | None = None
         """when strangers may be believed; None: there was no need yet"""
 
     def rebuild_with(self, rebuild: Callable[[Applier], Awaitable[bool]]) -> None:
-        """`rebuild` makes a fragment anew if no peer has a copy of it, and returns False if one has. It is set later,
+        """`rebuild` recreates a fragment if no peer has a copy of it, and returns False if one has. It is set later,
         since it asks this synchroniser for the other fragments."""
         self._rebuild = rebuild
 
@@ -134,7 +134,7 @@ class Synchroniser:
             statuses = self._context.directory.alive().values()
             if all(status.tip(state.fragment) is None for status in statuses):
                 self._context.emit(Warning(
-                    f"fragment {state.fragment}: no peer holds it; went on from a spare copy of version"
+                    f"fragment {state.fragment}: no peer holds it; resumed from a spare copy of version"
                     f" {state.version}, {state.tokens} tokens"
                 ))
 
@@ -203,7 +203,7 @@ class Synchroniser:
     def _usual_tips(self, index: int, tips: dict[str, Tip]) -> dict[str, Tip]:
         """The tips to choose from: those of peers in this one's join line, and of peers that have contributed to what
         it holds. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim may be
-        anybody's. With a history of its own, or if it began the run, this peer believes no strangers."""
+        false. With a history of its own, or if it began the run, this peer believes no strangers."""
         if not rules_of(self._context.run).is_protected:
             return tips
         if not self._depends_on_strangers(index, tips):
@@ -252,14 +252,14 @@ class Synchroniser:
             tips = self.tips(index)
             if not tips:
                 raise StateError(
-                    f"nobody here holds fragment {index}, or a spare copy of it",
+                    f"no peer holds fragment {index}, or a spare copy of it",
                     do="wait for another peer to come back",
                 )
             usual = {source_wanted: tips[source_wanted]} if source_wanted in tips else self._usual_tips(index, tips)
             if not usual:
                 raise StateError(
-                    f"fragment {index}: only strangers hold it, and their history is not this peer's",
-                    do="to go on with theirs, join again: --initial-peers and the address of one of them",
+                    f"fragment {index}: only unknown peers hold it, and their history differs from this peer's",
+                    do="to adopt theirs, join again: --initial-peers and the address of one of them",
                 )
             source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, failed[peer]))
             try:

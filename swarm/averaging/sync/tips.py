@@ -1,13 +1,13 @@
 """Which version of a fragment to believe: of those that two peers attest, the one with most tokens.
 
-Thus a single peer cannot make others take a state that nobody else has seen, be it by mistake or on purpose. Two peers
-that collude can, as long as runs are open to everybody. Where a fragment has one holder only, its word is enough. After
+Thus a single peer cannot make others take a state that no other peer has seen, by mistake or on purpose. Two peers
+that collude can, as long as runs are open to everyone. Where a fragment has one holder only, its word is enough. After
 a restart of the whole swarm, only one of several peers may know the newest version; it is then believed after
 `ATTEST_S`, and the user is told.
 
 The number of tokens that the swarm has trained is believed by the same rule. Tokens are counted by fragment. The
 learning rate and the end of a run follow the fragment with the fewest tokens, so a peer that holds only some fragments
-must ask about the others, and a single liar could end everybody's run (I4).
+must ask about the others, and a single liar could end the run for all peers (I4).
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ async def choose_tip(
     fragment: int, keep: bool = False,
 ) -> AttestedTip | None:
     """The best tip that two holders attest, or one where there is no other. After `ATTEST_S` it is the best tip that
-    anybody has; None: nobody has named one.
+    any peer has; None: no peer has named one.
 
     `ask_holders` is called at each attempt. It returns the holders of the fragment, with the tip that each proposes or
     with None. `keep`: see `peers_with_tip`.
@@ -124,6 +124,6 @@ class SwarmTokenCounter:
         self._tokens = {**self._tokens, fragment: tokens}
 
     def swarm_tokens(self, own: Mapping[int, int]) -> int:
-        """Tokens of the fragment that has fewest, among those that anybody has reported. `own`: fragment -> tokens of
+        """Tokens of the fragment that has fewest, among those that any peer has reported. `own`: fragment -> tokens of
         the fragments that this peer holds, for which its own count is used."""
         return min({**self._tokens, **own}.values(), default=0)

@@ -44,5 +44,6 @@ def invalid_position(why: str) -> StateError:
 
 
 def empty_source(name: str, why: str = "every document is empty or held out") -> ConfigError:
-    do = "check its files, or hold less of it out (held_out_percent)"
-    return ConfigError(f"the source {name!r} holds nothing to train on", why=why, do=do)
+    key = name if name == "data" else f"sources.{name}"
+    do = f"check the files of {key}, or lower held_out_percent"
+    return ConfigError(f"the source {name!r} has no training data", why=why, do=do)

@@ -54,7 +54,7 @@ def read_csv(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
             if len(values) < len(header) or any(values[len(header) :]):
                 why = f"it has {len(values)} columns, and the first line names {len(header)}"
                 do = f"quote texts that hold line breaks or {delimiter!r}"
-                yield where, number, ConfigError(f"{where} does not fit the table", why=why, do=do)
+                yield where, number, ConfigError(f"{where} does not match the header", why=why, do=do)
                 continue
             row = {name: values[index] for name, index in wanted.items()}
             try:

@@ -96,7 +96,7 @@ def read_whole(path: Path, open_file: Callable[[Path], io.BufferedReader] = open
         while block := stream.read(16 * BLOCK):
             content += block
             if len(content) > MAX_WHOLE_BYTES:
-                raise too_large(str(path), MAX_WHOLE_BYTES, do="split it, or unpack it if it is packed")
+                raise too_large(str(path), MAX_WHOLE_BYTES, do="split it, or decompress it if it is compressed")
     return bytes(content)
 
 
@@ -131,7 +131,7 @@ def explain(path: Path, error: Exception) -> ConfigError:
     if isinstance(error, OSError) and error.errno is not None:
         return ConfigError(f"cannot read {path}", why=error.strerror or str(error), do="check the file")
     return ConfigError(
-        f"{path} is damaged, or not what its name says", why=one_line(error), do="download or copy it again"
+        f"{path} is damaged, or does not match its extension", why=one_line(error), do="download or copy it again"
     )
 
 

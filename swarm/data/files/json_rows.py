@@ -125,7 +125,7 @@ def _read_list(path: Path, stream: io.BufferedReader) -> _Values:
         yield where, number, text.next_value(where)
         number += 1
     if has_brackets != text.take("]") or text.next_character():
-        raise ConfigError(f"{path} does not end with its list", why=f"it is damaged after row {number}", do=DO)
+        raise ConfigError(f"{path} is not one complete JSON list", why=f"it is damaged after row {number}", do=DO)
 
 
 class _JsonText:

@@ -169,13 +169,16 @@ class FilesBelow(LocalFiles):
     _to_include = "to read them, name the file or its own folder with --data"
     _waived_if_empty = frozenset({Exclusion.IGNORED_ABOVE})
 
-    def __init__(self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK) -> None:
-        """`folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it."""
+    def __init__(
+        self, run: RunConfig, folder: Path | None, *, origin: str = FROM_NETWORK, all_files: bool = False
+    ) -> None:
+        """`folder`: a folder or a single file; with None, no file may be read. `origin`: why the user must name it.
+        `all_files`: nothing below the folder is excluded."""
         super().__init__()
         named = None if folder is None else Path(os.path.abspath(folder.expanduser()))
         self._only = named if named is not None and named.is_file() else None
         self._folder = named if named is None or self._only is None else named.parent
-        self._origin = origin
+        self._origin, self._all_files = origin, all_files
         self._patterns = [p for source in run.named_sources().values() if source.hub is None for p in source.files]
         names_by_depth = zip(*map(_folder_names, self._patterns), strict=False)
         self._num_shared = sum(1 for _ in takewhile(lambda names: len(set(names)) == 1, names_by_depth))
@@ -208,8 +211,8 @@ class FilesBelow(LocalFiles):
         return path if path is not None and self._is_inside(path) else None
 
     def _filtered_folder(self, pattern: str, *, all_files: bool) -> Path | None:
-        """Only a file that the user names is not filtered. The run cannot turn the filter off."""
-        return None if self._only is not None else self._folder
+        """Only the user can turn the filter off. The run cannot, neither with `all_files` nor by naming a file."""
+        return None if self._all_files or self._only is not None else self._folder
 
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
         top, matches = super()._match(pattern, may_enter)

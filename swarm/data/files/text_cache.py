@@ -54,7 +54,7 @@ class TextCache:
         except OSError as error:
             raise DiskFull(
                 f"the text of this run cannot be prepared in {self._folder}", why=error.strerror or str(error),
-                do="make room there, or choose another folder with --home; a source with `streaming` needs no room",
+                do="free up space there, or choose another folder with --home; a source with `streaming` needs none",
             ) from None
         finally:
             with contextlib.suppress(OSError):

@@ -210,7 +210,7 @@ def write_private(path: Path, content: bytes) -> None:
 def no_room_for_text(folder: Path, error: OSError) -> DiskFull:
     return DiskFull(
         f"the shared text cannot be written to {folder}", why=error.strerror or str(error),
-        do="make room there, or choose another folder with --home",
+        do="free up space there, or choose another folder with --home",
     )
 
 

@@ -1,7 +1,7 @@
 """Reads the files that an owner adds to a shared text, and leaves out what the run already has.
 
 People often add a file to which they have appended rows. Its old rows would be read twice, and its held-out rows would
-be trained on, so that validation figures could not be compared any more.
+be trained on, so that validation figures would not be comparable.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ def _check_files(hub: str, builder: DatasetBuilder) -> None:
 def _refused(source: SourceConfig, error: Exception) -> ConfigError:
     if "zstd not supported" in str(error):
         return ConfigError(
-            f"the data set {source.hub!r} is packed with zstandard", why="`datasets` needs a package to unpack it",
+            f"the data set {source.hub!r} is compressed with zstandard", why="`datasets` needs a package to read it",
             do="pip install zstandard",
         )
     advice = REPLACED.get(str(source.hub).lower())
@@ -199,7 +199,7 @@ def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterat
     except ConfigError:
         raise
     except Exception as error:  # sockets and their libraries each raise errors of their own
-        what = f"the data set {name!r} broke off"
+        what = f"the data set {name!r} could not be read to its end"
         if (answer := find_hub_answer(error)) is not None:
             raise answer.error(what) from None
         if isinstance(error, DAMAGE):

@@ -290,9 +290,9 @@ def read_split(samples: SampleSource) -> Iterator[SplitSample]:
     if samples.is_shared or False in sides:
         return
     if not sides:
-        raise ConfigError("the data holds no text", why="every document is empty", do="check `data` in the run config")
+        raise ConfigError("the data has no text", why="every document is empty", do="check `data` in the run config")
     raise ConfigError(
-        "the data is too short to hold some of it out", why="no document has two characters", do="use more text"
+        "the data is too short for a held-out split", why="no document has two characters", do="use more text"
     )
 
 

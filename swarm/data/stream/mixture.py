@@ -168,7 +168,7 @@ class Mixture:
         for name, prefetcher in phase.prefetchers.items():
             if name in phase.stalled and prefetcher.has_row():
                 phase.stalled.remove(name)
-                self._warn(f"the source {name!r} is back: it makes up for its missing tokens now")
+                self._warn(f"the source {name!r} has recovered, and is catching up on its share of tokens")
             elif name not in phase.stalled and prefetcher.is_stalled():
                 phase.stalled.add(name)
                 why = reason(prefetcher.error) if prefetcher.error is not None else "it does not answer"

@@ -143,7 +143,7 @@ class SharedText:
         if is_stalled != self._is_stalled:
             self._is_stalled = is_stalled
             text = f"no peer that is online has all of the shared text: this one trains on its {_percent(store)}"
-            self._emit(Warning(text if is_stalled else "the shared text is coming again", TEXT_TOPIC, not is_stalled))
+            self._emit(Warning(text if is_stalled else "the shared text is arriving again", TEXT_TOPIC, not is_stalled))
 
     def warn_before_leaving(self) -> None:
         """If this peer takes the only complete copy with it."""
@@ -280,4 +280,4 @@ class AdditionFollower:
         if problem != self._problem:
             self._problem = problem
             text = f"this peer trains without the text that the owner has added: {problem}"
-            self._emit(Warning(text if problem else "the added text is coming", ADDED_TOPIC, is_over=not problem))
+            self._emit(Warning(text if problem else "the added text is available", ADDED_TOPIC, is_over=not problem))

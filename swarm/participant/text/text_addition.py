@@ -85,7 +85,7 @@ class TextAddition:
         rows = TextRows(run, draft, load_tokenizer(run, rows=vocabulary, base=base), vocabulary=vocabulary, warn=warn)
         for phase_rows in rows.of_part(part).values():
             if not any([phase_rows.rows(0, chunk) for chunk in text.train[:CHECKED_CHUNKS]]):
-                raise ConfigError("the new text holds nothing to train on", do="check its files")
+                raise ConfigError("the new text has no training data", do="check its files")
         return plan
 
     def publish(self) -> str:

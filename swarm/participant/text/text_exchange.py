@@ -91,7 +91,7 @@ class TextSender:
 
     def _admit(self, link: Link, header: dict[str, Any]) -> TextRequest:
         if self._endpoint.waiting_bytes(link.peer_id) > MAX_UNREAD_BYTES:
-            raise PeerRefused("earlier answers have not been read")
+            raise PeerRefused("earlier responses have not been read")
         return parse(TextRequest, header)
 
 

@@ -89,7 +89,7 @@ class TextWatch:
             return
         self._told = changes
         if not changes:
-            self._emit(Warning("the text is as it was", "text changed", is_over=True))
+            self._emit(Warning("the text is unchanged", "text changed", is_over=True))
             return
         home = shlex.quote(str(self._folder.parent.parent))
         anew = (
@@ -98,8 +98,8 @@ class TextWatch:
         )
         if self._is_shared:
             advice = (
-                "This run still shares and trains on the text as it was. To add what is new, run "
-                f"`{start_words('run')} add-text PATH --home {home}`. To stop sharing a file, start afresh with another"
+                "This run still shares and trains on the original text. To add what is new, run "
+                f"`{start_words('run')} add-text PATH --home {home}`. To stop sharing a file, start again with another"
                 " --home"
             )
         elif is_complete:
@@ -123,8 +123,8 @@ class PassCounter:
         if passes >= self._warn_at:
             self._warn_at = 2 * passes
             self._emit(Warning(
-                f"this peer has gone over its text ({format_count(self._text_tokens)} tokens) {passes} times, so the "
-                "model may learn it by heart. Add more text to your --data folder, or ask the person who started the "
+                f"this peer has trained on its text ({format_count(self._text_tokens)} tokens) {passes} times, so the "
+                "model may memorise it. Add more text to your --data folder, or ask the person who started the "
                 "run for theirs (--share-text)", "passes",
             ))
 

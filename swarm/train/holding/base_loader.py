@@ -157,7 +157,7 @@ class BaseLoader:
         index, wanted = fragment.index, self._run.base_digests
         if wanted and wanted[index] != digest:
             raise ConfigError(
-                f"the frozen base of fragment {index} is not the one that this run's adapters are for",
+                f"the frozen base of fragment {index} does not match this run's adapters",
                 why=f"its digest is {digest}, the run's {wanted[index]}",
                 do="give the folder of the model that the run was made from (--base DIR), or get it from peers that "
                 "hold this fragment (--base swarm)",

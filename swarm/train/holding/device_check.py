@@ -105,7 +105,7 @@ def choose_checked_device(
     config: PeerConfig, home: Path, emit: Callable[[Event], None]
 ) -> tuple[torch.device, str, PeerConfig]:
     """The device, the reason for it, and the config to train with. A GPU that fails the check in 16 bits is used in
-    fp32. One that fails in fp32 gives way to the CPU, or raises ConfigError if `config` names it."""
+    fp32. One that fails in fp32 falls back to the CPU, or raises ConfigError if `config` names it."""
     device, reason = choose_device(config.device, config.threads)
     if device.type == "cpu" or config.role != "trainer":
         return device, reason, config

@@ -1,7 +1,7 @@
 """Single fragments in this peer's memory, and stages that are joined from them.
 
 A stage shares its parameters with its fragments. So a stage can grow or shrink without copying, and the averager and
-the inner optimizer go on with the same tensors.
+the inner optimizer continue with the same tensors.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ class MemoryMode:
         products = "float16 with loss scaling" if self.uses_fp16 else "bfloat16"
         how = "".join([
             f", products in {products}" if self.autocast and not self.uses_bf16 else "",
-            ", blocks computed twice" if self.recompute else "",
+            ", activation recomputation" if self.recompute else "",
             f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
             if self.forward_sequences else "",
             RETENTION_WORDS.get(self.retention.name, ""),
@@ -113,7 +113,7 @@ def memory_modes(
     if exact and config.weights == "bf16":
         kind = "its averaging is sync, which is exact" if sync else "its frozen base is fp32"
         raise ConfigError(
-            "--weights bf16 is not for this run", why=f"{kind}: weights are fp32 there", do="leave it out"
+            "--weights bf16 does not apply to this run", why=f"{kind}: weights are fp32 there", do="leave it out"
         )
     half = fast_half_dtype(device) if fast_bf16 is None else torch.bfloat16 if fast_bf16 else None
     is_fast, adapters = half == torch.bfloat16, run.model.lora is not None
@@ -219,7 +219,7 @@ class NextMode:
                 vars(block).pop("forward", None)  # that of compiled blocks, which recompute_blocks would keep
             set_chunk_targets(model, 0)
             recompute_blocks(model, self._mode.block_forward)
-            return "blocks that are computed twice"
+            return "activation recomputation"
         if self._may_use_eight_bits and not eight_bit_problem(model.device):
             self._may_use_eight_bits = False
             self._optimizers.use_eight_bits()

@@ -137,7 +137,7 @@ class ModelSender:
 
     def _admit(self, link: Link, header: dict[str, Any]) -> dict[str, Any]:
         if self._endpoint.waiting_bytes(link.peer_id) > 64 * SHARED_CHUNK_BYTES:
-            raise PeerRefused("earlier answers have not been read")
+            raise PeerRefused("earlier responses have not been read")
         return header
 
 
@@ -176,7 +176,7 @@ class ModelReceiver:
             except NetworkError as error:
                 if isinstance(error, BadMessage):
                     self._liars.add(peer_id)
-                self._say(f"that peer did not give {what}: {error.summary}")
+                self._say(f"that peer did not send {what}: {error.summary}")
 
     async def _fetch_base(self, index: int, peer_id: str) -> None:
         layout = self._layouts[index]
@@ -190,7 +190,7 @@ class ModelReceiver:
             for name, chunk in chunks:
                 _, body = await self._ask(peer_id, "base", fragment=index, name=name, start=chunk.storage_offset())
                 if len(body) != chunk.nbytes:
-                    raise BadMessage("it sent a chunk of another length")
+                    raise BadMessage("it sent a chunk of the wrong length")
                 chunk.view(torch.uint8).numpy().data[:] = body
 
         def keep() -> None:
@@ -226,7 +226,7 @@ class ModelReceiver:
         async def ask(start: int) -> bytes:
             _, body = await self._ask(peer_id, "extras", start=start)
             if len(body) != min(EXTRAS_CHUNK_BYTES, self._run.extras_bytes - start):
-                raise BadMessage("it sent a chunk of another length")
+                raise BadMessage("it sent a chunk of the wrong length")
             return body
 
         partial = self._folder / f"{EXTRAS_FILE}.partial"
@@ -286,7 +286,7 @@ class BaseReader:
         if (file := self._file_of(fragment)) is not None:
             with contextlib.suppress(OSError, SafetensorError), safe_open(file, framework="pt") as mapped:
                 return _to_bytes(mapped.get_tensor(name), span, dtype)
-        raise PeerRefused("that part of the base is only in an Apple GPU, which cannot be read beside the training")
+        raise PeerRefused("that part of the base is only on an Apple GPU, which cannot be read during training")
 
 
 def _to_bytes(tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:

@@ -1,7 +1,7 @@
 """What placement needs to know of the other peers, from their statuses: which fragments they serve, where they move to,
 and how fast they are.
 
-Peers that are about to leave are left out. A peer that has not told its speed counts as fast as the median. Pure.
+Peers that are about to leave are left out. A peer that has not reported its speed counts as fast as the median. Pure.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ def snapshot_of_peers(
 
 
 def reported_speed(run: RunConfig, status: Status) -> float:
-    """Fragments times tokens a second; 0: not known. A peer with the whole model only tells the tokens that it
+    """Fragments times tokens a second; 0: not known. A peer with the whole model only reports the tokens that it
     trains."""
     return status.speed or status.tokens_per_s * run.fragments
 
 
 def median_speed(run: RunConfig, statuses: Mapping[str, Status]) -> float:
-    """The median of the peers that have told their speed; 1 where none has."""
+    """The median of the peers that have reported their speed; 1 where none has."""
     known = [found for status in statuses.values() if (found := reported_speed(run, status)) > 0]
     return statistics.median(known) if known else 1.0
 

@@ -133,7 +133,7 @@ def _plan_for_sampling(
 ) -> HoldingPlan:
     why = "it learns from rewards, so each peer samples answers with the whole model"
     if asked not in (None, everything):
-        raise ConfigError("--fragments is not for this run", why=why, do="leave it out")
+        raise ConfigError("--fragments does not apply to this run", why=why, do="leave it out")
     plan = modes.best(everything, "it fits")
     if not plan.memory_plan.fits:
         raise SwarmError(

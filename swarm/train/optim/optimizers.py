@@ -91,7 +91,7 @@ class OptimizerSet:
         norms = known or self._read_norms(self._optimizers if indices is None else indices)[0]
         finite = all([math.isfinite(self._optimizers[index].clip(own)) for index, own in norms.items()])
         if not finite and self._was_finite:
-            self._warn("a gradient was not finite: left that step out")
+            self._warn("a gradient was not finite: skipped that step")
         self._was_finite = finite
         return finite
 

@@ -63,9 +63,9 @@ class Autosave:
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
-                self._emit(Warning(f"a checkpoint was not written, training goes on: {error.summary}"))
+                self._emit(Warning(f"a checkpoint was not written; training continues: {error.summary}"))
             except OSError as error:  # an older checkpoint cannot be read
-                self._emit(Warning(f"a checkpoint was not written, training goes on: {error}"))
+                self._emit(Warning(f"a checkpoint was not written; training continues: {error}"))
             self._next_at = began + max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
 
 

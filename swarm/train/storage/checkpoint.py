@@ -107,7 +107,7 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
         sync_folder(folder)
     except OSError as error:
         what = f"cannot write a checkpoint to {folder}"
-        raise HomeError(what, why=str(error), do="make room; training goes on") from None
+        raise HomeError(what, why=str(error), do="free some disk space; training continues") from None
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
     return target
@@ -134,7 +134,7 @@ def load_newest(
         try:
             found = _load(path, numels, num_fragments, num_buffers)
         except (StateError, OSError) as error:
-            warn(f"checkpoint {path.name} is damaged and was left out: {error}")
+            warn(f"checkpoint {path.name} is damaged and was ignored: {error}")
         else:
             if found.states:
                 return found

@@ -63,7 +63,7 @@ class PausedState:
         except FileNotFoundError:
             return None
         except (OSError, ValidationError):
-            self._warn(f"{self._folder / MANIFEST} is damaged and was left out; this peer continues without its drift")
+            self._warn(f"{self._folder / MANIFEST} is damaged and was ignored; this peer continues without its drift")
             return None
         saved, self._manifest.fragments = self._manifest.fragments, {}
         for index, entry in saved.items():
@@ -71,7 +71,7 @@ class PausedState:
             if ledger is None or ledger.state.digest != entry.base:
                 if entry.tokens:
                     self._warn(
-                        f"{entry.tokens} tokens of fragment {index} from before the last stop are left out: this peer"
+                        f"{entry.tokens} tokens of fragment {index} from before the last stop are discarded: this peer"
                         " does not continue with the same version of it"
                     )
             elif (work := self._read_work(index, entry)) is not None:
@@ -99,7 +99,7 @@ class PausedState:
                     else:
                         changed.append(index)
         if changed:
-            self._warn("the inner optimizer starts afresh: it uses another precision than before the last stop")
+            self._warn("the inner optimizer was reset: its precision has changed since the last stop")
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def save(
@@ -115,7 +115,7 @@ class PausedState:
         except (HomeError, OSError) as error:
             shutil.rmtree(self._folder, ignore_errors=True)
             why = error.summary if isinstance(error, HomeError) else error
-            self._warn(f"the optimizer and training that is in no round yet were not kept for the next start: {why}")
+            self._warn(f"the optimizer state and uncommitted training were not saved for the next start: {why}")
 
     def _write(self, index: int, work: UnfinishedWork, optimizer: FragmentOptimizer | None) -> _Fragment:
         tensors = {"drift": work.drift}
@@ -144,7 +144,7 @@ class PausedState:
         try:
             yield
         except (OSError, SafetensorError) as error:
-            self._warn(f"{self._path(index)} is damaged and was left out: {error}")
+            self._warn(f"{self._path(index)} is damaged and was ignored: {error}")
 
     def _path(self, index: int) -> Path:
         return self._folder / f"fragment-{index:03d}.safetensors"

@@ -93,7 +93,7 @@ class SpareDisk:
         except (HomeError, OSError) as error:
             why = error.summary if isinstance(error, HomeError) else f"{error}"
             size = format_bytes(self.size_bytes(state.fragment))
-            self._warn(f"a spare copy of fragment {state.fragment} ({size}) was not written, training goes on: {why}")
+            self._warn(f"a spare copy of fragment {state.fragment} ({size}) was not written; training continues: {why}")
             return False
         self._tips[state.fragment] = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
         return True
@@ -117,7 +117,7 @@ class SpareDisk:
             try:
                 fragment, tip = state_file.read_tip(path)
                 if fragment != int(match[1]) or fragment not in self._numels:
-                    raise StateError(f"{path.name} is not of a fragment of this run")
+                    raise StateError(f"{path.name} does not belong to a fragment of this run")
                 self._tips[fragment] = tip
             except (StateError, OSError) as error:
                 self._warn(f"a spare copy is damaged and was dropped: {error}")

@@ -92,7 +92,7 @@ def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: 
                     )
                     if state.digest == tip.digest:
                         return state
-    raise StateError(f"{path.name} does not hold the state that it should")
+    raise StateError(f"{path.name} does not contain the expected state")
 
 
 def _credit_tables(said: str | None, rest: torch.Tensor | None) -> list[credit.Credit]:
@@ -123,7 +123,7 @@ def read_tip(path: Path) -> tuple[int, Tip]:
         tip = {"version": int(said["version"]), "tokens": int(said["tokens"]), "digest": said["digest"]}
         return fragment, records.parse(Tip, tip)
     except (ValueError, KeyError, TypeError, RecursionError, BadMessage):
-        raise StateError(f"{path.name} does not say which state it holds") from None
+        raise StateError(f"{path.name} has no valid state metadata") from None
 
 
 def _pieces(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) -> Iterator[bytes | memoryview]:

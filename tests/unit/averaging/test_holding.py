@@ -147,7 +147,7 @@ def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]
         world = make_world(make_run, keys, ((0,), (0, 1), (1,)), seed=4)
         peers = start_all(world)
         await asyncio.sleep(20)
-        with pytest.raises(StateError, match="nobody here holds fragment 2"):
+        with pytest.raises(StateError, match="no peer holds fragment 2"):
             await add(peers[0], 2)
         assert peers[0].averager.held() == [0]
         for other in peers[1:]:

@@ -94,7 +94,7 @@ def check_commits_and_notices(swarm, dormant):
 
     rounds = trainer.averager._fragments[0].rounds
     proposal = rounds.opener._make_proposal(committee[1:], committee)
-    assert "another roster" in rounds.member.refuse_reason(proposal.model_copy(update={"seating": None}))
+    assert "a different roster" in rounds.member.refuse_reason(proposal.model_copy(update={"seating": None}))
     [member] = [peer for peer in swarm.honest() if peer.id == committee[1]]
     crowded = rounds.opener._make_proposal([p for p in swarm._rows if p != trainer.id], [trainer.id])
     assert "no seat" in member.averager._fragments[0].rounds.member.refuse_reason(crowded)

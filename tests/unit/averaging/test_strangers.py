@@ -215,7 +215,7 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
         proposal = asyncio.ensure_future(open_again_and_again())
         assert await longest_standstill(peers, during_s=30) < STANDSTILL_S
         proposal.cancel()
-        assert reasons.keys() == {"somebody who has trained will open it", "{'elsewhere': True}"}
+        assert reasons.keys() == {"a known contributor will open it", "{'elsewhere': True}"}
 
     play(story())
 

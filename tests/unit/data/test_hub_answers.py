@@ -148,7 +148,7 @@ def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: Small
         hub.answers.clear()
         while tokens_of(mixture)["bad"] < 0.99 * tokens_of(mixture)["good"]:
             mixture.next_batch(4)
-        assert "'bad' is back" in said[-1]
+        assert "'bad' has recovered" in said[-1]
         hub.answers["some/bad"] = (503, {})  # while it is read
         while len(said) == 2:
             mixture.next_batch(4)
@@ -156,7 +156,7 @@ def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: Small
         hub.answers.clear()
         while len(said) == 3:
             mixture.next_batch(4)
-        assert "'bad' is back" in said[-1]
+        assert "'bad' has recovered" in said[-1]
     finally:
         mixture.close()
 

@@ -231,7 +231,7 @@ def test_what_stalls_is_held_back_reported_and_made_up(world):
     rows = draw(mixture, 15)
     behind = [row[1] for row in rows[: 2 * CATCH_UP_ROWS]]
     assert behind.count(0) == CATCH_UP_ROWS // 2, "the others keep half of their share meanwhile"
-    assert one.warnings[1:] == ["the source 'b' is back: it makes up for its missing tokens now"]
+    assert one.warnings[1:] == ["the source 'b' has recovered, and is catching up on its share of tokens"]
     draw(mixture, 40)
     assert shares(mixture)["b"] == pytest.approx(0.5, abs=0.01)
     found = of_sources(draw(mixture, 1))

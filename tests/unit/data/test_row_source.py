@@ -97,7 +97,7 @@ def test_a_file_or_two_of_text_are_cut_and_their_ends_held_out(tmp_path: Path) -
 
 def test_a_source_without_anything_to_train_on(tmp_path: Path) -> None:
     (tmp_path / "c.json").write_text(json.dumps({"law": ""}))
-    with pytest.raises(ConfigError, match="'cot' holds nothing") as caught:
+    with pytest.raises(ConfigError, match="'cot' has no training data") as caught:
         SampleSource(
             "cot", run_over({"cot": {"format": "cot", "files": [str(tmp_path / "c.json")]}}).sources["cot"]
         ).train()

@@ -230,7 +230,7 @@ def test_a_data_set_that_breaks_off_can_be_tried_again(local_hub: str, monkeypat
     [shard] = find_shards(SourceConfig(format="p3", hub="a/b"))
     samples = shard.samples()
     assert next(samples).text == "y"
-    with pytest.raises(NetworkError, match="broke off") as caught:
+    with pytest.raises(NetworkError, match="could not be read to its end") as caught:
         next(samples)
     assert caught.value.why == "connection reset"
 

@@ -95,7 +95,7 @@ def test_defaults_give_way_to_what_a_host_says() -> None:
     ({"hosts": TWO, "pairs": {"a": "b"}}, "it is not a list"),
     ({"hosts": TWO, "pairs": [{"between": ["a", "z"]}]}, "between two hosts, not ['a', 'z']"),
     ({"hosts": TWO, "pairs": [{"between": ["a", "a"]}]}, "is one host"),
-    ({"hosts": TWO, "pairs": [{"between": ["a", "b"]}, {"between": ["b", "a"]}]}, "is there twice"),
+    ({"hosts": TWO, "pairs": [{"between": ["a", "b"]}, {"between": ["b", "a"]}]}, "appears twice"),
     ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "rate": "x"}]}, "pair a, b: rate: cannot read 'x'"),
     ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "speed": 1}]}, "unknown: speed"),
 ])

@@ -87,7 +87,7 @@ def test_where_the_peer_had_none_the_base_is_given(
     out = str(tmp_path / "model")
     assert export.main([out, "--home", str(bare)]) == 2
     said = capsys.readouterr().err
-    assert "frozen base of fragment 0 is not the one" in said and "--base DIR" in said
+    assert "frozen base of fragment 0 does not match" in said and "--base DIR" in said
     assert not Path(out).exists()
     assert export.main([out, "--home", str(bare), "--base", str(base)]) == 0
     assert evaluate.main([str(bare), "--base", str(base), "--device", "cpu", "--sequences", "2"]) == 0
@@ -105,7 +105,7 @@ def test_a_base_that_is_none(home: Path, base: Path, tmp_path: Path, capsys: pyt
     assert "--base" in caught.value.why and caught.value.do
     other = make_weights(tmp_path / "run", name="whole")
     make_home(tmp_path / "whole", other)
-    with pytest.raises(ConfigError, match="--base is not for this run"):
+    with pytest.raises(ConfigError, match="--base does not apply to this run"):
         global_weights.from_folder(tmp_path / "whole", base=str(base), say=print)
     with pytest.raises(ConfigError, match="--base is for a home"), open_model(base, base=str(base), say=print):
         pass

@@ -75,7 +75,7 @@ def test_little_text_is_learnt_by_heart(letters: Path) -> None:
     (letters / "a.txt").write_text("Dear Ada, " * 150)
     (letters.parent / "run.yaml").write_text(RUN.format(files="My letters/a.txt"))
     assert "1.5 kB is very little text" in check_early(PeerConfig(new_swarm=True, run="run.yaml"))
-    assert "by heart" in check_early(PeerConfig(new_swarm=True, model="ada/model", data="My letters"))
+    assert "memorise" in check_early(PeerConfig(new_swarm=True, model="ada/model", data="My letters"))
 
 
 def test_a_model_folder_must_hold_one(letters: Path) -> None:

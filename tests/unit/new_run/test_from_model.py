@@ -92,7 +92,7 @@ def test_all_files_reads_what_a_folder_leaves_out(asked):
     assert [run_from_model(replace(asked, all_files=value))[1].documents for value in (False, True)] == [5, 10]
     filtered, whole = start(asked)[0], start(asked, all_files=True)[0]
     assert load_run(whole).data.all_files and "all_files" not in filtered.read_text()
-    with pytest.raises(ConfigError, match="--all-files does not agree"):
+    with pytest.raises(ConfigError, match="--all-files conflicts"):
         check_early(PeerConfig(new_swarm=True, run=str(filtered), all_files=True))
 
 
@@ -131,13 +131,13 @@ def test_a_run_is_never_open_if_the_command_says_private(asked):
     file = start(asked, private=True)[0]
     assert check_early(PeerConfig(new_swarm=True, run=str(file), private=True)) == ""
     edit(file, "join: invite", "join: open")
-    with pytest.raises(ConfigError, match="--private does not agree with the run file"):
+    with pytest.raises(ConfigError, match="--private conflicts with the run file"):
         start(asked, private=True)
     for options, advice in [
         ({"run": str(file), "private": True}, "set `access: {join: invite}` there"),
         ({"run": str(file), "share_text": True}, "set `share_text: true`"), ({"private": True}, "copy the file"),
     ]:
-        with pytest.raises(ConfigError, match="does not agree with the run file") as caught:
+        with pytest.raises(ConfigError, match="conflicts with the run file") as caught:
             check_early(PeerConfig(new_swarm=True, **options))
         assert advice in caught.value.do
 

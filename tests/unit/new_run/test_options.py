@@ -49,7 +49,7 @@ def test_a_config_file_keeps_words_as_text_and_each_key_once(tmp_path):
     assert (config.name, config.private, config.learning_rate) == ("no", True, 1e-5)
     for second in ("max-upload", "max_upload"):
         file.write_text(f"max-upload: 1MB\n{second}: 9MB\n")
-        with pytest.raises(ConfigError, match="is there twice"):
+        with pytest.raises(ConfigError, match="appears twice"):
             parse_peer_config(["--config", str(file)], {})
 
 

@@ -167,7 +167,7 @@ def test_nobody_works_with_a_peer_that_was_caught() -> None:
         for _ in range(reputation.FAILURES):
             honest.reputation.failed(liar.id, "gradients")
         request = MicrobatchRequest(origin=liar.id, number=1, start=1, sequences=2, length=6, bits=32, back_bits=32)
-        with pytest.raises(PeerRefused, match="wrong"):
+        with pytest.raises(PeerRefused, match="failed this peer's verification"):
             await liar.call(honest.id, "microbatch", request.model_dump(), b"", deadline_s=5.0)
 
     play(story())

@@ -74,7 +74,7 @@ def test_a_fragment_without_holder_is_named_and_one_that_comes_back_is_waited_fo
         asking = Visitor(world, "guest").guest
         clock = asyncio.get_running_loop().time
         began = clock()
-        with pytest.raises(StateError, match="nobody here holds fragment 2, 3") as caught:
+        with pytest.raises(StateError, match="no peer holds fragment 2, 3") as caught:
             await asking.loss(Batch(tokens))
         assert "--fragments" in caught.value.do
         assert 0 <= clock() - began - inference_client.MISSING_HOLDER_S < 1
@@ -191,7 +191,7 @@ def test_a_peer_that_finds_nobody_to_go_on_gives_a_guest_up_soon(monkeypatch: py
         asking = Visitor(world, "guest").guest
         with pytest.raises(NetworkError, match="the swarm did not answer") as caught:
             await asking.loss(Batch(tokens))
-        whys = ["nobody can go on at fragment 0", "nobody can go on at fragment 1", "fragment 1 is not held here"]
+        whys = [*(f"no peer can continue at fragment {index}" for index in (0, 1)), "fragment 1 is not held here"]
         assert all(why in caught.value.why for why in whys) and "swarm monitor" in caught.value.do
         assert not first.chain._entries
         guest, shape = "B" * 20, tokens.shape
@@ -200,7 +200,7 @@ def test_a_peer_that_finds_nobody_to_go_on_gives_a_guest_up_soon(monkeypatch: py
         )
         body = microbatch_codec.encode_tokens(tokens, vocabulary=VOCABULARY)
         began = asyncio.get_running_loop().time()
-        with pytest.raises(PeerRefused, match="nobody can go on at fragment 1"):
+        with pytest.raises(PeerRefused, match="no peer can continue at fragment 1"):
             await first.chain.run_or_join(asked, body, asker=guest)
         assert asyncio.get_running_loop().time() - began < downstream.INFERENCE_HOLDER_WAIT_S + 1
 

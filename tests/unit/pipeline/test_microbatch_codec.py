@@ -71,7 +71,7 @@ def test_token_ids_that_the_model_lacks_are_refused() -> None:
     with pytest.raises(BadMessage, match="vocabulary is 300"):
         microbatch_codec.decode_tokens(data, (1, 2), vocabulary=300)
     negative = torch.tensor([[-1, 2]], dtype=torch.int32).numpy().tobytes()
-    with pytest.raises(BadMessage, match="does not have"):
+    with pytest.raises(BadMessage, match="outside the vocabulary"):
         microbatch_codec.decode_tokens(negative, (1, 2), vocabulary=100_000)
     with pytest.raises(BadMessage, match="wrong size"):
         microbatch_codec.decode_tokens(data, (2, 2), vocabulary=300)

@@ -318,7 +318,7 @@ def test_where_nobody_holds_the_rest_it_is_said_and_asked_again_later(monkeypatc
     async def story() -> None:
         world = World(2, seed=8)
         alone = Peer(world, "a", 0, 1)
-        with pytest.raises(PeerRefused, match="nobody holds fragment 1"):
+        with pytest.raises(PeerRefused, match="no peer holds fragment 1"):
             await alone.chain.run_own(0, Batch(tokens))
         origin, until = alone.origin([tokens])
         asyncio.get_running_loop().call_later(10, lambda: Peer(world, "b", 1, 2))
@@ -385,7 +385,7 @@ def test_a_version_that_does_not_come_is_not_waited_for_for_ever(monkeypatch: py
         peer = Peer(world, "a", 0, 1)
         at = [0]
         peer.chain.stage_runner._is_ready = lambda start, end, version: at[0] >= version
-        with pytest.raises(PeerRefused, match="version 3 did not come"):
+        with pytest.raises(PeerRefused, match="version 3 did not arrive"):
             await peer.chain.run_own(0, Batch(tokens), version=3)
         asyncio.get_running_loop().call_later(1, at.__setitem__, 0, 3)
         assert (await peer.chain.run_own(0, Batch(tokens), version=3)).loss > 0

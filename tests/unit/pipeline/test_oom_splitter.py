@@ -99,7 +99,7 @@ def test_it_is_said_once_and_the_smaller_size_stays() -> None:
     for key, tokens in enumerate(texts):
         through(parts, key, tokens)
     assert parts[1].said == [
-        f"out of memory: going on with {at_once} of a microbatch's sequences at once" for at_once in (4, 2)
+        f"out of memory: continuing with {at_once} of a microbatch's sequences at once" for at_once in (4, 2)
     ]
     calls = [size for kind, size in parts[1].calls if kind == "forward"]
     assert calls == [8, 4] + [2] * 4 * 5, "it runs out in the first microbatch only"

@@ -100,7 +100,7 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
     ):
         with pytest.raises(ConfigError, match=message):
             prepare(option)
-    with pytest.raises(ConfigError, match="not for this run"):
+    with pytest.raises(ConfigError, match="does not apply to this run"):
         prepare("mine.py:score", run_of("dpo"))
     with pytest.raises(ConfigError, match="whole model"):
         prepare("mine.py:score", fragments="0:1")

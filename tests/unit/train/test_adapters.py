@@ -238,7 +238,7 @@ def test_a_start_names_base_and_adapters(tmp_path: Path) -> None:
         run, 2, device=CPU, settings=MemoryMode(base=str(tmp_path / "model"))
     )
     assert start.is_run_start and set(piece.parameters) == {tensor.name for tensor in piece.spec.tensors}
-    with pytest.raises(ConfigError, match="frozen base of fragment 0 is not the one") as caught:
+    with pytest.raises(ConfigError, match="frozen base of fragment 0 does not match") as caught:
         build_held_model(run)
     assert "--base" in caught.value.do
 
@@ -248,7 +248,7 @@ def test_where_the_base_is_is_remembered(tmp_path: Path) -> None:
     assert run_choice.resolve_base_folder(run, tmp_path, None) is None
     assert run_choice.resolve_base_folder(run, tmp_path, str(tmp_path)) == str(tmp_path)
     assert run_choice.resolve_base_folder(run, tmp_path, None) == str(tmp_path)
-    with pytest.raises(ConfigError, match="--base is not for this run"):
+    with pytest.raises(ConfigError, match="--base does not apply to this run"):
         run_choice.resolve_base_folder(plain, tmp_path, str(tmp_path))
 
 

@@ -388,7 +388,7 @@ def test_who_cannot_keep_a_version_is_not_the_only_one_asked_for_its_newest(peer
                 if method == "state" and header.get("digest") is None:
                     asked.append(peer)
                 elif method in ("state", "chunk") and peer not in asked[1:]:
-                    raise PeerRefused("this peer does not have that version any more")
+                    raise PeerRefused("this peer no longer has that version")
                 return answer(method, header)
 
             return answers
@@ -459,7 +459,7 @@ def test_where_nobody_is_there_is_nothing_to_download(peers: list[Peer]) -> None
     async def scene() -> None:
         for peer in peers[1:]:
             peer.dead = True
-        with pytest.raises(StateError, match="nobody here holds fragment 0"):
+        with pytest.raises(StateError, match="no peer holds fragment 0"):
             await synchroniser(peers[0]).download(peers[0].applier)
 
     play(scene())

@@ -308,7 +308,7 @@ def test_a_round_with_other_bits_than_the_run_has_is_refused(play: Callable[[Sto
     """Or one opener could have everybody send eight times as much."""
     async def story(world: World) -> None:
         for bits in (1, 2, 3, 8, 32):
-            assert "bits" in str(world.member.refuse_reason(world.proposal(bits=bits)))
+            assert "bit width" in str(world.member.refuse_reason(world.proposal(bits=bits)))
         assert world.member.refuse_reason(world.proposal()) is None
 
     play(story)
@@ -488,7 +488,7 @@ def test_a_result_that_is_none_changes_nothing(play: Callable[[Story], None]) ->
         for change in changes:
             with pytest.raises(BadMessage):
                 world.member.receive_result({**header, **change}, data, sender=world.ids[1])
-        with pytest.raises(BadMessage, match="somebody else's part"):
+        with pytest.raises(BadMessage, match="another reducer's part"):
             world.member.receive_result(header, data, sender=world.ids[2])
         with pytest.raises(BadMessage, match="too long"):
             world.member.receive_result(header, data + bytes(999), sender=world.ids[1])

@@ -153,7 +153,7 @@ def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, 
         ]
         for other in world.peers.values():
             await other.stop_training()
-        with pytest.raises(PeerRefused, match="any more"):
+        with pytest.raises(PeerRefused, match="no longer has"):
             while answers < 100:
                 archive.answer({"worksheet": wanted, "item": "worksheet"})
                 answers += 1

@@ -287,9 +287,9 @@ def test_nonsense_is_refused_and_changes_nothing(
         with pytest.raises(PeerRefused, match="does not know"):
             await world.reducer.receive_contribution({**good, "id": "f" * 64}, world.encoded(1), sender=world.ids[1])
         for absent in (None, "0", True, -1, 1):
-            with pytest.raises(PeerRefused, match="does not own"):
+            with pytest.raises(PeerRefused, match="does not reduce"):
                 await world.reducer.receive_contribution(good | {"part": absent}, world.encoded(1), sender=world.ids[1])
-            with pytest.raises(PeerRefused, match="does not own"):
+            with pytest.raises(PeerRefused, match="does not reduce"):
                 await world.reducer.reduce(
                     {**good, "part": absent, "contributors": [{"member": 1, "tokens": 100}]}, asker=world.ids[0]
                 )

@@ -176,7 +176,7 @@ def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
         newcomer.averager.set_valid_starts({1: True})  # it has drawn the run's start
         assert await newcomer.averager.synchroniser.sync_all() == 1
         assert tip_in(newcomer, 1) == newest and not newcomer.averager.synchroniser.attested_by_one
-        assert f"went on from a spare copy of version {newest.version}" in warnings(newcomer)
+        assert f"resumed from a spare copy of version {newest.version}" in warnings(newcomer)
         newcomer.start()
         await until(lambda: newcomer.tip_of(1)[0] > newest.version)
         await until(lambda: all(tip.version > newest.version for tip in spared(world, 1).values()), limit_s=FRESH_S)

@@ -286,7 +286,7 @@ def test_a_run_that_begins_has_lost_nothing(make_run: MakeRun, keys: list[Keypai
         assert await newcomer.averager.synchroniser.sync_all() == 0
         assert asyncio.get_running_loop().time() - began < 1.0 and not newcomer.averager.synchroniser.rebuilt
         newcomer.averager.set_valid_starts({1: False})
-        with pytest.raises(StateError, match="nobody here holds fragment 1"):
+        with pytest.raises(StateError, match="no peer holds fragment 1"):
             await newcomer.averager.synchroniser.sync_all()
 
     play(story())

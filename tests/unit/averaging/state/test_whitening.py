@@ -99,7 +99,7 @@ def test_feedback_is_added_after_whitening_and_the_last_round_is_plain(make_run,
 def test_runs_without_it_keep_their_ids_and_exact_runs_refuse_it(make_run):
     run = make_run({}, mode="sync", bits=32)
     assert b"whiten" not in canonical_json(run)
-    with pytest.raises(ConfigError, match="whiten is for runs with mode local"):
+    with pytest.raises(ConfigError, match="whiten requires mode local"):
         replace(run, averaging=replace(run.averaging, whiten=True))
 
 

@@ -193,7 +193,7 @@ def test_when_all_donors_die_it_says_how_much_is_missing() -> None:
 @pytest.mark.parametrize("donors", [[], ["nobody"], ["other"]])
 def test_when_nobody_has_it_there_is_an_error(donors: list[str]) -> None:
     state = state_of()
-    with pytest.raises(StateError, match="nobody gave the manifest"):
+    with pytest.raises(StateError, match="no peer sent the manifest"):
         fetch(Wire({"other": donor_of(state_of(8))}), wanted_of(state), donors)
 
 
@@ -221,7 +221,7 @@ def test_a_manifest_that_does_not_match_the_digest_is_refused(change: Any) -> No
     """Before any chunk is asked for; and the next donor's is taken."""
     state = state_of()
     wire = Wire({"a": donor_of(state)}, {"a": manifest_fault(change)})
-    with pytest.raises(StateError, match="nobody gave the manifest"):
+    with pytest.raises(StateError, match="no peer sent the manifest"):
         fetch(wire, wanted_of(state), ["a"])
     assert not wire.chunks
     wire = Wire({"a": donor_of(state), "b": donor_of(state)}, {"a": manifest_fault(change)})
@@ -233,7 +233,7 @@ def test_true_is_no_version(version: int, field: str) -> None:
     """It equals 1 and hashes to the same digest, but nothing can be done with it afterwards."""
     state = dataclasses.replace(state_of(numel=256), version=version)
     fault = manifest_fault(lambda header, hashes: ({**header, field: bool(header[field])}, hashes))
-    with pytest.raises(StateError, match="nobody gave the manifest"):
+    with pytest.raises(StateError, match="no peer sent the manifest"):
         fetch(Wire({"a": donor_of(state)}, {"a": fault}), wanted_of(state), ["a"])
 
 
@@ -242,7 +242,7 @@ def test_a_shape_other_than_the_run_configs_is_refused() -> None:
     same_chunks = dataclasses.replace(wanted_of(state), numel=STATE_CHUNK_BYTES)
     with pytest.raises(StateError, match="2 of 8 chunks are missing"):
         fetch(Wire({"a": donor_of(state)}), same_chunks, ["a"])
-    with pytest.raises(StateError, match="nobody gave the manifest"):
+    with pytest.raises(StateError, match="no peer sent the manifest"):
         fetch(Wire({"a": donor_of(state)}), dataclasses.replace(wanted_of(state), numel=STATE_CHUNK_BYTES // 4), ["a"])
 
 
@@ -273,7 +273,7 @@ def test_a_donor_that_lies_about_it_is_passed_over(lie: object) -> None:
 
     wire = Wire({"a": donor_of(state), "b": donor_of(state)}, {"a": liar})
     assert fetch(wire, wanted_of(state), ["a", "b"]).contributor_history == ROLL
-    with pytest.raises(StateError, match="nobody gave the manifest"):
+    with pytest.raises(StateError, match="no peer sent the manifest"):
         fetch(Wire({"a": donor_of(state)}, {"a": liar}), wanted_of(state), ["a"])
 
 
@@ -302,7 +302,7 @@ def test_a_donor_keeps_an_old_version_while_somebody_downloads_it() -> None:
         data = donor.chunk(old.digest, index)
         assert hashlib.sha256(data).digest() == old.chunk_hashes[index * 32:index * 32 + 32]
     now[0] += LEASE_S * 1.1
-    with pytest.raises(PeerRefused, match="does not have that version any more"):
+    with pytest.raises(PeerRefused, match="no longer has that version"):
         donor.chunk(old.digest, 0)
 
 

@@ -138,7 +138,7 @@ def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> 
         few, many = await part_ways(peers, together=1, apart=2)
         gone = tip_of(many[0]).model_copy(update={"digest": "ab" * 32})
         asking = reconcile_with(few[1].averager.context, held(few[1]).applier, gone, donors=[peer.id for peer in many])
-        with pytest.raises(StateError, match="given up while it was downloaded"):
+        with pytest.raises(StateError, match="abandoned during its download"):
             await asking
         assert few[1].tip == few[0].tip and few[1].averager.pending() == [0]
 
@@ -205,7 +205,7 @@ def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> No
             await asyncio.sleep(100)
 
         many[silent].methods["commits"] = never
-        with pytest.raises(StateError, match="cannot tell yet") as error:
+        with pytest.raises(StateError, match="cannot yet determine") as error:
             await fates(few[0], many[0], many)
         assert many[silent].id[-6:] in str(error.value)
         beating = asyncio.ensure_future(beat(peers))
@@ -253,7 +253,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
         away, now = few[0], asyncio.get_running_loop().time()
         away.heard = {newcomer.id: (newcomer.status(), now + 200), witness.id: (Status(**JOINING), now - 60)}
         learnt = 100 + 2 * 30
-        with pytest.raises(StateError, match="cannot tell yet") as error:
+        with pytest.raises(StateError, match="cannot yet determine") as error:
             await fates(away, newcomer, [newcomer])
         assert witness.id[-6:] in str(error.value)
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)

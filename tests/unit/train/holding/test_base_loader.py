@@ -137,7 +137,7 @@ def test_a_damaged_file_is_named_and_replaced(start, said, damage):
 
 
 def test_another_base_is_not_cached(start):
-    with pytest.raises(ConfigError, match="frozen base of fragment 0 is not the one"):
+    with pytest.raises(ConfigError, match="frozen base of fragment 0 does not match"):
         start(dataclasses.replace(lora_run(), base_digests=["0" * 32] * 2))
     assert not start.folder.exists()
 

@@ -222,7 +222,7 @@ def test_a_sync_run_is_exact() -> None:
     settings = place(run=sync, optimizer_bits="8").planner.memory_mode
     assert not settings.uses_bf16 and settings.retention.max_rounds == 6
     assert "AdamW" not in place(run=sync).memory_plan.table()
-    with pytest.raises(ConfigError, match="not for this run"):
+    with pytest.raises(ConfigError, match="does not apply to this run"):
         place(run=sync, weights="bf16")
 
 
@@ -263,7 +263,7 @@ def test_fewer_sequences_come_first_then_fewer_bits_then_recomputation() -> None
     ]
     precisions = [(False, 32), (False, 8), (True, 8)]
     assert levels(modes) == [(*precision, recompute) for recompute in (False, True) for precision in precisions]
-    assert "blocks computed twice, 1 sequence at once" in modes[-1].description and not modes[-1].keeps_parts
+    assert "activation recomputation, 1 sequence at once" in modes[-1].description and not modes[-1].keeps_parts
 
 
 def test_emulated_bfloat16_comes_after_recomputation() -> None:
@@ -320,7 +320,7 @@ def test_with_adapters_more_of_a_model_fits() -> None:
 def test_an_fp32_base_is_computed_with_in_fp32() -> None:
     ways = list(memory_modes(lora_run("fp32"), PeerConfig(), CPU, round_bytes=0))
     assert not any(way.uses_bf16 for way in ways)
-    with pytest.raises(ConfigError, match="not for this run") as caught:
+    with pytest.raises(ConfigError, match="does not apply to this run") as caught:
         next(memory_modes(lora_run("fp32"), PeerConfig(weights="bf16"), CPU, round_bytes=0))
     assert "frozen base is fp32" in caught.value.why
     assert next(memory_modes(lora_run(), PeerConfig(base="/there"), CPU, round_bytes=0)).base == "/there"

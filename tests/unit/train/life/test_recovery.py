@@ -48,7 +48,7 @@ def test_it_is_said_once_the_owner_rolls_back_and_the_third_time_ends_the_peer(t
         assert load_amendment(tmp_path).changes.rollback_version == good.version
 
         show(owner, recovery, bad_loss)
-        assert "failed twice" in str(recovery.error)
+        assert "two rollbacks" in str(recovery.error)
         assert sum("diverged" in text for text in warnings_of(owner)) == 1
 
     play_live(story)

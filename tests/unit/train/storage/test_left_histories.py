@@ -81,7 +81,7 @@ def test_a_full_disk_is_reported_and_does_not_hold_the_peer_back(
     async def story() -> None:
         departures, [applier], events = make_peer(tmp_path, state(0, 9, ann=900))
         await departures.before_leaving(applier, state(0, 30, bob=3000), Reconciliation())
-        assert "could not be kept: full (no space)" in events[0].text
+        assert "could not be saved: full (no space)" in events[0].text
 
     monkeypatch.setattr(checkpoint, "atomic_write", full)
     play(story())

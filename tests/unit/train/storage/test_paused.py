@@ -113,13 +113,13 @@ def test_a_drift_is_not_added_to_another_version(tmp_path: Path) -> None:
     Process(tmp_path).train(range(5)).stop()
     second = Process(tmp_path, next_state(99))
     assert second.ledger.pending_tokens == 0 and second.position is None
-    assert "50 tokens of fragment 0 from before the last stop are left out" in second.warnings[0]
+    assert "50 tokens of fragment 0 from before the last stop are discarded" in second.warnings[0]
 
 
 def test_another_kind_of_optimizer_starts_afresh_and_keeps_the_drift(tmp_path: Path) -> None:
     Process(tmp_path).train(range(5)).stop()
     second = Process(tmp_path, optimizer="muon")
-    assert second.ledger.pending_tokens == 50 and second.optimizer.steps == 0 and "afresh" in second.warnings[0]
+    assert second.ledger.pending_tokens == 50 and second.optimizer.steps == 0 and "was reset" in second.warnings[0]
 
 
 @pytest.mark.parametrize("name", ["manifest.json", "fragment-000.safetensors"])
@@ -129,7 +129,7 @@ def test_damaged_files_are_left_out_with_a_warning(tmp_path: Path, name: str) ->
     path.write_bytes(path.read_bytes()[:-1] + b"\xff")
     second = Process(tmp_path)
     assert second.ledger.pending_tokens == second.optimizer.steps == 0
-    assert len(second.warnings) == 1 and "is damaged and was left out" in second.warnings[0]
+    assert len(second.warnings) == 1 and "is damaged and was ignored" in second.warnings[0]
 
 
 def test_a_full_disk_is_a_warning_and_leaves_no_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

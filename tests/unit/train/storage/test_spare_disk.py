@@ -135,7 +135,7 @@ def on_a_full_disk(arguments: list[str]) -> int:
     said: list[str] = []
     disk = make(Path(arguments[0]), warnings=said)
     assert not disk.write(state(0)) and not disk.write(state(1, 9))
-    assert len(said) == 2 and all("was not written, training goes on" in text for text in said), said
+    assert len(said) == 2 and all("was not written; training continues" in text for text in said), said
     assert "disk is full" in said[0], said
     old = disk.read(1)
     assert old is not None and old.version == 1

@@ -69,7 +69,7 @@ def test_who_has_contributed_comes_back_and_one_more_or_less_is_another_state(tm
     for text in ("[]", "[[", "null", "9" * 5000, json.dumps(contributor_history.to_json(listed[1:]))):
         tensors = {"weights": state.weights, "buffer-0": state.buffers[0]}
         save_file(tensors, path, metadata={"roll": text})
-        with pytest.raises(StateError, match="does not hold the state"):
+        with pytest.raises(StateError, match="does not contain the expected state"):
             read(path, state)
 
 
@@ -150,7 +150,7 @@ def test_a_file_that_was_cut_off_is_no_state(tmp_path: Path, length: int) -> Non
     state, path = some_state(), tmp_path / "state.safetensors"
     state_file.write_state(path, state)
     path.write_bytes(path.read_bytes()[:length])
-    with pytest.raises(StateError, match="does not hold the state"):
+    with pytest.raises(StateError, match="does not contain the expected state"):
         read(path, state)
 
 
@@ -180,10 +180,10 @@ def test_a_file_that_does_not_say_what_it_is_is_refused(tmp_path: Path, said: ob
     path = tmp_path / "state.safetensors"
     text = json.dumps({"__metadata__": said}).encode()
     path.write_bytes(len(text).to_bytes(8, "little") + text)
-    with pytest.raises(StateError, match="does not say"):
+    with pytest.raises(StateError, match="no valid state metadata"):
         state_file.read_tip(path)
     path.write_bytes(b"\xff" * 100)
-    with pytest.raises(StateError, match="does not say"):
+    with pytest.raises(StateError, match="no valid state metadata"):
         state_file.read_tip(path)
 
 
