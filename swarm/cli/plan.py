@@ -84,7 +84,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
     from swarm.forecast.outlook import describe_peers
     from swarm.train.holding.planner import planner_of
 
-    if found is not None and run.averaging.mode == "sync":
+    if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(
             "speed and rounds can be forecast for `local` runs only", why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
@@ -118,7 +118,7 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
 
 def has_seats(run: RunConfig, path: str | Path) -> bool:
     """Whether a new run from this file has seats. It gets the newest format unless the file names one."""
-    return run.averaging.mode == "local" and (run.format >= 3 or "format" not in load_yaml(Path(path)))
+    return run.averaging.method.has_inner_steps and (run.format >= 3 or "format" not in load_yaml(Path(path)))
 
 
 def check_plan_options(options: argparse.Namespace) -> None:
@@ -292,7 +292,7 @@ def compare_traffic(
     ddp, whole = ddp_bytes(costs, replicas=replicas), (0, run.fragments)
     rows = [("GPT-JT, as published", PUBLISHED_BYTES, PUBLISHED_DDP_BYTES)] if run.name.startswith("gpt-jt") else []
     rows.append(("this run: rounds of all fragments", traffic_of(costs, whole, replicas=replicas).averaging_bytes, ddp))
-    if run.averaging.mode == "local" and run.averaging.bits > THIN_BITS:
+    if not run.averaging.method.is_exact and run.averaging.bits > THIN_BITS:
         thin = costs_of(dataclasses.replace(run, averaging=dataclasses.replace(
             run.averaging, bits=THIN_BITS, tokens_per_round=THIN_STEPS * replicas * costs.step_tokens,
             first_round_tokens=0, ramp_tokens=0,

@@ -167,7 +167,7 @@ def _check_may_amend(config: RunConfig, peer_id: str) -> None:
 
 
 def _check_may_roll_back(config: RunConfig, kept: Sequence[KeptVersion]) -> None:
-    if config.averaging.mode == "sync":
+    if not config.averaging.method.has_inner_steps:
         raise ConfigError("a run with averaging.mode sync cannot be rolled back", do="start a new run from an export")
     if not kept:
         raise ConfigError(
