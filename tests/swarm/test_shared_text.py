@@ -217,7 +217,7 @@ def test_the_same_command_resumes_the_run_and_says_that_the_files_have_changed(m
     again = start(make, tmp_path, data={"files": [str(notes)]})
     assert again.participant.run == first.participant.run
     (warning,) = said(again, Warning)
-    assert "(added b.txt). This run still shares and trains on the text as it was" in warning and "add-text" in warning
+    assert "(added b.txt). This run still shares and trains on the original text" in warning and "add-text" in warning
     assert said(again, Check, "shared")[0].endswith(": a.txt")
 
 
