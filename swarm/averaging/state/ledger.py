@@ -368,5 +368,6 @@ class Ledger:
 
     @_alone
     def outstanding(self) -> dict[str, int]:
-        """Openings with a contribution of this peer that may be in another history than its own: id -> version."""
-        return {one.proposal_id: one.version for one in (*self._unsettled.values(), *self._contributions.values())}
+        """Proposals with a contribution of this peer that may be in another history than its own: id -> version."""
+        sent = {key: one.version for key, one in self._unsettled.items()}
+        return sent | {key: one.version for key, one in self._contributions.items()}

@@ -143,8 +143,8 @@ class StepLoop(asyncio.BaseEventLoop):
         heapq.heappush(self._timers, (self._now + delay_s, step := Step(function, arguments, context)))
         return step
 
-    def create_task(self, work: Any, **options: Any) -> asyncio.Task[Any]:
-        task: asyncio.Task[Any] = asyncio.Task(work, loop=self, **options)
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = asyncio.Task(coro, loop=self, **options)
         if (process := _RUNNING.get()) is not None:
             process.tasks.append(task)
             if len(process.tasks) > process.max_tasks:
