@@ -227,7 +227,7 @@ def average(
         results.append(compress.decompress_values(data, end - start, fine, bits))
         if rules_of(run).holds_back:
             kept = {name: (*shares, KeptShare(start, end, weighting.kept[name])) for name, shares in kept.items()}
-    decay = layout.decay_mask() if run.averaging.mode == "sync" else torch.zeros(0)
+    decay = outer_step.outer_optimizer(run).decay_mask(layout)
     return RoundResult(proposal, outer_step.advance(run, state, counts, torch.cat(results), decay), sent, kept)
 
 

@@ -75,8 +75,7 @@ class Applier:
         self.max_claimed_tokens = max_claimed_tokens(context.run)
         self.voters = Voters(context, fragment, is_new_run=ledger.state.version == 0)
         self._context, self._gets_results_pushed, self._on_applied = context, gets_results_pushed, on_applied
-        # outer steps of `local` runs do not decay, and the mask is as large as the weights
-        self._decay = layout.decay_mask() if context.run.averaging.mode == "sync" else torch.zeros(0)
+        self._decay = outer_step.outer_optimizer(context.run).decay_mask(layout)
         self._prepared: dict[int, tuple[str, asyncio.Task[torch.Tensor]]] = {}
         """part -> (hash of its newest result, the task that decodes it)"""
         self._worse = ""
