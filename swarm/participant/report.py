@@ -25,7 +25,7 @@ from swarm.units import format_layers
 MAX_NAMES = 1000
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
-DOWNLOAD_METHODS = ("state", "chunk", "base", "tokenizer", "text_manifest", "text_held", "text_chunk")
+DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manifest", "text_held", "text_chunk")
 """RPC methods that other peers call to join or catch up"""
 
 
