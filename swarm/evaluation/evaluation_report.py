@@ -52,7 +52,7 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
             f"{loss['source']}, {loss['objective']}", f"{loss['nats_per_token']:.4f}", f"{loss['nats_per_byte']:.4f}",
             f"{loss['targets']:,}",
         ] for loss in report["held_out"]]
-        columns = ["source, objective", "nats a token", "nats a byte", "tokens"]
+        columns = ["source, objective", "nats per token", "nats per byte", "tokens"]
         found.append(("Loss on text that no peer trained on", columns, rows))
     if report.get("tasks"):
         found.append(("Held-out examples of its own tasks", _SCORE_COLUMNS, _scores(report["tasks"])))

@@ -17,6 +17,8 @@ from swarm.pipeline import inference_client
 from swarm.testing.local_swarm import ALL_FILES
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
 
+pytestmark = pytest.mark.ci
+
 PATIENCE_S = 200.0
 """longer than chain.FORGET_S: on a busy machine a peer may be given up and keep what it did for that long"""
 PROMPT = "17. The quick"

@@ -23,6 +23,8 @@ from swarm.testing.forked import Forked
 from tests.seeds import slow
 from tests.swarm.support import QUICK, Swarm, wait_until, write_run
 
+pytestmark = pytest.mark.ci
+
 STEP_S = 90.0
 
 

@@ -201,7 +201,7 @@ def test_a_fragment_counts_those_who_hold_it():
     lines = monitor.table(view, peers)
     assert [line.split()[2] for line in lines[3:7]] == ["0", "0-1", "1", "-"]
     assert [line.split()[:4] for line in lines[-3:-1]] == [["0", "2", "2", "1"], ["1", "3", "2", "2"]]
-    assert lines[-1].split() == ["2", "nobody", "holds", "it"]
+    assert lines[-1].split() == ["2", "no", "peer", "holds", "it"]
 
 
 def test_the_table_fits_a_terminal_where_ids_are_left_out():

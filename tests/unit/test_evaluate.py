@@ -62,7 +62,7 @@ def test_a_home_and_an_export_have_the_same_loss(
 def test_people_get_a_table(places: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, out, err = run(capsys, places / "home", "--sequences", 3)
     assert code == 0 and "after 1,234 tokens" in out.splitlines()[0]
-    assert "nats a token" in out and "causal" in out and "Traceback" not in err
+    assert "nats per token" in out and "causal" in out and "Traceback" not in err
 
 
 def test_raft_and_the_card(places: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
