@@ -42,15 +42,18 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
-@pytest.mark.parametrize(("options", "dtype", "error"), [([], "bfloat16", 0.02), (["--dtype=fp32"], "float32", 1e-5)])
-def test_an_export_has_the_type_of_its_base_unless_another_is_given(folder, logits, tmp_path, options, dtype, error):
+@pytest.mark.parametrize(("options", "dtype"), [([], "bfloat16"), (["--dtype=fp32"], "float32")])
+def test_an_export_has_the_type_of_its_base_unless_another_is_given(folder, logits, tmp_path, options, dtype):
     assert export.main([str(tmp_path / "out"), "--home", str(folder / "home"), *options]) == 0
     stored = load_file(tmp_path / "out/model.safetensors")
     config = json.loads((tmp_path / "out/config.json").read_text())
     assert {tensor.dtype for tensor in stored.values()} == {getattr(torch, dtype)} and config["dtype"] == dtype
     assert "lm_head.weight" not in stored and config["tie_word_embeddings"]
-    model = AutoModelForCausalLM.from_pretrained(tmp_path / "out", dtype=torch.float32)
-    torch.testing.assert_close(model(input_ids=IDS).logits, logits, rtol=0, atol=error)
+    assert export.main([str(tmp_path / "exact"), "--home", str(folder / "home"), "--dtype=fp32"]) == 0
+    model = AutoModelForCausalLM.from_pretrained(tmp_path / "exact", dtype=torch.float32)
+    torch.testing.assert_close(model(input_ids=IDS).logits, logits, rtol=0, atol=1e-5)
+    exact = load_file(tmp_path / "exact/model.safetensors")
+    torch.testing.assert_close(stored, {name: exact[name].to(getattr(torch, dtype)) for name in exact}, rtol=0, atol=0)
     card = (tmp_path / "out/README.md").read_text()
     assert f"of {model.num_parameters():,} parameters" in card and ("rounded to bfloat16." in card) == (not options)
 
