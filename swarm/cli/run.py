@@ -167,7 +167,9 @@ def _check_may_amend(config: RunConfig, peer_id: str) -> None:
 
 
 def _check_may_roll_back(config: RunConfig, kept: Sequence[KeptVersion]) -> None:
-    if not config.averaging.method.has_inner_steps:
+    from swarm.averaging.state.rules import rules_of
+
+    if not rules_of(config).allows_rollback:
         raise ConfigError("a run with averaging.mode sync cannot be rolled back", do="start a new run from an export")
     if not kept:
         raise ConfigError(

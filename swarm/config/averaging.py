@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 from swarm.config.reader import need, short_repr
 
+WireBits = tuple[Literal[4, 8, 32], Literal[8, 32]]
 MAX_SEATS = 48
 """with their reserve and some guests, they fill the 64 places of a round"""
 
 
 @dataclass(frozen=True)
 class AveragingMethod:
-    """What a value of `averaging.mode` implies. Each also has its own step (train/loop/stage_steps.py) and its own
-    outer optimizer (averaging/state/outer_step.py)."""
+    """What a value of `averaging.mode` implies. Each also has its own steps (train/loop/stage_steps.py), outer
+    optimizer (averaging/state/outer_step.py) and rules of a round (averaging/state/rules.py)."""
 
     has_inner_steps: bool
     """peers train with their own optimizers and average their drift; otherwise they average gradients"""
@@ -21,11 +24,24 @@ class AveragingMethod:
     """everything is computed and sent in fp32, and the average is the mean by tokens (I6)"""
     is_lockstep: bool
     """each step waits for a round of every fragment, so peers also keep the fragments that they start with"""
+    wire_bits: Mapping[int, WireBits]
+    """allowed values of `pipeline.activation_bits` -> bits of (activations, gradients). Gradients never have 4 bits:
+    their errors go into the weights, while norms and residuals even out those of activations"""
+    unsupported_keys: tuple[str, ...] = ()
+    """keys of the run config that must have their defaults"""
 
 
 AVERAGING_METHODS = {
-    "local": AveragingMethod(has_inner_steps=True, is_exact=False, is_lockstep=False),
-    "sync": AveragingMethod(has_inner_steps=False, is_exact=True, is_lockstep=True),
+    "local": AveragingMethod(
+        has_inner_steps=True, is_exact=False, is_lockstep=False, wire_bits={4: (4, 8), 8: (8, 8), 32: (32, 32)}
+    ),
+    "sync": AveragingMethod(
+        has_inner_steps=False, is_exact=True, is_lockstep=True, wire_bits={8: (32, 32), 32: (32, 32)},
+        unsupported_keys=(
+            "averaging.first_round_tokens", "averaging.whiten", "averaging.adaptive", "averaging.seats",
+            "averaging.min_round_s", "train.optimizer", "train.embedding_epsilon", "train.embedding_rate",
+        ),
+    ),
 }
 
 
@@ -120,9 +136,6 @@ def check_averaging(averaging: AveragingConfig) -> None:
     why = f"got {first} and {averaging.ramp_tokens}"
     need((first > 0) == (averaging.ramp_tokens > 0), "averaging.first_round_tokens and ramp_tokens go together", why)
     need(first <= full, "averaging.first_round_tokens must be at most tokens_per_round", f"got {first} > {full}")
-    for key in ("first_round_tokens", "whiten", "adaptive"):
-        is_allowed = averaging.method.has_inner_steps or not getattr(averaging, key)
-        need(is_allowed, f"averaging.{key} requires mode local")
     fixed = [key for key in CHOSEN_IF_ADAPTIVE if getattr(averaging, key) != getattr(AveragingConfig, key)]
     why = "an adaptive run chooses this itself; remove the key, or turn off averaging.adaptive"
     need(not (averaging.adaptive and fixed), f"averaging.{', '.join(fixed)} cannot be set with averaging.adaptive", why)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
-from swarm.config.averaging import LATER_AVERAGING, AveragingConfig, check_averaging
+from swarm.config.averaging import LATER_AVERAGING, AveragingConfig, WireBits, check_averaging
 from swarm.config.data import (
     ConcatenatedSource,
     DataConfig,
@@ -178,6 +178,11 @@ class RunConfig:
     @functools.cached_property
     def run_id(self) -> str:
         return f"{self.name}-{hashlib.sha256(canonical_json(self)).hexdigest()[:12]}"
+
+    @property
+    def wire_bits(self) -> WireBits:
+        """Bits per value of the (activations, gradients) that pipeline stages send."""
+        return self.averaging.method.wire_bits[self.pipeline.activation_bits]
 
     @property
     def lowest_format(self) -> int:
@@ -354,19 +359,20 @@ def _check_run(run: RunConfig) -> None:
         f"got {short_repr(train.optimizer)}"
     )
     check_averaging(averaging)
-    whole = averaging.method.has_inner_steps and model.lora is None
-    why = "a run that averages gradients, or trains adapters, has AdamW"
+    for section, key in (name.split(".") for name in averaging.method.unsupported_keys):
+        part = getattr(run, section)
+        need(getattr(part, key) == getattr(type(part), key), f"{section}.{key} requires mode local")
+    whole, why = model.lora is None, "adapters are trained with AdamW"
     need(train.optimizer == "adamw" or whole, "train.optimizer muon does not apply to this run", why)
     need(1 <= train.ramp_steps <= 10_000, "train.ramp_steps must be 1 to 10000")
     need(0 <= train.embedding_epsilon <= 100, "train.embedding_epsilon must be 0 to 100")
     need(0 < train.embedding_rate <= 100, "train.embedding_rate must be over 0 and at most 100")
-    why = "a run that averages gradients, or trains adapters, takes no inner steps of its embeddings"
+    why = "a run with adapters takes no inner steps of its embeddings"
     need(not train.embeddings_differ or whole, "train.embedding_epsilon and embedding_rate do not apply here", why)
     need(train.weight_decay >= 0 and train.clip_norm >= 0, "train.weight_decay and clip_norm must not be negative")
     bits = run.pipeline.activation_bits
     need(bits in (4, 8, 32), "pipeline.activation_bits must be 4, 8 or 32", f"got {short_repr(bits)}")
-    rough = averaging.method.is_exact and bits == 4
-    need(not rough, "averaging.mode sync is exact: it cannot have pipeline.activation_bits 4")
+    need(bits in averaging.method.wire_bits, "averaging.mode sync is exact: it cannot have pipeline.activation_bits 4")
     need(len(run.initial_digests) in (0, run.fragments), "initial_digests needs one digest per fragment")
     need(all(re.fullmatch(r"[0-9a-f]{64}", d) for d in run.initial_digests), "initial_digests must be SHA-256 in hex")
     need(not run.base_digests or model.lora is not None, "base_digests requires model.lora")
@@ -374,12 +380,11 @@ def _check_run(run: RunConfig) -> None:
     need(all(re.fullmatch(r"[0-9a-f]{32}", d) for d in run.base_digests), "base_digests must be 32 hex digits each")
     need(re.fullmatch(r"([0-9a-f]{32})?", run.tokenizer_digest) is not None, "tokenizer_digest must be 32 hex digits")
     need(re.fullmatch(r"([0-9a-f]{16})?", run.nonce) is not None, "nonce must be 16 hex digits")
-    need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", f"the format is {run.format}")
     sets_seats = (averaging.seats, averaging.min_round_s) != (AveragingConfig.seats, AveragingConfig.min_round_s)
-    why = f"the format is {run.format} and the mode {averaging.mode}"
-    has_seats = run.format >= 3 and averaging.method.has_inner_steps
-    need(has_seats or not sets_seats, "averaging.seats and min_round_s need format 3 and mode local", why)
-    need(not run.share_text or run.format >= 3, "share_text needs format 3", f"the format is {run.format}")
+    why = f"the format is {run.format}"
+    need(not sets_seats or run.format >= 3, "averaging.seats and min_round_s need format 3", why)
+    need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
+    need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")
     need(0 <= run.extras_bytes <= MAX_EXTRAS_BYTES, f"extras_bytes must be 0 to {MAX_EXTRAS_BYTES}")

@@ -149,7 +149,7 @@ def costs_of(run: RunConfig) -> Costs:
     config = whole.config.get_text_config()
     fragments: Sequence[FragmentSpec] = fragments_of(run, whole)
     layouts: list[FragmentLayout] = [fragment_layout(fragment) for fragment in fragments]
-    bits, back_bits = microbatch_codec.wire_bits(run)
+    bits, back_bits = run.wire_bits
     length = run.train.sequence_length
     shape = (1, length, config.hidden_size)
     ids = microbatch_codec.tokens_bytes((1, length), vocabulary=config.vocab_size)

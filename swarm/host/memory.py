@@ -242,7 +242,7 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
 
 def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
     n, gpu, k, value = size.num_parameters, work.on_gpu, work.microbatches_in_flight, work.gradient_bytes
-    eight = work.optimizer_bits == 8 and not work.is_sync
+    eight = work.optimizer_bits == 8
     # each moment has a byte for each value, and an fp32 scale for each 256 values
     moments = 2 * n + 2 * FP32_BYTES * -(-n // 256) if eight else 0 if work.is_sync else 2 * n * FP32_BYTES
     # a single microbatch's gradient is its own sum
@@ -340,7 +340,7 @@ def temporaries(size: StageSize, work: Workload) -> int:
     in_block = at_once * (block.peak if work.recompute else block.peak - block.kept) + _decoding(size, work)
     # a new gradient exists beside the sum that it is added to, and under autocast first in 16 bits
     gradient = size.largest_tensor * (work.gradient_bytes + BF16_BYTES * work.autocast)
-    is_strided = work.on_gpu and (work.splits_weights or (work.optimizer_bits == 8 and not work.is_sync))
+    is_strided = work.on_gpu and (work.splits_weights or work.optimizer_bits == 8)
     stride = STRIDE_BYTES * min(GPU_STRIDE_VALUES, size.largest_fragment) if is_strided else 0
     return max(max(in_block, _logits(size, work, sequences=at_once)) + gradient, stride + work.muon_values * MUON_BYTES)
 

@@ -18,7 +18,7 @@ from swarm.data.base.batch import Batch
 from swarm.model.architecture import architecture, max_positions
 from swarm.model.loss import mean_loss
 from swarm.observer import Observer
-from swarm.pipeline import microbatch_codec, transport
+from swarm.pipeline import transport
 from swarm.pipeline.downstream import ModelShape
 from swarm.pipeline.inference_client import InferenceClient
 from swarm.pipeline.routing import Router
@@ -55,7 +55,7 @@ class SwarmModel:
         return logits[0, -1]
 
     async def _start(self) -> InferenceClient:
-        network, (bits, back_bits) = self._network, microbatch_codec.wire_bits(self._run)
+        network, (bits, back_bits) = self._network, self._run.wire_bits
         client = InferenceClient(
             network.peer_id, transport.LinkTransport(network.endpoint, network.directory),
             Router(clock=asyncio.get_running_loop().time, rng=random.Random()), shape=self._shape,

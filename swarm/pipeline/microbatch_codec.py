@@ -17,10 +17,9 @@ import torch
 
 from swarm.codec import quantise
 from swarm.codec.quantise import BLOCK_VALUES, CPU_DEVICE
-from swarm.config import RunConfig
 from swarm.data.base.batch import Batch, Segment, is_valid_row
 from swarm.errors import BadMessage, PeerRefused
-from swarm.pipeline.messages import Bits, MicrobatchRequest
+from swarm.pipeline.messages import MicrobatchRequest
 
 WIDE_VOCABULARY = 2**16
 SEGMENT_BYTES = 8
@@ -31,15 +30,6 @@ MAX_LOGITS_BYTES = 2**22
 class NotFinite(PeerRefused):
     """The loss, hidden states or a gradient of a microbatch are not finite. No peer is to blame, so it is answered and
     not refused (messages.py)."""
-
-
-def wire_bits(run: RunConfig) -> tuple[Bits, Bits]:
-    """The run's bits for (activations, gradients). 4 bits are for activations only: the norms and residuals of the next
-    layers even out their errors, while those of a gradient go into the weights."""
-    chosen = run.pipeline.activation_bits
-    if run.averaging.method.is_exact or chosen == 32:
-        return 32, 32
-    return (4 if chosen == 4 else 8), 8
 
 
 def encode_batch(batch: Batch, *, vocabulary: int) -> bytes:

@@ -33,7 +33,6 @@ import numpy as np
 import torch
 
 from swarm.averaging.reduce.median import median_
-from swarm.config import AveragingConfig
 
 MIN_FOR_NORM, MIN_FOR_DIRECTION = 3, 4
 """contributors that are needed to compare norms, and directions"""
@@ -78,16 +77,6 @@ class RobustWeighting:
         """`kept` of these peers, as a result reports it: empty if all count in full."""
         percent = [round(100 * self.kept[peer_id]) for peer_id in peers]
         return percent if min(percent) < 100 else []
-
-
-def weighting_for_run(
-    averaging: AveragingConfig, contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int],
-    shares: Mapping[str, float], warmth: Mapping[str, float] | None = None, trusted: Collection[str] = (),
-) -> RobustWeighting:
-    """`robust_weighting` with the settings of the run, or `plain` if it is switched off."""
-    if not averaging.robust:
-        return plain(shares)
-    return robust_weighting(contributions, tokens, shares, warmth, exact=averaging.method.is_exact, trusted=trusted)
 
 
 def plain(shares: Mapping[str, float]) -> RobustWeighting:

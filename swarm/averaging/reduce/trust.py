@@ -113,8 +113,8 @@ class Trust:
     ) -> None:
         """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`."""
         self._fragment, self._emit, self._trusts = fragment, emit, trusts
-        self._averaging = averaging
-        self._is_robust = averaging.robust and not averaging.method.is_exact
+        self._averaging, self._is_exact = averaging, averaging.method.is_exact
+        self._is_robust = averaging.robust and not self._is_exact
         self._requires_standing = requires_standing and self._is_robust
         self._paces = PaceTracker()
         self._reported: set[str] = set()
@@ -170,8 +170,10 @@ class Trust:
     ) -> RobustWeighting:
         adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
         shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
-        tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._averaging.method.is_exact)
-        weighting = robust.weighting_for_run(self._averaging, contributions, tokens, shares, warmth, trusted)
+        tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)
+        weighting = robust.robust_weighting(
+            contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted
+        ) if self._averaging.robust else robust.plain(shares)
         if not adaptive:
             return weighting
         included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]

@@ -56,11 +56,10 @@ class OuterStep:
 
     @property
     def is_last(self) -> bool:
-        """Whether this round completes the run's tokens. The last step is a plain average, which is 0.5 % better on
+        """Whether this round completes the run's tokens. `OuterSgd` then averages plainly, which is 0.5 % better on
         short runs. Since the opener only estimates the tokens of the others, the last round may end a little early: an
         eighth of a round is near enough, and the few tokens that remain are averaged plainly too."""
-        total = self.run.train.total_tokens
-        near = self.run.averaging.tokens_per_round // 8 if self.run.averaging.method.has_inner_steps else 0
+        total, near = self.run.train.total_tokens, self.run.averaging.tokens_per_round // 8
         return self.tokens_before < total <= self.tokens_after + near
 
 

@@ -20,7 +20,7 @@ from swarm.events import Warning
 from swarm.model.architecture import max_positions
 from swarm.model.objectives.training_loss import loss_of
 from swarm.network.network import Network
-from swarm.pipeline import microbatch_codec, transport
+from swarm.pipeline import transport
 from swarm.pipeline.answer_checks import AnswerChecks
 from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.downstream import ModelShape
@@ -86,7 +86,7 @@ async def start_pipeline_service(
     averager.context.watch_writes(compute.before_write)
     link_calls = transport.LinkTransport(network.endpoint, network.directory)
     config = held.model.config.get_text_config()
-    bits, back_bits = microbatch_codec.wire_bits(run)
+    bits, back_bits = run.wire_bits
     steps = make_steps(run, inner, compute, averager, announce=lambda: network.submit(averager.announce()))
     router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
     chain = MicrobatchHandler(

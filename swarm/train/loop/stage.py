@@ -1,8 +1,7 @@
 """Training of a peer that holds a part of the model.
 
 It computes microbatches: those of its own text, if it holds the first fragment, and those that other peers send. It
-never waits for a round (I3). In a `sync` run its own next step begins once all fragments have the version that the last
-step led to.
+never waits for a round (I3), except in a `sync` run (stage_steps.py).
 """
 
 from __future__ import annotations
@@ -15,12 +14,11 @@ from collections.abc import Callable
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
-from swarm.data.base.text_stream import TextClosed, TextStream, next_batch_async
+from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
-from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.trainer import DRAIN_S, STANDBY_POLL_S, WAIT_S, Trainer
+from swarm.train.loop.trainer import DRAIN_S, Trainer
 
 QUIET_S = 1.5
 """A leaving peer waits until no microbatch has arrived for this long. Other peers may leave at the same time, and still
@@ -107,39 +105,10 @@ class StageTrainer(Trainer):
     async def _originate(self, origin: Origin, stream: TextStream) -> None:
         try:
             with contextlib.suppress(TextClosed):  # this peer leaves, and finishes what is under way
-                if self._run.averaging.method.is_lockstep:
-                    await self._step_forever(origin, stream)
-                else:
-                    await self._run_while_seated(origin)
+                await self._serving.steps.originate(
+                    origin, stream, on_step=self._record_loss, until=lambda: self._origin_ends or self._leaving.is_set()
+                )
             await origin.finish()
         except Exception as error:
             self.error = error
             self._stop.set()
-
-    async def _run_while_seated(self, origin: Origin) -> None:
-        while not self._is_origin_over():
-            await origin.run(until=lambda: self._is_origin_over() or not self._averager.may_train())
-            if not self._is_origin_over():
-                await asyncio.sleep(STANDBY_POLL_S)
-
-    def _is_origin_over(self) -> bool:
-        return self._origin_ends or self._leaving.is_set()
-
-    async def _step_forever(self, origin: Origin, stream: TextStream) -> None:
-        """In a `sync` run: alternate between a batch and a round of every fragment."""
-        def oldest_version() -> int:
-            return min(state.version for state in self._averager.states())
-
-        while not self._is_origin_over():
-            batch = await next_batch_async(stream, self._run.train.batch_sequences)
-            version = oldest_version()
-            loss, tokens = await origin.step(batch.split(microbatch_sequences(self._run)), version=version)
-            if not tokens:  # every microbatch was left out: there is nothing to average, and no round to wait for
-                continue
-            self._record_loss(loss, tokens)
-            deadline = time.monotonic() + self._run.averaging.max_round_s
-            # nothing is pending if another holder computed a fragment, but the step ends only with its round
-            while (oldest_version() <= version or any(self._averager.pending())) and time.monotonic() < deadline:
-                if self._is_origin_over():
-                    break
-                await asyncio.sleep(WAIT_S)

@@ -7,21 +7,30 @@ tokens as the batch of a peer with the whole model, with the gradient of the mea
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 
 import torch
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
+from swarm.data.base.text_stream import TextStream, next_batch_async
 from swarm.pipeline.compute import StageCompute
+from swarm.pipeline.origin import Origin
+from swarm.train.holding.microbatches import microbatch_sequences
 from swarm.train.optim.optimizers import OptimizerSet
 
 Gradients = Mapping[str, torch.Tensor]
+OnStep = Callable[[float, int], None]
+STANDBY_POLL_S = 0.25
+"""how often a peer without a seat checks whether it has one"""
+ROUND_POLL_S = 0.01
 
 
 class StageSteps:
-    """The steps of a `local` run. Only `is_ready` may be called from another thread than the training thread."""
+    """The steps of a `local` run. Only `is_ready` and `originate` may be called outside the training thread."""
 
     def __init__(self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager) -> None:
         self._run, self._inner, self._compute, self._averager = run, inner, compute, averager
@@ -66,6 +75,13 @@ class StageSteps:
     def is_ready(self, start: int, end: int, version: int) -> bool:
         """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
         return True
+
+    async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
+        """Send this peer's text down the pipeline until `until()`. `origin` itself has `stream` and `on_step` too."""
+        while not until():
+            await origin.run(until=lambda: until() or not self._averager.may_train())
+            if not until():
+                await asyncio.sleep(STANDBY_POLL_S)
 
     def _take(self, quota: int, fragments: Collection[int] | None = None) -> None:
         for fragment in fragments or self._compute.fragments:
@@ -112,6 +128,22 @@ class SyncSteps(StageSteps):
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
         return all(state.version >= version for state in self._averager.states() if start <= state.fragment < end)
+
+    async def originate(self, origin: Origin, stream: TextStream, on_step: OnStep, until: Callable[[], bool]) -> None:
+        """Alternate between a batch and a round of every fragment."""
+        while not until():
+            batch = await next_batch_async(stream, self._run.train.batch_sequences)
+            version = min(state.version for state in self._averager.states())
+            loss, tokens = await origin.step(batch.split(microbatch_sequences(self._run)), version=version)
+            if not tokens:  # every microbatch was left out: there is nothing to average, and no round to wait for
+                continue
+            on_step(loss, tokens)
+            deadline = time.monotonic() + self._run.averaging.max_round_s
+            # nothing is pending if another holder computed a fragment, but the step ends only with its round
+            while not self.is_ready(0, self._run.fragments, version + 1) or self.awaits_round():
+                if until() or time.monotonic() >= deadline:
+                    break
+                await asyncio.sleep(ROUND_POLL_S)
 
     def _step_fragment(self, fragment: int, gradients: Gradients, *, tokens: int, terms: int) -> bool:
         scale_gradients(gradients, target_density(terms, tokens=tokens, length=self._run.train.sequence_length))

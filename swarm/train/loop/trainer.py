@@ -21,13 +21,12 @@ from swarm.host.device import is_out_of_memory
 from swarm.network.network import Network
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import PipelineService
+from swarm.train.loop.stage_steps import STANDBY_POLL_S
 
 RECENT_LOSSES = 50
 SPEED_WINDOW_S = 20.0
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
-STANDBY_POLL_S = 0.25
-"""the same while the run has no seat for this peer"""
 DRAIN_S = 15.0
 """when leaving: for the microbatches of other peers that are still under way here"""
 NICENESS = 10

@@ -14,7 +14,8 @@ from swarm.config import RunConfig
 from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.network.network import Network
 from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.trainer import DRAIN_S, STANDBY_POLL_S, Trainer
+from swarm.train.loop.stage_steps import STANDBY_POLL_S
+from swarm.train.loop.trainer import DRAIN_S, Trainer
 from swarm.train.optim.inner import InnerOptimizer
 
 SYNC_POLL_S = 0.05

@@ -23,9 +23,7 @@ class OptimizerSet:
         self, run: RunConfig, *, warn: Callable[[str], None] = lambda text: None, bits: int = 32
     ) -> None:
         """`bits` of AdamW's moments: 32 or 8. `warn` receives messages for the user."""
-        self._train, self._warn = run.train, warn
-        # in an exact run all peers must clip gradients in the same way
-        self._bits = 32 if run.averaging.method.is_exact else bits
+        self._train, self._warn, self._bits = run.train, warn, bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
         self._was_finite = True
         self._norms: dict[int, list[float]] | None = None

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from swarm.averaging.reduce import robust
 from swarm.averaging.reduce.reduce import reduce_part
+from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import outer_step, policy
 from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import GlobalState, initial_state
@@ -71,7 +71,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         keeper = next(p for p in peers if p.name == reducer)
         old = keeper.feedback.get((start, end), torch.zeros((end - start) * BLOCK_VALUES))
         counts = {name: c.tokens for name, c in offered.items()}
-        verdict = robust.weighting_for_run(run.averaging, received, counts, policy.contribution_shares(counts))
+        verdict = Trust(run.averaging, fragment=0, emit=print).judge(received, counts, {})
         data, new = reduce_part(received, counts, old, num_fine=fine, bits=bits, weighting=verdict)
         keeper.feedback = {(start, end): new}
         bodies.append(data)

@@ -124,7 +124,6 @@ def test_a_sync_run_has_no_inner_optimizer_and_averages_gradients_of_all_fragmen
     found = rows(four, is_sync=True, averaging_bits=32, buffers=2)
     assert "AdamW" not in found and found["gradients waiting for a round"] == 8_000_000
     assert found["4 rounds in progress"] == 1_000_000 * (26 + 8)
-    assert rows(is_sync=True, optimizer_bits=8)["program"] == PROGRAM_BYTES, "which does not load bitsandbytes"
 
 
 def test_rounds_at_a_time_are_of_the_largest_fragments() -> None:

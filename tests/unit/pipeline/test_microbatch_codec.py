@@ -85,7 +85,7 @@ def test_the_run_config_says_with_how_many_bits(mode: str, chosen: int, found: t
         name="test", model=ModelConfig(source="x"), data=DataConfig(stdlib=True),
         averaging=AveragingConfig(mode=mode, bits=32), pipeline=PipelineConfig(activation_bits=chosen),
     )
-    assert microbatch_codec.wire_bits(run) == found
+    assert run.wire_bits == found
 
 
 @pytest.mark.parametrize(("bits", "error"), [(8, 0.008), (4, 0.14), (32, 0.0)])

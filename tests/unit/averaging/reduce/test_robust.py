@@ -17,8 +17,8 @@ from swarm.averaging.reduce.robust import (
     SCALE_LIMIT,
     RobustWeighting,
     robust_weighting,
-    weighting_for_run,
 )
+from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.state import policy
 from swarm.config import AveragingConfig
 
@@ -260,8 +260,8 @@ def test_a_sync_run_gets_the_exact_mean_without_accidents() -> None:
 def test_the_run_says_how() -> None:
     values, tokens = swarm(4) | {"peer-0": vector(0, 20.0)}, dict.fromkeys(swarm(4), 100)
     shares = policy.contribution_shares(tokens)
-    believed = weighting_for_run(AveragingConfig(robust=False), values, tokens, shares)
+    believed = Trust(AveragingConfig(robust=False), fragment=0, emit=print).judge(values, tokens, {})
     assert believed.factors == shares and believed.centre is None
-    assert weighting_for_run(AveragingConfig(), values, tokens, shares).too_large == {"peer-0"}
-    exact = weighting_for_run(AveragingConfig(mode="sync", bits=32), swarm(4), tokens, shares)
+    assert Trust(AveragingConfig(), fragment=0, emit=print).judge(values, tokens, {}).too_large == {"peer-0"}
+    exact = Trust(AveragingConfig(mode="sync", bits=32), fragment=0, emit=print).judge(swarm(4), tokens, {})
     assert exact.factors == pytest.approx(shares) and exact.centre is None

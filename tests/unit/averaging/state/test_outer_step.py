@@ -124,7 +124,7 @@ def test_the_last_round_is_a_plain_average(make_run: MakeRun) -> None:
 
 def test_the_last_round_of_a_sync_run_is_like_any_other(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 1000}, mode="sync", bits=32, tokens_per_round=80)
-    assert [step_of(run, 9, before, after).is_last for before, after in ((900, 999), (999, 1000))] == [False, True]
+    assert step_of(run, 9, 920, 1000).is_last
     inputs = [vector(0), [vector(1, 0.1), vector(2, 0.1).abs()], vector(3), torch.ones(N)]
     one = outer_step.apply(step_of(run, 9, 920, 1000), *inputs)
     other = outer_step.apply(step_of(make_run({"total_tokens": 10**6}, mode="sync", bits=32), 9, 920, 1000), *inputs)

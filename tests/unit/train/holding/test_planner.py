@@ -221,6 +221,7 @@ def test_a_sync_run_is_exact() -> None:
     sync = RunConfig(**{**vars(run_with()), "averaging": AveragingConfig(mode="sync", bits=32)})
     settings = place(run=sync, optimizer_bits="8").planner.memory_mode
     assert not settings.uses_bf16 and settings.retention.max_rounds == 6
+    assert settings.optimizer_bits == 32 and not settings.may_use_eight_bits, "all peers clip in the same way"
     assert "AdamW" not in place(run=sync).memory_plan.table()
     with pytest.raises(ConfigError, match="does not apply to this run"):
         place(run=sync, weights="bf16")

@@ -269,14 +269,3 @@ def test_a_fragment_takes_its_step_from_fp32_sums() -> None:
         assert all(parameter.grad is None for parameter in one.parameters())
     for parameter, other in zip(model.parameters(), halved.parameters(), strict=True):
         assert torch.allclose(parameter.view(-1), values_of(other), rtol=2**-14, atol=1e-7)
-
-
-def test_a_sync_run_has_no_inner_optimizer_to_save_on() -> None:
-    run = run_with(1)
-    run = RunConfig(**{**vars(run), "averaging": type(run.averaging)(mode="sync", bits=32)})
-    model = build_model(run)
-    inner = InnerOptimizer(model, cut(model, 2), run, optimizer_bits=8)
-    inner.forward_backward(Batch(text(0)))
-    large = [p.grad.norm() for p in model.parameters() if p.grad is not None]
-    assert inner.clip() and all(optimizer._exact for optimizer in inner._optimizers.values())
-    assert all(p.grad.norm() <= before for p, before in zip(model.parameters(), large, strict=True))
