@@ -1,6 +1,6 @@
-"""Which device to train on, and how much memory this computer has left. What a run takes of it is in memory.py.
+"""Chooses the training device and measures free memory. The memory that a run needs is estimated in memory.py.
 
-Only devices that torch can use count. Each choice comes with its reason, above all if a GPU is present but not used.
+Only devices that torch can use are considered. Each choice comes with a reason, which matters if a GPU is not used.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ def release_cached_memory() -> None:
 
 
 def free_device_bytes(device: torch.device, max_bytes: int | None) -> int:
-    """What this process may take of a GPU's memory: what is free, up to `max_bytes`. Apple's GPU uses main memory, up
-    to a size that Metal recommends."""
+    """Bytes of GPU memory that this process may use: the free memory, up to `max_bytes`. Apple's GPU uses main memory,
+    up to a size that Metal recommends."""
     free = torch.mps.recommended_max_memory() if device.type == "mps" else torch.cuda.mem_get_info(device)[0]
     return min(free, max_bytes or free)
 
@@ -138,7 +138,7 @@ def _cuda_problem(name: str) -> tuple[str, str]:
         return "torch finds no CUDA device", do
     count, index = torch.cuda.device_count(), int(name.partition(":")[2] or 0)
     if index >= count:
-        return f"there are {count}, cuda:0 to cuda:{count - 1}", "use one of these, or --device auto"
+        return f"the available devices are cuda:0 to cuda:{count - 1}", "use one of these, or --device auto"
     try:
         torch.ones(1, device=f"cuda:{index}").add_(1).item()
     except RuntimeError as error:  # a card that is too old for this build of torch, or that another program uses

@@ -1,12 +1,12 @@
-"""The home folder: the only place on the computer that a peer writes to.
+"""The home folder, which holds all that a peer stores (I7), apart from downloads in the Hugging Face cache.
 
     identity.key     32 random bytes, the Ed25519 seed of the peer id; mode 600, made once
     lock             locked while a peer runs: two peers with one identity would answer for each other
     state.json       addresses of all peers ever met, those through which others can join, the last port, the last run
     runs/<run_id>/   checkpoints, events.jsonl and names.json of one run
 
-A swarm has no centre, so every peer that was ever met can be the way back into it (I5). If state.json is lost, the next
-start needs --initial-peers; if the key is lost, the peer gets a new id. Neither costs any weights.
+A swarm has no central server, so a peer can rejoin through any peer that it has met (I5). If state.json is lost, the
+next start needs --initial-peers; if the key is lost, the peer gets a new id. Neither costs any weights.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 
 class Home:
-    """An opened home folder. `notes` has a sentence for the user about each thing that was found damaged."""
+    """An opened home folder. `notes` holds a message for the user about each problem found in it."""
 
     def __init__(self, path: Path, *, lock: IO[str] | None) -> None:
         """Use `Home.open`."""
@@ -87,7 +87,7 @@ class Home:
             if not path.exists():
                 if self._lock_file is None:
                     raise HomeError(f"there is no identity in {self.path}", do="start a peer there first")
-                # the lock keeps others from making one, too; a crash leaves the whole key or none
+                # the lock prevents concurrent creation; after a crash the key is complete or absent
                 atomic_write(path, secrets.token_bytes(KEY_BYTES))
             key = path.read_bytes()
             if stat.S_IMODE(path.stat().st_mode) & 0o077:
@@ -110,11 +110,11 @@ class Home:
 
     @property
     def address_book(self) -> list[str]:
-        """Multiaddresses of all peers ever met, the newest first."""
+        """Multiaddresses of the peers met so far, newest first, at most `MAX_ADDRESSES`."""
         return list(self._state["address_book"])
 
     def remember(self, maddrs: Iterable[str]) -> None:
-        """Put these addresses in front of the address book. Raises HomeError on a full disk; they are then in memory,
+        """Put these addresses at the front of the address book. Raises HomeError on a full disk; they stay in memory,
         and the next call tries to write them."""
         good = [maddr for maddr in maddrs if _is_address(maddr)]
         with self._mutex:
@@ -146,13 +146,13 @@ class Home:
         return run_id
 
     def remember_run(self, run_id: str) -> None:
-        """A start without --new-swarm and --initial-peers resumes this run."""
+        """Record the run that a start without --new-swarm and --initial-peers resumes."""
         _check_run_id(run_id)
         with self._mutex:
             self._update("last_run_id", run_id)
 
     def remembered_name(self, given: str | None) -> str | None:
-        """The name that is given now, or else the one that was given last."""
+        """Store and return `given`; if it is None, return the stored name."""
         with self._mutex, contextlib.suppress(DiskFull):
             self._update("name", given or self._state["name"])
         name: str | None = self._state["name"]
@@ -249,7 +249,7 @@ def _is_address(maddr: object) -> bool:
 
 
 def _take_lock(folder: Path) -> IO[str]:
-    """Uses a lock instead of a pid file, because the system releases a lock however the peer ends."""
+    """Uses a lock instead of a pid file, because the system releases a lock even if the peer crashes."""
     # stays open as long as the peer runs
     file = open(folder / "lock", "a+", encoding="ascii", errors="replace")  # noqa: SIM115
     try:
@@ -266,7 +266,7 @@ def _take_lock(folder: Path) -> IO[str]:
             "the swarm could not tell the two apart",
             do="stop it, or give this one a folder of its own: --home DIR",
         ) from None
-    with contextlib.suppress(OSError):  # only for the message above
+    with contextlib.suppress(OSError):  # the pid is used only in the message above
         os.ftruncate(file.fileno(), 0)
         os.write(file.fileno(), str(os.getpid()).encode())
     return file

@@ -1,4 +1,4 @@
-"""Explains the responses of the Hugging Face hub.
+"""Turns error responses of the Hugging Face hub into messages for the user.
 
 Its libraries wrap a response in errors of their own, and report a busy hub as unreachable. Before they raise, they
 retry up to five times, and wait as long as the hub requests.

@@ -1,4 +1,4 @@
-"""How this program is installed: the commands that add an optional package, and that install it for a friend."""
+"""Builds install commands that match this installation: for an optional package, and for a friend who joins."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 CHECKOUT = Path(__file__).resolve().parents[2]
 NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
-"""types of files that a light installation cannot read"""
+"""file types that a light installation cannot read"""
 
 
 def require(package: str, purpose: str) -> None:

@@ -1,8 +1,8 @@
 """Tells glibc whether to return freed memory to the system, or to keep it for the next inner step.
 
-By itself it does some of both. It keeps freed blocks of up to 32 MB, which in a training peer adds up to a tenth of its
-memory that no plan counts. But it returns the heaps of a thread as soon as they are empty, which can be after every
-step. The kernel then clears their pages again, which takes a twentieth of a small model's time.
+By default it does some of both. It keeps freed blocks of up to 32 MB, which in a training peer adds up to 10 % of its
+memory, which no plan counts. But it returns the heaps of a thread as soon as they are empty, which can be after every
+step. The kernel then clears their pages again, which takes 5 % of a small model's time.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ _TOP_PAD, _MMAP_THRESHOLD = -2, -3
 
 
 def return_freed_memory() -> bool:
-    """From now on, return blocks of over 1 MiB when they are freed. False: not glibc, and nothing was changed."""
+    """Return blocks over 1 MiB to the system when they are freed. Returns False, and does nothing, without glibc."""
     return _set_options({_MMAP_THRESHOLD: LARGE_BYTES})
 
 
 def keep_freed_memory() -> bool:
-    """From now on, keep heaps that have become empty. False: not glibc, and nothing was changed."""
+    """Keep heaps that become empty. Returns False, and does nothing, without glibc."""
     return _set_options({_MMAP_THRESHOLD: HEAP_BYTES // 2, _TOP_PAD: HEAP_BYTES})
 
 

@@ -1,4 +1,4 @@
-"""Undoes what chat programs do to a command: long dashes, curly quotes, invisible characters and line breaks."""
+"""Repairs commands that a chat program has altered: long dashes, curly quotes, invisible characters and line breaks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _NEW_ADDRESS = re.compile(r"/(ip[46]|dns\w*)/")
 
 
 def plain_arguments(arguments: Iterable[str]) -> list[str]:
-    """With `--` for a long dash before an option. Splits an option and a value that a no-break space joins."""
+    """Replace a long dash before an option with `--`, and split arguments that a no-break space joins."""
     found: list[str] = []
     for argument in arguments:
         plain = _LONG_DASH.sub("--", argument)
@@ -25,7 +25,7 @@ def plain_arguments(arguments: Iterable[str]) -> list[str]:
 
 
 def plain_word(text: str) -> str:
-    """Without quotes and white space."""
+    """Remove quotes, invisible characters and white space."""
     return "".join(_DECORATION.sub("", text).split())
 
 

@@ -1,4 +1,4 @@
-"""Where the preset configs (`peers/` in the source) are on this computer.
+"""Locates the preset configs (`peers/` in the source) on this computer.
 
 In a checkout, also one installed with `pip install -e`, they are beside the package. In a wheel they are inside it, as
 `swarm/presets` (package_dir in setup.cfg). So `python -m swarm.peer --new-swarm` always finds its demo run.

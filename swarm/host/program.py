@@ -27,9 +27,9 @@ PRIVATE = {
 }
 """variables that keep libraries from sending the hub more than their requests for files"""
 FINAL_EXIT_CODES = (2, 77, 130)
-"""a wrong setting, a peer that is not admitted, and Ctrl+C: starting again would not help"""
+"""exit codes after which a restart would not help: a wrong setting, a peer that is not admitted, and Ctrl+C"""
 LAUNCHD_VARIABLE = "STARTED_BY_SWARM_LAUNCH_AGENT"
-"""launchd restarts a program after every exit code but 0, so with this variable the final ones become 0"""
+"""launchd restarts a program after any non-zero exit code, so with this variable `FINAL_EXIT_CODES` become 0"""
 
 
 class HelpFormatter(argparse.HelpFormatter):
@@ -130,8 +130,8 @@ def quiet_libraries(verbose: bool) -> None:
     """Set the variables that control the libraries' logging, telemetry and threads. Call it before importing them.
     Values that the user has set are kept, and -v shows the logs.
 
-    Idle threads sleep. By default torch's spin, which halves the speed of a peer beside other programs and slows those
-    down as well."""
+    Idle threads are set to sleep. By default torch's threads spin, which halves the speed of a peer next to other
+    programs and slows those down too."""
     if not (verbose or sys.warnoptions):
         warnings.simplefilter("ignore")  # such as hivemind's use of functions that torch has deprecated
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")

@@ -1,6 +1,6 @@
 """How many old states, contributions and results a peer keeps, and how many rounds it takes part in at the same time.
 
-- The last version of a fragment: to roll back when a better commit of the same version arrives, and for newcomers
+- The previous version of a fragment: to roll back when a better commit of the same version arrives, and for newcomers
   that are downloading it.
 - Own contributions: to reconcile the two sides of a network partition when it heals.
 - Results of rounds: for members that missed them.
@@ -21,17 +21,17 @@ MAX_OWN_CONTRIBUTIONS = 256
 class Retention:
     name: str = "ample"
     keeps_previous: bool = True
-    """keep the last version of each fragment"""
+    """whether to keep the previous version of each fragment"""
     leases: int = 4
     """older versions of a fragment that are kept at the same time, for newcomers that are downloading them"""
     own_contribution_values: int = 32 * 1024 * 1024
-    """own contributions of a fragment are kept up to this number of values in all ..."""
+    """limit on the total number of values in a fragment's stored own contributions"""
     min_own_contributions: int = 4
-    """... but at least this number of contributions"""
+    """minimum number of own contributions that are kept, even beyond that limit"""
     results_bytes: int = 512 * 1024 * 1024
-    """results of recent rounds, of all fragments together"""
+    """limit on the stored results of recent rounds, over all fragments"""
     max_rounds: int = 8
-    """rounds, of different fragments, at the same time; each takes seven times the memory of a fragment's weights"""
+    """limit on concurrent rounds (of different fragments); each takes seven times the memory of a fragment's weights"""
 
     def max_own_contributions(self, numel: int) -> int:
         """Contributions to keep of a fragment with `numel` values."""

@@ -1,4 +1,4 @@
-"""Battery, temperature, and other users of the GPU. A missing sensor is not an error."""
+"""Reads the battery state, temperatures and other programs' GPU use. A missing sensor is not an error."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def other_gpu_user(device: str) -> str:
 
 
 def is_wsl() -> bool:
-    """Under WSL2, nvidia-smi lists no processes."""
+    """Whether this is WSL2, where nvidia-smi lists no processes."""
     return os.path.isdir(WSL_FOLDER)
 
 
 def query_gpus(fields: str) -> list[str]:
-    """A line for each NVIDIA GPU."""
+    """Query these nvidia-smi fields. Returns one CSV line per NVIDIA GPU."""
     return _nvidia_smi(f"--query-gpu={fields}", "--format=csv,noheader")
 
 

@@ -16,7 +16,7 @@ class WriteBudget:
     started_at: float
     bytes_per_day: float
     early_bytes: float
-    """may be written in addition after a start, at intervals that double, so that a short run is saved too"""
+    """extra budget after a start, spent at intervals that double, so that a short run is saved too"""
 
     @classmethod
     def for_checkpoints(cls, now: float) -> WriteBudget:
@@ -27,8 +27,8 @@ class WriteBudget:
         return cls(now, bytes_per_day=4e9, early_bytes=1e9)
 
     def interval_s(self, num_bytes: int, now: float, *, all_bytes: int = 0) -> float:
-        """Seconds until a file of `num_bytes`, which was just written, may be written again. `all_bytes`: of all files
-        that share this budget, if there are several."""
+        """Seconds until a file of `num_bytes`, which was just written, may be written again. `all_bytes`: the total
+        size of all files that share this budget, if there are several."""
         interval_s = min(MAX_INTERVAL_S, 86_400 * max(num_bytes, all_bytes) / self.bytes_per_day)
         if now - self.started_at < interval_s and num_bytes <= self.early_bytes:
             self.early_bytes -= num_bytes

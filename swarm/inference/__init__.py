@@ -1,1 +1,1 @@
-"""Using a model: from an export, from a checkpoint, or in a live swarm."""
+"""Inference with a model from an export, from a checkpoint, or in a live swarm."""

@@ -2,7 +2,7 @@
 Any other model continues a text that consists of the whole conversation.
 
 The user's lines and the model's answers follow each other. The oldest are forgotten if they and the next answer would
-not fit into the model's sequence length. Input and output are in chat.py.
+not fit into the model's sequence length. Input and output are in swarm/cli/chat.py.
 """
 
 from __future__ import annotations

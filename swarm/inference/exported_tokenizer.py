@@ -31,7 +31,7 @@ SPACE = "\u2581"
 def exported_tokenizer(
     run: RunConfig, *, model_type: str, rows: int, base: str | None = None
 ) -> PreTrainedTokenizerBase:
-    """The run's tokenizer, with names for UL2's special tokens if a phase uses them. `rows`: of the model's embedding;
+    """The run's tokenizer, with names for UL2's special tokens if a phase uses them. `rows`: the embedding's size;
     `base`: folder of the frozen model, if it is known. Raises ConfigError as `load_tokenizer` does."""
     if is_gguf_byte_model(run, model_type=model_type, rows=rows):
         return _sentencepiece_bytes()
@@ -46,7 +46,7 @@ def is_gguf_byte_model(run: RunConfig, *, model_type: str, rows: int) -> bool:
 
 
 def vocabulary_files(run: RunConfig, base: str | None = None) -> dict[str, bytes]:
-    """Name -> content of the vocabulary files that the run's tokenizer came with. `base`: as above."""
+    """Name -> content of the vocabulary files that the run's tokenizer came with. `base`: the model's folder."""
     if run.tokenizer == BYTES:
         return {}
     source = tokenizer_source(run, base)
@@ -67,7 +67,7 @@ def generation_settings(run: RunConfig, base: str | None = None) -> dict[str, An
 
 
 def _read(source: str, name: str, revision: str | None = None) -> bytes | None:
-    """A file of a folder or a hub id; None if it has none of this name, or cannot be asked."""
+    """Read a file from a folder or a hub id; None if it does not exist or the hub is unreachable."""
     folder = Path(source).expanduser()
     try:
         if folder.is_dir():

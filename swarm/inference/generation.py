@@ -19,7 +19,7 @@ from swarm.data.text.tokenizer import start_ids
 from swarm.model.loss import next_token
 
 TokenSampler = Callable[[torch.Tensor], int]
-"""chooses a token by the logits [vocabulary] of the last position"""
+"""chooses a token from the logits [vocabulary] of the last position"""
 
 
 class InferenceModel(Protocol):
@@ -39,20 +39,20 @@ class PromptFormat:
     """How a prompt must look for the model of a run."""
 
     sequence_length: int
-    """tokens that the model sees at once, prompt and answer together"""
+    """context length in tokens, for prompt and answer together"""
     end: int
     """the token that ends a text"""
     num_tokens: int
-    """tokens of the tokenizer; further rows of the vocabulary decode to nothing"""
+    """size of the tokenizer; further rows of the vocabulary decode to no text"""
     has_bidirectional_prompt: bool = False
-    """the tokens of a prompt see each other, since the last phase had a prefix objective; otherwise only those before
-    them"""
+    """whether the tokens of a prompt see each other, because the last phase had a prefix objective; otherwise attention
+    is causal"""
     leading_ids: tuple[int, ...] = ()
     """token ids before each prompt: after UL2, its mode for continuing a text"""
     end_of_turn: int | None = None
     """the token that ends an answer in the tokenizer's chat template; often it is `end`"""
     is_chat: bool = False
-    """the model answers messages, written with the tokenizer's chat template; otherwise it continues a text"""
+    """whether the model answers messages in the tokenizer's chat template; otherwise it continues a text"""
 
 
 def generate_tokens(
@@ -78,7 +78,7 @@ def generate_tokens(
 def make_token_sampler(
     prompt_format: PromptFormat, *, temperature: float = 0.0, top_k: int = 0, seed: int = 0
 ) -> TokenSampler:
-    """Temperature 0 always takes the likeliest token. Otherwise tokens are drawn, the same for the same seed."""
+    """Temperature 0 is greedy. Otherwise tokens are sampled, reproducibly for a given seed."""
     generator = torch.Generator().manual_seed(seed)
     return lambda logits: next_token(
         logits, temperature=temperature, top_k=top_k, num_tokens=prompt_format.num_tokens, generator=generator
@@ -89,8 +89,8 @@ def generate_answer(
     model: InferenceModel, tokenizer: PreTrainedTokenizerBase, prompt: str, prompt_format: PromptFormat, *,
     max_tokens: int, stop: str | None = "\n",
 ) -> str:
-    """The likeliest answer to a prompt, up to `stop` (not included), the end of the text, or `max_tokens`. A prompt
-    that leaves no room for the answer loses its beginning."""
+    """The greedy answer to a prompt, up to `stop` (not included), the end of the text, or `max_tokens`. A prompt that
+    leaves no room for the answer is truncated from the left."""
     room = max(1, prompt_format.sequence_length - len(prompt_format.leading_ids) - max_tokens)
     ids = text_to_ids(tokenizer, prompt)[-room:]
     written: list[int] = []

@@ -1,4 +1,4 @@
-"""A run's global weights, from a peer's disk or from a live swarm, to be exported, evaluated or used."""
+"""Loads a run's global weights from a peer's disk or from a live swarm, for export, evaluation or inference."""
 
 from __future__ import annotations
 
@@ -59,17 +59,17 @@ class GlobalWeights:
     chosen_names: Mapping[str, str] = field(default_factory=dict)
     """peer id -> name, for the peers whose names are known"""
     files: LocalFiles = field(default_factory=LocalFiles)
-    """where the peer whose folder this is finds the run's text"""
+    """where the home folder's peer finds the run's text"""
     base: str | None = None
     """folder of the frozen base of a run with adapters, if it is not on the hub"""
     is_best: bool = False
-    """this is the checkpoint that did best on held-out text"""
+    """whether this is the checkpoint that did best on held-out text"""
     cache: BaseCache | None = None
-    """of the home folder, read-only"""
+    """the home folder's cache of frozen base models, read-only"""
 
     @property
     def tokens(self) -> int:
-        """Tokens that the swarm has trained, in the fragment with the fewest."""
+        """Tokens trained by the swarm: the minimum over all fragments."""
         return min(state.tokens for state in self.states)
 
     @property

@@ -23,11 +23,11 @@ from swarm.model.loss import held_out_loss, mean_loss
 from swarm.model.support.unpacking import unpack_when_needed
 
 SEQUENCES_AT_ONCE, LOGITS_AT_ONCE = 8, 2**26
-"""limits for one forward pass; the logits take 270 MB in fp32, and their loss as much again"""
+"""limits for one forward pass; the logits take 270 MB in fp32, and the loss needs another 270 MB"""
 
 
 class LocalModel:
-    """Puts `model` in eval mode. The cache of the last call is kept, so that it is cheap to continue a text."""
+    """A model on this machine, set to eval mode. The last call's cache is kept, so continuing a text is cheap."""
 
     def __init__(self, model: PreTrainedModel) -> None:
         self._model: Any = model.train(False)
@@ -48,7 +48,7 @@ class LocalModel:
     def loss(
         self, batch: Batch, *, on_progress: Callable[[int, int], None] = lambda done, total: None
     ) -> tuple[float, int]:
-        """If the GPU runs out of memory, it continues with fewer sequences at once."""
+        """See `InferenceModel.loss`. If the GPU runs out of memory, it continues with smaller batches."""
         at_once = max(1, min(SEQUENCES_AT_ONCE, LOGITS_AT_ONCE // (batch.tokens.shape[1] * self._vocabulary)))
         waiting, parts, done = list(batch.split(at_once)), [], 0
         while waiting:

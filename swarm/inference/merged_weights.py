@@ -1,6 +1,6 @@
-"""The weights that an export writes, and their type.
+"""The weights that an export writes, and their dtype.
 
-Adapters are merged into their base a fragment at a time, so an export needs far less memory than the model has.
+Adapters are merged into their base a fragment at a time, so an export needs far less memory than the whole model.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Puts a model where it answers fastest, and explains it if the memory is too small."""
+"""Places a model on the fastest device, and explains out-of-memory errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The model that a user names on the command line of `swarm.evaluate` or `swarm.chat`, ready for inference."""
+"""Opens the model that a user names on the command line of `swarm evaluate` or `swarm chat`."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from swarm.model.fragments import embedding_rows
 from swarm.observer import Observer
 
 SEQUENCE_LENGTH_DEFAULT = 1024
-"""for a model whose config has no number of positions"""
+"""sequence length for a model whose config gives no maximum"""
 LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError)
 
 Placer = Callable[[ModelBuilder], PreTrainedModel]
@@ -185,7 +185,7 @@ def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]
 def _load(source: str) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
     model = AutoModelForCausalLM.from_pretrained(source, trust_remote_code=False)
     tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
-    if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # what transformers makes where there are no files
+    if len(tokenizer) < 2 or tokenizer.eos_token_id is None:  # transformers returns this without tokenizer files
         raise ValueError("it has no tokenizer with an EOS token")
     return model, tokenizer
 

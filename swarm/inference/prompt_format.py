@@ -2,7 +2,7 @@
 
 After a prefix objective the tokens of a prompt see each other, as in GPT-JT. After UL2 a prompt also begins with the
 token for continuing a text ([S2S]). Without it the model may take the prompt for a text with hidden spans. If the phase
-had chats, the model is asked with the tokenizer's chat template.
+had chats, prompts are rendered with the tokenizer's chat template.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ def make_prompt_format(
     tokenizer: PreTrainedTokenizerBase, *, sequence_length: int, objective: str = CAUSAL, vocabulary: int,
     is_chat: bool = False,
 ) -> PromptFormat:
-    """`objective`: of the last phase, as the run config names it; `vocabulary`: rows of the model's embedding;
-    `is_chat`: the model has learnt chats."""
+    """`objective`: the last phase's, as the run config names it; `vocabulary`: rows of the model's embedding;
+    `is_chat`: whether the model was trained on chats."""
     end: Any = tokenizer.eos_token_id
     kind = objective.partition(":")[0]
     special = special_tokens_of(tokenizer, vocabulary)

@@ -1,1 +1,1 @@
-"""A run config becomes a Hugging Face model, cut into fragments; a trained model becomes a plain folder of theirs."""
+"""Builds a Hugging Face model from a run config, splits it into fragments, and exports the trained model."""

@@ -1,6 +1,6 @@
 """The architecture of a run's model: its Hugging Face config, from the run config, a folder, or the hub.
 
-All mistakes in it lead to a ConfigError that says what to change.
+Every mistake in the config raises a ConfigError that says what to change.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def architecture(run: RunConfig) -> PreTrainedConfig:
 
 
 def max_positions(config: PreTrainedConfig) -> int | None:
-    """The most tokens that a row may have. None for models without such a limit, as with ALiBi or recurrent layers."""
+    """The maximum sequence length. None for models without a limit, such as those with ALiBi or recurrent layers."""
     text = config.get_text_config()
     limit = getattr(text, "max_position_embeddings", None) or getattr(text, "max_seq_len", None)
     return None if limit is None else int(limit)
@@ -130,10 +130,10 @@ def read_config(folder: Path) -> dict[str, Any]:
 
 
 def match_folder(source: str, config: PreTrainedConfig) -> None:
-    """Check that the weights in this folder are of the run's model. Raises ConfigError if they are not.
+    """Raises ConfigError unless the checkpoint in the folder `source` has the run's model type and depth.
 
-    Sets in `config` whether the weights of the head are tied to the embedding, as in the folder's own config: files
-    with tied weights hold no head, and the run's config always says untied.
+    Also copies `tie_word_embeddings` from the folder's config into `config`: a checkpoint with tied weights stores no
+    LM head, and the run's config always says untied.
     """
     stored = read_config(Path(source).expanduser())
     theirs = from_values(stored) if stored["model_type"] == config.model_type else None

@@ -22,13 +22,13 @@ from swarm.model.recompute import plain_forward
 
 
 class BlockCompiler:
-    """A `BlockForward` that is compiled, or uncompiled once compilation has failed."""
+    """A `BlockForward` that uses torch.compile, and falls back to eager mode if compilation fails."""
 
     def __init__(self, *, warn: Callable[[str], None], cache: Path | None = None) -> None:
         """`cache`: the folder for all code that this process compiles. Default: torch's own."""
         if cache is not None:
             os.environ.update(TORCHINDUCTOR_CACHE_DIR=str(cache), TRITON_CACHE_DIR=str(cache / "triton"))
-        os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")  # or a process for each core is started
+        os.environ.setdefault("TORCHINDUCTOR_COMPILE_THREADS", "1")  # otherwise torch starts a process per core
         self._warn, self._has_cache = warn, cache is not None
         self._compiled: Callable[..., Any] | None = None
         self._has_failed = False
@@ -36,7 +36,7 @@ class BlockCompiler:
     def __call__(self, block: nn.Module, *args: Any, **kwargs: Any) -> Any:
         if self._has_failed:
             return plain_forward(block, *args, **kwargs)
-        # attention text by text would be compiled anew for each batch
+        # per-text attention would be recompiled for each batch
         args, kwargs = tuple(map(without_texts, args)), {key: without_texts(value) for key, value in kwargs.items()}
         try:
             self._compiled = self._compiled or self._compile()
@@ -47,7 +47,7 @@ class BlockCompiler:
             found = plain_forward(block, *args, **kwargs)  # raises if the error is not the compiler's
             self._has_failed = True
             why = one_line(getattr(error, "inner_exception", error))
-            self._warn(f"torch.compile has failed, so the model is trained without it: {why}")
+            self._warn(f"torch.compile failed, so the model is trained without it: {why}")
             return found
 
     def _compile(self) -> Callable[..., Any]:

@@ -1,8 +1,8 @@
-"""The training loss of a model with a large vocabulary, without the logits of a whole microbatch.
+"""The training loss of a model with a large vocabulary, without materializing the logits of a whole microbatch.
 
-Logits are computed for targets only, a chunk at a time, and each chunk's gradients at once, so nothing is computed
-twice. That needs a model whose logits are a linear layer of its last hidden states. Others, which scale or cap their
-logits or add a loss of their own, compute the loss themselves.
+Logits and their gradients are computed together, for targets only and one chunk at a time, so nothing is computed
+twice. This requires logits that are a linear function of the last hidden states. Models that scale or cap their logits,
+or add an auxiliary loss, compute the loss themselves.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ LINEAR_LM_HEADS = frozenset({
     "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
     "qwen2", "qwen3", "smollm3", "stablelm", "starcoder2",
 })
-"""families for which the tests show that this is their own loss"""
+"""families for which the tests show that the chunked loss equals the model's own"""
 LARGE_VOCABULARY = 1024
 CHUNK_TARGETS = 256
-"""enough for matrix products at full speed"""
+"""targets per chunk; enough for matrix products to run at full speed"""
 
 
 def has_chunked_loss(model: Any) -> bool:
@@ -151,7 +151,7 @@ class _LmHeadLoss(torch.autograd.Function):
                 of_shift[span] = of_logits[:, columns]
             if is_deferred:
                 ctx.deferred = of_logits, hidden.detach()
-            del log_chances, of_logits  # or two chunks would be in memory at once
+            del log_chances, of_logits  # otherwise two chunks would be in memory at once
         return total
 
     @staticmethod

@@ -1,4 +1,4 @@
-"""Cuts a model into fragments: groups of tensors that are placed, averaged, hashed and downloaded together.
+"""Splits a model into fragments: groups of tensors that are placed, averaged, hashed and downloaded together.
 
 A fragment is one or more consecutive blocks; the first also holds what comes before the blocks (embeddings), the last
 what comes after (final norm, head). Cuts depend on the architecture alone, so all peers of a run make the same ones.
@@ -47,7 +47,7 @@ class FragmentSpec:
 
 
 def fragments_of(run: RunConfig, model: PreTrainedModel) -> tuple[FragmentSpec, ...]:
-    """The fragments that all peers of `run` have of its model. Raises ConfigError as `cut` does."""
+    """The fragments of the run's model, which are the same at all peers. Raises ConfigError as `cut` does."""
     return cut(model, run.fragments, fine_embeddings=run.averaging.fine_embeddings)
 
 
@@ -92,7 +92,7 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
 
 
 def find_blocks(model: PreTrainedModel) -> tuple[str, int]:
-    """(name of the list of blocks, how many): "transformer.h", 28. Raises ConfigError if the model has none."""
+    """(name of the block list, number of blocks), such as ("transformer.h", 28). Raises ConfigError without one."""
     wanted = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     found = [  # outermost first, so that a list inside a block is not taken
         name for name, module in model.named_modules()
@@ -103,7 +103,7 @@ def find_blocks(model: PreTrainedModel) -> tuple[str, int]:
     raise ConfigError(
         f"cannot find the blocks of this {model.config.model_type} model",
         why=f"it has no list of {wanted} layers",
-        do="use a model made of equal layers, such as gptj, gpt_neox or llama",
+        do="use a model with a stack of identical layers, such as gptj, gpt_neox or llama",
     )
 
 
@@ -150,7 +150,7 @@ def balance(sizes: Sequence[int], num_parts: int) -> list[tuple[int, int]]:
 
 
 def _fits(sums: list[int], num_parts: int, largest: int) -> bool:
-    """Whether `num_parts` parts (or fewer: any part can be cut further) of at most `largest` each are enough."""
+    """Whether the sizes fit into at most `num_parts` parts, each with a sum of at most `largest`."""
     parts, start = 0, 0
     for end in range(1, len(sums)):
         if sums[end] - sums[start] > largest:

@@ -1,4 +1,4 @@
-"""Matrices that are not trained, in a compact format: NF4, bfloat16 or fp32.
+"""Frozen matrices in a compact format: NF4, bfloat16 or fp32.
 
 NF4 (QLoRA, https://arxiv.org/abs/2305.14314) stores for each weight the nearest of 16 values, which are the quantiles
 of a normal distribution, times the largest weight of its block of 64. With the bfloat16 scale that is 4.25 bits per
@@ -30,7 +30,7 @@ WEIGHTS_PER_SCALE = 64
 WEIGHTS_AT_ONCE = 2**18
 """weights that are encoded at a time, so that they stay in the CPU's cache: a multiple of `WEIGHTS_PER_SCALE`"""
 LARGE_MATRIX_WEIGHTS, CONVERTED_WEIGHTS = 2**25, 2**22
-"""a matrix of the first size, such as a head, is converted to another type in slices of the second size"""
+"""a matrix with at least the first number of weights, such as an LM head, is cast in slices of the second size"""
 NF4 = (
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
@@ -181,7 +181,7 @@ def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     divisor = scales.to(torch.float32)
     divisor[divisor == 0] = 1.0
     scaled, levels = (blocks / divisor[:, None]).view(-1).numpy(), np.array(NF4, dtype=np.float32)
-    # the result of torch.bucketize, several times as fast: its binary search does not use vector instructions
+    # same result as torch.bucketize, but several times faster: its binary search is not vectorized
     codes = np.full(len(scaled), len(NF4) - 1, dtype=np.uint8)
     for middle in (levels[1:] + levels[:-1]) / 2:
         codes -= (scaled <= middle).view(np.uint8)

@@ -1,8 +1,8 @@
 """Reads single tensors of a large safetensors file on the hub, so that a peer downloads only what it holds.
 
-The file's header says where each tensor lies (https://huggingface.co/docs/safetensors/index), and the hub sends ranges
-of bytes. What was read stays on the disk, in the hub's cache for other libraries (~/.cache/huggingface/assets/swarm),
-with each tensor as a small safetensors file of its own.
+The file's header gives the offset of each tensor (https://huggingface.co/docs/safetensors/index), and the hub serves
+byte ranges. Downloaded tensors are kept in the hub's assets cache (~/.cache/huggingface/assets/swarm), each as a small
+safetensors file of its own.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ HEADER, TENSOR = "header.json", "tensor"
 
 
 class HubFile:
-    """An opened file, with the methods of `safetensors.safe_open` that are needed here."""
+    """A safetensors file on the hub, with the subset of the `safetensors.safe_open` interface that is needed here."""
 
     def __init__(self, url: str, folder: Path, header: dict[str, Any]) -> None:
         self._url, self._folder, self._header = url, folder, header
@@ -70,7 +70,7 @@ class HubFile:
 
 
 class _Rows:
-    """Consecutive rows of a tensor, which are fetched each time and not kept."""
+    """Slices of a tensor's rows, which are fetched on every access and not cached."""
 
     def __init__(self, url: str, begin: int, entry: dict[str, Any]) -> None:
         self._url, self._begin, self._entry = url, begin, entry
@@ -89,8 +89,8 @@ class _Rows:
 
 
 def open_large(source: str, name: str, *, revision: str | None = None) -> HubFile | None:
-    """The safetensors file `name` of the hub id `source`. None if it has to be downloaded whole: because it is small or
-    has been, or because the hub has no such file, cannot be reached, or sends no ranges."""
+    """Open the safetensors file `name` of the hub id `source`. None if it should be read whole: it is small or already
+    cached, or the hub has no such file, cannot be reached, or does not serve ranges."""
     try:
         # the config is in the cache, so the commit is known without a connection too
         commit = Path(hf_hub_download(source, "config.json", revision=revision)).parent.name

@@ -39,7 +39,7 @@ from swarm.model.weight_init import module_seed
 
 TRAINED_NAMES = ("lora_a", "lora_b", token_rows.PARAMETER)
 HASHED_VALUES = 2**20
-"""values that are copied from a device and converted at a time"""
+"""values that are copied from the device and converted at a time for hashing"""
 
 
 def adapt(model: PreTrainedModel, lora: LoraConfig, seed: int) -> None:
@@ -79,7 +79,7 @@ def target_names(model: PreTrainedModel, lora: LoraConfig) -> set[str]:
 
 
 def draw_adapters(model: nn.Module, seed: int) -> None:
-    """Give all that is trained its values at the start of a run with this seed."""
+    """Initialize all trainable parameters as at the start of a run with this seed."""
     for name, module in model.named_modules():
         if isinstance(module, FrozenLayer):
             module.draw_adapter(module_seed(seed, f"{name}.lora_a"))
@@ -130,7 +130,7 @@ def cast_frozen_parameters(model: nn.Module, dtype: torch.dtype) -> None:
 
 
 def base_digest(held: Iterable[tuple[str, torch.Tensor]]) -> str:
-    """32 hex digits that name the frozen tensors of a fragment, given as (name, tensor on any device).
+    """A digest (32 hex digits) of a fragment's frozen tensors, given as (name, tensor on any device).
 
     Floating-point tensors other than the matrices are hashed as fp32, whatever type a peer stores them in.
     """

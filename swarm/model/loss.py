@@ -1,4 +1,4 @@
-"""Measures of a model: its loss on held-out text, and a sample of text.
+"""Evaluates a model: its loss on held-out text, and sampled text.
 
 The loss is the mean over all tokens that are predicted in training: in plain text, all but the first of each sequence.
 It is defined in the same way for a model on this machine and for a live swarm (swarm/cli/evaluate.py). Functions that
@@ -55,17 +55,17 @@ def mean_loss(parts: Iterable[tuple[float, int]]) -> float:
 
 
 def perplexity(loss: float) -> float:
-    """The number of equally likely tokens that has this mean loss, in nats per token."""
+    """exp(loss) for a mean loss in nats per token, clamped to avoid an overflow."""
     return math.exp(min(loss, 700.0))
 
 
 def next_token(
     logits: torch.Tensor, *, temperature: float, top_k: int = 0, num_tokens: int, generator: torch.Generator
 ) -> int:
-    """The next token, chosen by the `logits` [vocabulary] of the last position.
+    """Choose the next token from the `logits` [vocabulary] of the last position.
 
-    `temperature` 0: the likeliest; `top_k`: draw from this many of the likeliest (0: from all). `num_tokens`: number of
-    tokens of the tokenizer; further rows of the vocabulary would decode to nothing.
+    `temperature` 0 is greedy. `top_k`: sample from the k most likely tokens (0: from all). `num_tokens`: size of the
+    tokenizer; further rows of the vocabulary decode to no text.
     """
     scores = logits[:num_tokens].float()
     if temperature == 0:
@@ -86,7 +86,7 @@ def sample_text(
     """The text that the model writes after `prompt` (not included), up to end-of-text or `max_new_tokens`.
 
     It is the same on one machine for the same seed; temperature 0 is greedy. An empty prompt begins with the
-    end-of-text token. A prompt that is too long for the model loses its beginning.
+    end-of-text token. A prompt that is too long for the model is truncated from the left.
     """
     ids = tokenizer.encode(prompt) or [tokenizer.eos_token_id]
     positions = max_positions(model.config)
@@ -100,7 +100,7 @@ def sample_text(
     generator: Any = model  # PreTrainedModel does not declare `generate`, but each causal LM has it
     devices = [model.device] if model.device.type == "cuda" else []
     with evaluating(model), torch.random.fork_rng(devices=devices):
-        # not torch.manual_seed: it reseeds every GPU, and only this one's state comes back
+        # torch.manual_seed would reseed every GPU, but only this one's state is restored
         torch.default_generator.manual_seed(seed)
         for device in devices:
             with torch.cuda.device(device):

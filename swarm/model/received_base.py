@@ -1,7 +1,7 @@
-"""The frozen base of a run with adapters as peers give it to each other: a fragment at a time, in the run's own format.
+"""The frozen base of a LoRA run as peers transfer it: one fragment at a time, in the run's storage format.
 
-Names, shapes and types of the tensors follow from the run config, so only their bytes travel. A peer keeps what it has
-received as one safetensors file for each fragment.
+Names, shapes and dtypes of the tensors follow from the run config, so only their bytes are sent. A peer stores what it
+receives as one safetensors file per fragment.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from swarm.model.skeleton import build_skeleton
 from swarm.model.support.extras import persistent_buffers
 
 RECEIVED_FOLDER = "received-from-peers"
-"""in a run's folder. Where a model's folder is expected, this name tells the two apart"""
+"""name of a subfolder of the run's folder; the name distinguishes it from an ordinary model folder"""
 
 
 def is_received(folder: str | None) -> bool:
@@ -42,6 +42,6 @@ def base_layouts(run: RunConfig) -> list[dict[str, torch.Tensor]]:
 
 
 def wire_dtype(run: RunConfig, tensor: torch.Tensor) -> torch.dtype:
-    """The smallest type that has the values of a frozen tensor exactly (see `lora.adapt`)."""
+    """The smallest dtype that represents the values of a frozen tensor exactly (see `lora.adapt`)."""
     assert run.model.lora is not None
     return torch.bfloat16 if tensor.is_floating_point() and run.model.lora.base != "fp32" else tensor.dtype

@@ -37,7 +37,7 @@ def recompute_blocks(model: PreTrainedModel, forward: BlockForward = plain_forwa
 
 
 def is_compiled(model: nn.Module) -> bool:
-    """Whether the blocks train with another forward than their own, which is fast only for inputs of one shape."""
+    """Whether the blocks train with a compiled forward, which is fast only for inputs of one shape."""
     return bool(getattr(model, "_has_compiled_blocks", False))
 
 

@@ -51,13 +51,13 @@ def check_has_safetensors(source: str, *, revision: str | None) -> None:
             return
     raise ConfigError(
         f"the weights of {source} are not in safetensors",
-        why=f"it has neither {ONE} nor {INDEX}, and peers that hold a part of the model could not read theirs",
+        why=f"it has neither {ONE} nor {INDEX}, and peers that hold a part of the model need safetensors",
         do=CONVERT,
     )
 
 
 class SafetensorsCheckpoint:
-    """The tensors of a checkpoint by name. To create one reads only the names, and downloads only the index."""
+    """The tensors of a checkpoint by name. The constructor reads only the names, from the header or the index."""
 
     def __init__(self, source: str, *, revision: str | None = None) -> None:
         """`source`: a folder or a hub id. Raises ConfigError if there are no safetensors, or if they are damaged;
@@ -79,7 +79,7 @@ class SafetensorsCheckpoint:
             )
 
     def open(self, name: str, stack: ExitStack) -> Any:
-        """The open file `name`. Of a large one on the hub, only the tensors that are asked for are downloaded. Raises
+        """Open the file `name`. From a large file on the hub, only the requested tensors are downloaded. Raises
         ConfigError."""
         opened = self._opened(name)
         if opened is None:
@@ -90,7 +90,7 @@ class SafetensorsCheckpoint:
         return stack.enter_context(opened)
 
     def _opened(self, name: str) -> Any:
-        """None if there is no such file."""
+        """The opened file, or None if it does not exist."""
         if self._folder is None and (large := open_large(self.source, name, revision=self._revision)) is not None:
             return large
         path = self._find(name)
@@ -211,7 +211,7 @@ def _values(
     except Exception as error:  # the library's conversions raise errors of any type
         raise ConfigError(
             f"a {whole.config.model_type} checkpoint cannot be read in parts",
-            why=f"{name} is made of several tensors in a way that needs more than those: {one_line(error, whole=True)}",
+            why=f"{name} cannot be converted from its own stored tensors alone: {one_line(error, whole=True)}",
             do="hold the whole model (--fragments with all of them), or use another family",
         ) from None
     return {key: values[0] if isinstance(values, list) else values for key, values in made.items()}

@@ -1,4 +1,4 @@
-"""Which models can keep apart the texts of a row by a mask, and which can learn from bidirectional prefixes.
+"""Determines which models can separate the texts of a row with a mask, and which support bidirectional prefixes.
 
 Other models would not fail. They would learn the wrong thing, since their tokens see other texts or the answers that
 they are to predict. So their texts are computed separately (`support/unpacking.py`), and a run that needs prefixes
@@ -24,7 +24,7 @@ PREFIX_OBJECTIVES = ("prefix", "ul2", "ul2r")
 
 
 def longest_packed_row(config: PreTrainedConfig) -> int | None:
-    """The most tokens that a row may have for a mask to keep its segments apart. None: any number; 0: a mask cannot."""
+    """The longest row whose segments a mask can separate. None: no limit; 0: a mask cannot separate them."""
     text = config.get_text_config()
     kinds = set(getattr(text, "layer_types", None) or ())
     is_listed = bool({config.model_type, text.model_type} & packed_families())
@@ -58,7 +58,7 @@ def check_segments(config: PreTrainedConfig, *, sequence_length: int) -> None:
 
 
 def _attention_window(text: PreTrainedConfig, kinds: set[str]) -> int:
-    """The smallest number of tokens that attention reaches back in any layer; 0: all."""
+    """The smallest attention window of any layer, in tokens; 0 if there is no window."""
     if kinds == {"full_attention"} or not getattr(text, "use_sliding_window", True):
         return 0
     found = [getattr(text, name, None) for name in ("sliding_window", "attention_chunk_size")]

@@ -73,7 +73,7 @@ def untie(model: PreTrainedModel) -> tuple[str, str] | None:
     tied = lm_head.weight is embedding.weight
     if tied:
         lm_head.weight = nn.Parameter(lm_head.weight.detach().clone())
-    # both settings, or save_pretrained and generate would tie it again
+    # set both, or save_pretrained and generate would tie the weights again
     model.config.tie_word_embeddings = False
     model.all_tied_weights_keys = {}
     names = {module: name for name, module in model.named_modules()}
@@ -115,8 +115,7 @@ def share_tensors(model: nn.Module, values: Mapping[str, torch.Tensor]) -> None:
 def allocate(model: nn.Module, names: Collection[str] | None = None) -> list[str]:
     """Allocate memory on the CPU for the tensors of these names (default: all) that are on the meta device.
 
-    Returns their names. They are filled with NaN, so that one that is never set cannot pass for a weight.
-    """
+    Returns their names. They are filled with NaN, so that one that is never set can be detected. """
     found = [(name, old) for name, old in named_tensors(model) if old.is_meta and (names is None or name in names)]
     made: dict[torch.Tensor, torch.Tensor] = {}
     for _, old in found:

@@ -1,4 +1,4 @@
-"""A stage: consecutive blocks of a Hugging Face model as one module, hidden states in, hidden states or logits out.
+"""A stage is a range of blocks of a Hugging Face model, as one module that returns hidden states or logits.
 
 The model keeps its own forward, and modules that the stage does not hold are replaced by others that pass their input
 on. So masks, rotary tables, window patterns and scalings are the library's, and a chain of stages computes exactly what
@@ -32,7 +32,7 @@ class Stage(nn.Module):
     """Blocks [start, end) of a model. Parameters keep the names that they have in the whole model."""
 
     def __init__(self, model: PreTrainedModel, start: int, end: int) -> None:
-        """Changes `model` into the stage. Raises ConfigError if it has no such blocks."""
+        """Turns `model` into the stage, in place. Raises ConfigError if it has no such blocks."""
         super().__init__()
         prefix, num_blocks = find_blocks(model)
         if not 0 <= start < end <= num_blocks:
@@ -127,8 +127,8 @@ class _Swap:
 
 @contextmanager
 def _swapped(swaps: Iterable[_Swap]) -> Iterator[None]:
-    """Replaces these modules for a while. It writes to the parents' dictionaries, not to attributes, so that it also
-    works in functional_call, whose parameters are plain tensors, and so that no name or order changes."""
+    """Replaces these modules within the context. It writes to the parents' dictionaries, not to attributes, so that it
+    also works in functional_call, whose parameters are plain tensors, and so that no name or order changes."""
     before = [(swap, swap.table[swap.key]) for swap in swaps]
     try:
         for swap, _ in before:

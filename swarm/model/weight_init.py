@@ -27,12 +27,12 @@ def init_weights(model: PreTrainedModel, seed: int) -> None:
 
 
 def module_seed(seed: int, name: str) -> int:
-    """63 bits that follow from the run's seed and a module's name."""
+    """A 63-bit seed derived from the run's seed and a module's name."""
     return int.from_bytes(hashlib.sha256(f"{seed}/{name}".encode()).digest()[:8], "big") >> 1
 
 
 def _draw_below(module: nn.Module, name: str, parent: Any, seed: int) -> None:
-    """Children first, since a block's own rule, such as GPT-2's for its output projections, must come last."""
+    """Initialize children first, since a block's own rule (GPT-2's for output projections) must be applied last."""
     if not any(_to_draw(tensor) for table in (module.parameters(), module.buffers()) for tensor in table):
         return
     for key, child in module.named_children():

@@ -1,1 +1,1 @@
-"""The layers that LoRA puts into a model (`swarm/model/lora.py`)."""
+"""The layers that LoRA inserts into a model (`swarm/model/lora.py`)."""

@@ -24,7 +24,7 @@ Factors = Sequence[tuple[torch.Tensor | None, torch.Tensor | None]]
 
 
 class LoraStack(FrozenLayer):
-    """Replaces one fused tensor."""
+    """Replaces one fused expert tensor with frozen matrices and their adapters."""
 
     def __init__(self, weight: torch.Tensor, lora: LoraConfig, *, rank: int, is_transposed: bool) -> None:
         matrices = weight.detach().mT if is_transposed else weight.detach()
@@ -39,7 +39,7 @@ class LoraStack(FrozenLayer):
         return Matrix(self.base[expert], scales, (self.out_features, self.in_features))
 
     def factors(self) -> Factors:
-        """Unbound all at once: indexing would give each expert a gradient of the full size."""
+        """(A, B) of each expert. Uses `unbind`, since indexing would give each expert a full-size gradient."""
         if self.lora_a is None or self.lora_b is None or not self.is_enabled:
             return [(None, None)] * self.num_matrices
         a = self.lora_a.view(self.num_matrices, -1, self.in_features)
@@ -84,7 +84,7 @@ def _adapted_class(kind: type) -> type:
 def _forward(
     self: Any, hidden_states: torch.Tensor, top_k_index: torch.Tensor, top_k_weights: torch.Tensor
 ) -> torch.Tensor:
-    """[tokens, width] -> [tokens, width]. The other two are [tokens, experts per token]."""
+    """[tokens, width] -> [tokens, width]. `top_k_index` and `top_k_weights` are [tokens, experts per token]."""
     up, down = fused_names(self)
     experts, order = top_k_index.flatten().sort(stable=True)
     counts = torch.bincount(experts, minlength=getattr(self, up).num_matrices).tolist()
@@ -98,7 +98,7 @@ def _forward(
 
 
 def _project(module: Any, key: str, inputs: torch.Tensor, counts: list[int]) -> torch.Tensor:
-    """`inputs` are sorted by expert; `counts`: how many each expert has."""
+    """Apply each expert's matrix `key` to `inputs`, which are sorted by expert. `counts`: inputs per expert."""
     stack: LoraStack = getattr(module, key)
     biases = getattr(module, f"{key}_bias") if module.has_bias else [None] * stack.num_matrices
     return torch.cat([
@@ -109,7 +109,7 @@ def _project(module: Any, key: str, inputs: torch.Tensor, counts: list[int]) -> 
 
 
 def _freeze(matrices: torch.Tensor, kind: str) -> tuple[torch.Tensor, torch.Tensor | None]:
-    """(values, scales) with one row for each matrix."""
+    """Freeze a stack of matrices. Returns (values, scales), each with one entry per matrix."""
     first = frozen_matrix.freeze_matrix(matrices[0].contiguous(), kind)
     if first.scales is None:
         same = matrices.to(first.values.dtype)

@@ -1,4 +1,4 @@
-"""W x + bias + scale * B A x as one node of the autograd graph.
+"""Computes W x + bias + scale * B A x as a single autograd node.
 
 The adapter's products are added to those of the frozen matrix in place. Separate operations would scale and add tensors
 of the size of the output four times, and a layer would have a dozen nodes.

@@ -113,7 +113,7 @@ class LoraLinear(FrozenLayer):
         return self._merged(self.matrix, self.lora_a, self.lora_b)
 
     def as_plain(self) -> nn.Module:
-        """The original kind of layer with the merged weights."""
+        """A layer of the original class with the merged weights."""
         with torch.device("meta"):
             layer: Any = (
                 Conv1D(self.out_features, self.in_features) if self.is_transposed  # type: ignore[no-untyped-call]

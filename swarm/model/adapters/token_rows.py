@@ -1,4 +1,4 @@
-"""Trained rows in a frozen embedding and head, for tokens that the base has never learnt.
+"""Trainable rows in a frozen embedding and LM head, for tokens that the base model was never trained on.
 
 A base model often has chat markers whose rows are equal to those of other unused tokens. No adapter in the blocks can
 make it prefer one of them, so it could never end an answer. The trained rows replace the frozen ones, as with PEFT's
@@ -18,7 +18,7 @@ PARAMETER = "token_rows"
 
 
 def add_token_rows(layer: Any, tokens: Sequence[int]) -> None:
-    """`layer`: an embedding or a head. Call `reset_token_rows` to set the initial values."""
+    """Add trainable rows to an embedding or LM head. Call `reset_token_rows` to initialize them."""
     layer.token_ids, layer.is_enabled = tuple(tokens), True
     layer.token_rows = nn.Parameter(torch.zeros(len(tokens), layer.weight.shape[1], device=layer.weight.device))
     layer.register_forward_hook(_embed if isinstance(layer, nn.Embedding) else _predict)
@@ -57,7 +57,7 @@ def merged_table(layer: Any) -> torch.Tensor:
 
 
 def merge_token_rows(layer: Any) -> None:
-    """Make it a plain layer again, in place."""
+    """Merge the trained rows into `weight` and remove the hooks, in place."""
     layer.weight = nn.Parameter(merged_table(layer))
     del layer.token_rows, layer.token_ids, layer.is_enabled
     for key in [key for key, hook in layer._forward_hooks.items() if hook in (_embed, _predict)]:

@@ -1,1 +1,1 @@
-"""The frozen base of a run with adapters: its large tables, and fast kernels for its matrices."""
+"""The frozen base model of a LoRA run: its large embedding tables, and fast kernels for its matrices."""

@@ -17,7 +17,7 @@ import torch
 def decode_swapped(
     codes: torch.Tensor, scales: torch.Tensor, shape: tuple[int, int], *, block: int, dtype: torch.dtype
 ) -> torch.Tensor:
-    """`swap_pairs` of an NF4 matrix with an even number of columns. `block`: weights that share a scale.
+    """Decode an NF4 matrix (even number of columns), with `swap_pairs` applied. `block`: weights per scale.
 
     Raises ImportError without bitsandbytes, and whatever it raises on a device that it does not support."""
     library = _library()

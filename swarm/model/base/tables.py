@@ -1,8 +1,8 @@
-"""The embedding and the head of a frozen base, whose values are rounded to bfloat16 unless the base is fp32.
+"""The embedding and LM head of a frozen base, whose values are rounded to bfloat16 unless the base is fp32.
 
-Small tables are stored in the type that the peer computes with. Large ones always stay in bfloat16, and only the rows
-in use are converted: the two tables of Llama-3-8B would take 4.2 GB in fp32, more than all of its NF4 matrices. They
-remain parameters of their own modules, so names, fragments and digests do not depend on this.
+Small tables are stored in the peer's compute dtype. Large ones of `COMPACT_FAMILIES` stay in bfloat16, and only the
+rows in use are converted: the two tables of Llama-3-8B would take 4.2 GB in fp32, more than all of its NF4 matrices.
+They remain parameters of their own modules, so names, fragments and digests do not depend on this.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ COMPACT_FAMILIES = frozenset({
 
 
 def keep_large_tables_compact(model: Any) -> None:
-    """Let the large tables of a model or stage compute in any type with weights that are stored in bfloat16."""
+    """Keep the large tables of a model or stage in bfloat16, whatever dtype they compute in."""
     if model.config.model_type not in COMPACT_FAMILIES:
         return
     for table in (model.get_input_embeddings(), model.get_output_embeddings()):
@@ -47,7 +47,7 @@ def compact_weights(model: Any) -> set[torch.Tensor]:
 
 
 def activation_dtype(model: Any) -> torch.dtype:
-    """The type of a model's hidden states. `model.dtype` is that of the embedding, which may be a compact table."""
+    """The dtype of a model's hidden states. `model.dtype` is that of the embedding, which may be a compact table."""
     embedding = model.get_input_embeddings()
     dtype: torch.dtype = embedding.output_dtype() if isinstance(embedding, _CompactEmbedding) else model.dtype
     return dtype
@@ -88,7 +88,7 @@ class _CompactEmbedding(nn.Module):
     first_block: nn.Module
 
     def forward(self: Any, ids: torch.Tensor) -> Any:
-        """The family's own forward, which may scale its result, on a table of the converted rows of `ids`."""
+        """Run the family's own forward, which may scale its result, on only the rows of `ids`, converted."""
         dtype = self.output_dtype()
         if self.weight.dtype == dtype:
             return super().forward(ids)
@@ -97,6 +97,6 @@ class _CompactEmbedding(nn.Module):
         return small.forward(torch.arange(len(rows), device=ids.device).view(ids.shape))
 
     def output_dtype(self) -> torch.dtype:
-        """That of the first block's norms, since its adapters may be more precise."""
+        """The dtype of the first block's norms. Its adapters may have a higher precision."""
         floats = [parameter for parameter in self.first_block.parameters() if parameter.is_floating_point()]
         return next((parameter for parameter in floats if not parameter.requires_grad), floats[0]).dtype

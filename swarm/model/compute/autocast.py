@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 FIRST_BF16_CAPABILITY = 8
-"""NVIDIA's 30 series. Older cards emulate bfloat16, more slowly than they compute in fp32"""
+"""NVIDIA's RTX 30 series and newer. Older cards emulate bfloat16, which is slower than fp32"""
 FIRST_FP16_CAPABILITY = 7
 """V100, T4, RTX 20 and GTX 16. The GTX 10 series computes float16 at 1/64 of its fp32 rate"""
 
@@ -33,7 +33,7 @@ def has_fast_bf16(device: torch.device) -> bool:
 
 
 def half_autocast(device: torch.device, enabled: bool) -> AbstractContextManager[object]:
-    """The context of a forward pass: in bfloat16, or in float16 on a card that has only that."""
+    """The autocast context for a forward pass: bfloat16, or float16 on a GPU without fast bfloat16."""
     return torch.autocast(device.type, fast_half_dtype(device) or torch.bfloat16) if enabled else nullcontext()
 
 

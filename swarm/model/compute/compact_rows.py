@@ -1,4 +1,4 @@
-"""The final hidden states at chosen positions of packed rows, computed without the work that they do not depend on.
+"""Computes the final hidden states at chosen positions of packed rows, and skips work that they do not depend on.
 
 Each row becomes its prefix tree (token_tree.py), so a shared system prompt is computed once and padding not at all. The
 last block's MLP runs only at the chosen positions. Results and gradients are those of the full rows, up to rounding.
@@ -70,7 +70,7 @@ def _hidden_states(model: Any, trees: list[TokenTree], length: int) -> torch.Ten
 
 @contextmanager
 def _only_at(module: nn.Module, index: torch.Tensor) -> Iterator[None]:
-    """Makes a module that treats each token alone compute these tokens only, and return zeros for the others."""
+    """Makes a position-wise module compute only the tokens in `index`, and return zeros for the others."""
     shapes: list[torch.Size] = []
 
     def select(_: nn.Module, args: tuple[torch.Tensor]) -> torch.Tensor:

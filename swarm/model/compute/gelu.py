@@ -1,4 +1,4 @@
-"""The GELU of GPT-2 and GPT-J, with fewer passes over the values than transformers takes, and one saved tensor."""
+"""The GELU of GPT-2 and GPT-J, with fewer passes over memory than in transformers and only one saved tensor."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def use_fast_gelu(model: nn.Module) -> None:
 
 
 class FastGelu(NewGELUActivation):
-    """A GELU that is faster in training. Otherwise it is that of transformers, so that a model answers as its
-    export does, bit for bit."""
+    """A GELU that is faster in training. For inference it is the one of transformers, so that a model and its export
+    give bit-identical outputs."""
 
     def forward(self, values: torch.Tensor) -> torch.Tensor:
         if not (self.training and values.requires_grad):

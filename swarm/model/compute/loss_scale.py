@@ -42,7 +42,7 @@ class MixedPrecision:
             torch._foreach_mul_(found, 1 / self.scale)
 
     def run(self, compute: Callable[[], T], is_finite: Callable[[T], bool]) -> T:
-        """Call `compute`, a forward and backward pass. With float16, repeat it with smaller scales and at last in fp32
+        """Call `compute`, a forward and backward pass. With float16, repeat it with smaller scales and finally in fp32
         until its result `is_finite`. If that never happens, the last result is returned and no setting changes."""
         if not self.is_scaled:
             return compute()

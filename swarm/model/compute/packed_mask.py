@@ -1,8 +1,8 @@
-"""Attention text by text for long packed rows. Under a mask, all pairs of tokens are computed, and never by flash
-attention. Each text alone needs no mask: it is causal, and its prefix sees all of itself.
+"""Per-text attention for long packed rows. With a mask, all pairs of tokens are computed and flash attention cannot be
+used. A single text needs no mask: it is causal, except that its prefix is bidirectional.
 
-The mask itself does this when it is given to torch's attention. So no model is changed, and one that uses its mask in
-another way gets the same result from the mask's values.
+`PackedMask` switches to per-text attention when it is passed to `scaled_dot_product_attention`. No model is modified,
+and one that uses its mask in another way gets the same result from the mask's values.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 LONG_ROW = 512
 MEAN_TEXT, GPU_MEAN_TEXT = 32, 512
-"""tokens that texts must have on average, or the many calls cost more than they save"""
+"""minimum mean text length in tokens; with shorter texts the extra calls cost more than they save"""
 
 Attend = Callable[[Sequence[torch.Tensor], dict[str, Any]], torch.Tensor]
 """(queries, keys and values; the other options of `scaled_dot_product_attention`) -> its result"""
@@ -53,7 +53,7 @@ class PackedMask(torch.Tensor):
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         options = dict(kwargs or {})
-        with torch._C.DisableTorchFunctionSubclass():  # whatever is made from the mask is a plain tensor
+        with torch._C.DisableTorchFunctionSubclass():  # results derived from the mask are plain tensors
             if func is scaled_dot_product_attention and len(args) == 3 and not options.pop("is_causal", False):
                 return options.pop("attn_mask").attend(args, options)
             return func(*args, **(kwargs or {}))

@@ -1,4 +1,4 @@
-"""Removes a host wait from each forward pass over plain rows on a GPU.
+"""Removes a host-device synchronization from each forward pass over unpacked rows on a GPU.
 
 Without a mask, transformers looks for packed texts by taking the differences of the position ids, and reads the answer
 from the device. These position ids know that they are consecutive, and give their differences in main memory.
@@ -15,8 +15,8 @@ from swarm.model.compute.segment_attention import takes_positions
 
 
 def use_plain_positions(model: Any) -> None:
-    """From now on, training passes that have neither a mask nor position ids get these. Call it only for families
-    whose default positions count from 0."""
+    """Add these position ids to training passes that have neither a mask nor position ids. Call it only for families
+    whose default positions start at 0."""
     if takes_positions(model):
         model.base_model.register_forward_pre_hook(_add_positions, with_kwargs=True)
 

@@ -112,7 +112,7 @@ def _is_one_causal_text(row: Sequence[tuple[int, int]]) -> bool:
 
 
 def _visible_until(row: Sequence[tuple[int, int]]) -> list[int]:
-    """For each token, the place in the row from which a fork hides it; the row's length if none does."""
+    """For each token, the index in the row from which a fork hides it; the row's length if no fork does."""
     until = [sum(length for _, length in row)] * sum(length for _, length in row)
     text: list[int] = []
     place = 0

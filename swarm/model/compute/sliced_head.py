@@ -1,9 +1,9 @@
 """Log-probabilities under a frozen head on a CPU, in one pass over its weights.
 
 A step has few targets, so reading the head from main memory costs about as much as the products with it. Each slice of
-the vocabulary is therefore used for the logits and for the gradient while it is in the cache. The softmax is
-normalised as the slices go by (https://arxiv.org/abs/1805.02867), so the logits never exist all at once, and a head in
-bfloat16 is never converted as a whole.
+the vocabulary is therefore used for the logits and for the gradient while it is in the cache. The softmax is normalised
+online (https://arxiv.org/abs/1805.02867), so the logits never exist all at once, and a head in bfloat16 is never
+converted as a whole.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ rounding errors, which each round would add to the global weights. So each weigh
 sees. Together they are an fp32 value with 16 of its 24 bits: wrong by at most 2^-16 of the weight.
 
 Inner steps and rounds work on the fp32 value (`read_fp32`, `write_fp32`). The part of a round's change that rounding
-loses stays in the drift, and so comes into the next round. Inner steps round at random, so that steps below 2^-16 of a
-weight add up as well.
+loses stays in the drift, and so comes into the next round. Inner steps round stochastically, so that steps below 2^-16
+of a weight add up as well.
 
 The idea is that of FlashOptim's split weights (arXiv 2602.23349). It takes one byte per weight more than bfloat16
 alone, and three less than bfloat16 with an fp32 master copy. It costs a few integer operations per weight and inner
@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator
 import torch
 
 VALUES_AT_ONCE, GPU_VALUES_AT_ONCE = 2**18, 2**22
-"""values that are converted at a time. On a CPU the temporary tensors fit into the cache; on a GPU a kernel must take
+"""values converted at a time. On a CPU the temporary tensors should fit in the cache; on a GPU a kernel should take
 longer than its launch"""
 
 
@@ -57,7 +57,7 @@ def write_fp32(
     parameter: torch.Tensor, start: int, values: torch.Tensor, *, random_from: torch.Generator | None = None
 ) -> None:
     """Set the values from `start` on in the flattened parameter. `values`: fp32 [count] on its device. With
-    `random_from`, a generator on that device, they are rounded at random."""
+    `random_from`, a generator on that device, they are rounded stochastically."""
     end = start + values.numel()
     flat, rest = parameter.detach().view(-1)[start:end], low_bits_of(parameter)
     if rest is None:
@@ -97,7 +97,7 @@ def add_fp32(parameter: torch.Tensor, change: torch.Tensor, start: int = 0) -> N
 
 
 def value_ranges(values: torch.Tensor) -> Iterator[tuple[int, int]]:
-    """(start, end) of consecutive parts of the flattened tensor, as long as suits its device."""
+    """(start, end) of consecutive chunks of the flattened tensor, with a chunk size that suits its device."""
     numel, stride = values.numel(), VALUES_AT_ONCE if values.is_cpu else GPU_VALUES_AT_ONCE
     for start in range(0, numel, stride):
         yield start, min(start + stride, numel)

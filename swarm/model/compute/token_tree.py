@@ -2,7 +2,7 @@
 
 Under causal attention, the hidden state of a token depends only on the tokens before it in its text. Texts that begin
 alike, such as chats with one system prompt, therefore have the same hidden states up to their first difference. Padding
-and the tokens after the last target of a text influence no prediction. The tree has neither the repetitions nor those.
+and the tokens after the last target of a text influence no prediction. The tree omits these tokens and the repetitions.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class TokenTree(NamedTuple):
     ends: list[int]
     """one past the last descendant of each node"""
     nodes: list[int]
-    """the node of each token that was asked for"""
+    """the node of each requested token"""
 
     @property
     def is_chain(self) -> bool:
@@ -30,7 +30,7 @@ class TokenTree(NamedTuple):
         return not self.depths or self.depths[-1] == len(self.depths) - 1
 
     def padded(self, length: int) -> TokenTree:
-        """The tree with further roots up to `length` nodes, which see only themselves."""
+        """The tree padded to `length` nodes with extra roots, which see only themselves."""
         extra = range(len(self.ids), length)
         zeros = [0] * len(extra)
         return TokenTree(self.ids + zeros, self.depths + zeros, self.ends + [node + 1 for node in extra], self.nodes)

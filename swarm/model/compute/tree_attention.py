@@ -18,13 +18,13 @@ from swarm.model.compute.packed_mask import GPU_MEAN_TEXT, MEAN_TEXT, with_atten
 from swarm.model.compute.token_tree import TokenTree
 
 MAX_PAIRS_SHARE = 0.6
-"""blocks are used if they leave at most this share of all pairs of query and key"""
+"""blocks are used only if they compute at most this share of all query-key pairs"""
 MAX_KEY_COPIES = 2
-"""blocks are not used if they would need more keys than this for each node, since those are kept for the backward"""
+"""limit on the keys per node that blocks may need, since these keys are saved for the backward pass"""
 
 
 class _Block(NamedTuple):
-    """Nodes are numbered through all rows."""
+    """Consecutive nodes whose attention is computed together. Nodes are numbered across all rows."""
 
     queries: range
     keys: list[range]

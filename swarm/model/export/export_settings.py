@@ -1,7 +1,7 @@
-"""Settings in the files of an export that are right for using the model, in any program that reads such folders.
+"""Adjusts the settings files of an export for inference, in any program that reads Hugging Face folders.
 
-Training wants no cache, and the library writes what its newest version reads. Older ones, vLLM and llama.cpp's
-converter read the same files, so some keys are written under the names that all of them know.
+Training disables the cache, and transformers writes keys for its newest version. Older versions, vLLM and llama.cpp's
+converter read the same files, so some keys are written under the names that all of them accept.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBa
 
 
 def stop_tokens(*tokens: int | list[int] | None) -> int | list[int]:
-    """All these stop tokens, each once."""
+    """The given stop tokens without duplicates."""
     found = list(dict.fromkeys(
         token for group in tokens if group is not None for token in (group if isinstance(group, list) else [group])
     ))

@@ -23,7 +23,7 @@ from swarm.model.export.plain_weights import NO_EXTRAS, PlainWeights
 from swarm.model.support.extras import Extras
 
 MARKER = ".swarm-export"
-"""file with the names of the exported files; a folder that has it, and no other files, may be replaced"""
+"""file that lists the exported files; a folder that has it and no unlisted files may be replaced"""
 RUN_FILE = "run.json"
 MAX_SHARD_BYTES = 5_000_000_000
 
@@ -53,7 +53,7 @@ def export(
 
 @contextlib.contextmanager
 def new_folder(folder: Path) -> Iterator[Path]:
-    """A temporary folder to write an export to, which takes the place of `folder` if nothing goes wrong.
+    """Yields a temporary folder for an export, which replaces `folder` if the block succeeds.
 
     Raises ConfigError if `folder` holds anything but an earlier export, HomeError if it cannot be written."""
     folder = folder.expanduser().resolve()

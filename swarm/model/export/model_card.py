@@ -45,7 +45,7 @@ class ModelCardFacts:
     run: RunConfig
     parameters: int
     tokens: int
-    """Tokens that the swarm has trained, in the fragment with the fewest."""
+    """Tokens trained by the swarm: the minimum over all fragments."""
     phases: Phases
     tips: Sequence[tuple[int, int, str]]
     """(version, tokens, digest) of each fragment"""
@@ -68,7 +68,7 @@ class ModelCardFacts:
     amendments: Sequence[tuple[int, int, str]] = ()
     """(version of the first fragment, tokens, what changed) of each change by the run's owner"""
     dtype: str = "float32"
-    """of the weights of a whole model"""
+    """dtype of the weights, for an export of the whole model"""
 
 
 def render_model_card(facts: ModelCardFacts) -> str:
@@ -82,7 +82,7 @@ def render_model_card(facts: ModelCardFacts) -> str:
         "## Use", _use(facts), *facts.limits,
         "## Evaluation", f"{BEGIN}\n{NOT_YET}\n{END}",
         "## Training", _sources(facts),
-        "What all peers agreed on:", "```json\n" + _config(run) + "\n```",
+        "The run config:", "```json\n" + _config(run) + "\n```",
         *_amendments(facts.amendments),
         "## Who trained it", _people(facts.contributors, facts.names),
         "## What is in it",
@@ -171,7 +171,7 @@ def _use(facts: ModelCardFacts) -> str:
         lines += [
             "", "It was trained with a causal mask with prefix: the tokens of the prompt see each other, those that are"
             " written see what is before them. `generate` does so with `is_causal = False`, since each new token sees"
-            " the cache and nothing else. Never take the likelihood of a text in one pass that way: each token would"
+            " the cache and nothing else. Do not compute a text's likelihood in one pass that way: each token would"
             " see itself. Leave `is_causal` alone for that, or pass a 4D attention mask.",
         ]
     return "\n".join(lines)
@@ -209,10 +209,10 @@ def _people(contributors: Sequence[tuple[str | None, int]], names: Sequence[str]
     listed = {name for name, _ in contributors}
     more = ", ".join(_harmless(name) for name in names if name not in listed)
     if not rows:
-        return f"Those who gave a name: {more}." if more else "Nobody who gave a name, as far as is known."
+        return f"Named contributors: {more}." if more else "No named contributors are known."
     table = "\n".join(["| who | tokens | share |", "|-|-:|-:|", *rows])
     text = f"Tokens in the signed results of all rounds, as the mean over the model's fragments:\n\n{table}"
-    return f"{text}\n\nOthers who gave a name: {more}." if more else text
+    return f"{text}\n\nOther named contributors: {more}." if more else text
 
 
 def _harmless(name: str, *, max_chars: int = 40) -> str:
@@ -230,7 +230,7 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
         return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.tokens else [])]
     cost = "" if lora.base == "fp32" and facts.dtype != "float32" else f"{MERGE_COST[lora.base]} "
     return [
-        f"{trained}, merged into it here. {cost}What was trained, and what the digests are of, is the adapters:"
+        f"{trained}, merged into it here. {cost}Only the adapters were trained, and the digests refer to them:"
     ]
 
 

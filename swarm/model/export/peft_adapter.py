@@ -24,13 +24,13 @@ from swarm.model.support.extras import composite_prefixes, renamed
 
 CONFIG_FILE, WEIGHTS_FILE = "adapter_config.json", "adapter_model.safetensors"
 PREFIX = "base_model.model."
-"""what PEFT puts before the names of the model's own modules"""
+"""the prefix that PEFT adds to the model's module names"""
 PEFT_NAMES = {"lora_a": "lora_A.weight", "lora_b": "lora_B.weight"}
 PEFT_ROWS = "token_adapter.trainable_tokens_delta"
 
 
 def adapter_files(parameters: Mapping[str, torch.Tensor], run: RunConfig) -> dict[str, bytes]:
-    """Name -> content. `parameters`: all that the run trains, by their names in the model."""
+    """File name -> content. `parameters`: all trained tensors, by their names in the model."""
     lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
     assert lora is not None
     prefixes, tensors = composite_prefixes(architecture(run)), dict[str, torch.Tensor]()
@@ -67,7 +67,7 @@ def adapter_files(parameters: Mapping[str, torch.Tensor], run: RunConfig) -> dic
 
 
 def _targets(linears: list[str], modules: Mapping[str, nn.Module], prefixes: Mapping[str, str]) -> list[str]:
-    """The last parts of the names; whole names where other modules have the same last part, as in a vision tower."""
+    """PEFT's `target_modules`: last name components, or full names where those are ambiguous (a vision tower)."""
     if prefixes:  # PEFT then refuses the language model alone, on which it would not find the adapters' names
         return sorted(renamed(name, prefixes) for name in linears)
     adapted = set(linears)
@@ -79,7 +79,7 @@ def _targets(linears: list[str], modules: Mapping[str, nn.Module], prefixes: Map
 
 
 def _wrapper_name(stack: str, modules: Mapping[str, nn.Module]) -> str:
-    """PEFT wraps the experts once for each adapted tensor, the first one innermost."""
+    """PEFT's module name for a `LoraStack`. PEFT wraps the experts once per adapted tensor, the first one innermost."""
     parent, _, key = stack.rpartition(".")
     keys = [
         name for name, child in modules[parent].named_children()

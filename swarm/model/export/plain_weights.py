@@ -1,4 +1,4 @@
-"""The weights of a model without adapters, as a stream of tensors, and how they are written to a Hugging Face folder.
+"""Streams the weights of a model without adapters, tensor by tensor, into a Hugging Face folder.
 
 Only the tensors of one block are in memory at a time: transformers stores some families in another layout than it
 computes with, and converts the tensors of a block together.
@@ -33,7 +33,7 @@ class PlainWeights(NamedTuple):
     model: PreTrainedModel
     """gives the config, names and shapes; it may be on the meta device"""
     tensors: Iterable[tuple[str, torch.Tensor]]
-    """the entries of its state dict on the CPU, those of a block one after the other; can be read once"""
+    """its state dict entries on the CPU, with those of a block adjacent; can be iterated only once"""
     is_tied: bool
     """the head equals the embedding, and the family can store one tensor for both"""
 

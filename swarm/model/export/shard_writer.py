@@ -1,4 +1,4 @@
-"""Writes the weights of a Hugging Face folder a tensor at a time.
+"""Writes the weights of a Hugging Face folder one tensor at a time.
 
 The safetensors library needs all tensors of a file in memory at once. Here the headers are written first, from names,
 shapes and types (https://huggingface.co/docs/safetensors), and the values follow in any order.
@@ -22,8 +22,8 @@ SAFETENSORS_DTYPES = {
 
 
 class ShardWriter:
-    """model.safetensors, or for more than `max_shard_bytes` model-00001-of-0000N.safetensors with an index. A tensor
-    that is larger than that gets a file of its own. All methods raise OSError."""
+    """Writes model.safetensors or, above `max_shard_bytes`, model-00001-of-0000N.safetensors with an index. A tensor
+    above that size gets a file of its own. All methods raise OSError."""
 
     def __init__(self, folder: Path, layout: Mapping[str, torch.Tensor], *, max_shard_bytes: int) -> None:
         """`layout`: name -> a tensor of that shape and type, usually on the meta device."""

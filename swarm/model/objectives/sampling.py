@@ -21,7 +21,7 @@ from swarm.model.segment_support import longest_packed_row
 @dataclass
 class SampledAnswer:
     ids: list[int] = field(default_factory=list)
-    """with the stop token, if the model wrote one"""
+    """including the stop token, if the model generated one"""
     nats: float = 0.0
     """negative log-probability of all its tokens"""
 
@@ -44,7 +44,7 @@ def sample_answers(
             log_probs = logits[:, :num_tokens].float().log_softmax(1)[[row for row, _ in live]]
             if generator is None:
                 chosen = log_probs.argmax(1, keepdim=True)
-            else:  # a model that has diverged shows in `nats`
+            else:  # a diverged model is detected through `nats`
                 chosen = torch.multinomial(log_probs.exp().nan_to_num(1.0), 1, generator=generator)
             drawn = zip(live, chosen[:, 0].tolist(), log_probs.gather(1, chosen)[:, 0].tolist(), strict=True)
             rows: dict[tuple[int, int], int] = {}

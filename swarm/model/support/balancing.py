@@ -85,7 +85,7 @@ def _record(index: int, router: Any, _: Any, output: Any) -> None:
 
 
 def _layer_loss(recorded: list[torch.Tensor], top_k: int, row_weights: torch.Tensor) -> torch.Tensor:
-    """It is `top_k` times the sum of the weights if all experts get the same share."""
+    """The balancing loss of one layer. With uniform routing it equals `top_k` times the sum of `row_weights`."""
     logits = torch.cat([part.reshape(-1, part.shape[-1]) for part in recorded])
     if len(recorded) > 1 or len(logits) % len(row_weights):  # the rows were unpacked (unpacking.py)
         row_weights = row_weights.sum(0, keepdim=True)

@@ -1,11 +1,11 @@
-"""What a checkpoint has beside the weights that a run trains or adapts: its extras.
+"""The extras of a checkpoint: everything in it except the weights that a run trains or adapts.
 
     buffers           persistent buffers of the model, such as the bias of a router. Every holder needs them
     towers            the vision and audio weights of a checkpoint whose language model is trained alone (Qwen3.5)
     processor files   settings for pictures and sound. Only an export needs these two
 
-They are read from the hub or from the model's folder. For a run from a folder they are also packed into one file,
-which the run config names by `extras_digest` and which peers hand to each other.
+They are read from the hub or from the model's folder. For a run from a folder they are also packed into one file, which
+the run config names by `extras_digest` and which peers send to each other.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ class Extras:
     """What an export adds to the trained language model."""
 
     towers: Mapping[str, Read] = field(default_factory=dict)
-    """by their names in the files"""
+    """keyed by their names in the checkpoint"""
     files: Mapping[str, bytes] = field(default_factory=dict)
     composite: PreTrainedConfig | None = None
     """the config of the whole checkpoint, if there are towers"""
     warning: str = ""
-    """what the export lacks, for the user and the model card"""
+    """describes what the export lacks, for the user and the model card"""
 
     def tensors(self) -> Iterator[tuple[str, torch.Tensor]]:
         return ((name, read()) for name, read in self.towers.items())
@@ -205,7 +205,7 @@ def _in_file(file: Path, prefix: str) -> dict[str, Read]:
             with safe_open(file, framework="pt", device="cpu", backend="pread") as tensors:
                 return use(tensors)
         except (OSError, SafetensorError) as error:
-            raise StateError(f"cannot read {file}", why=one_line(error), do="delete it: it is fetched again") from None
+            raise StateError(f"cannot read {file}", why=one_line(error), do="delete it to download it again") from None
 
     def read(key: str) -> torch.Tensor:
         tensor: torch.Tensor = opened(lambda tensors: tensors.get_tensor(key))

@@ -29,13 +29,13 @@ from swarm.model.support.balancing import with_balancing
 from swarm.model.weight_init import init_weights
 
 SHARED_VALUES = 2**16
-"""A matrix with more values is a view of the shared buffer."""
+"""Matrices with more values than this are views of the shared buffer."""
 LM_HEAD_VALUES, LM_HEAD_ROWS = 2**24, 256
-"""A head with more values is cut to this many rows."""
+"""An LM head with more than `LM_HEAD_VALUES` values is truncated to `LM_HEAD_ROWS` rows."""
 RANDOM_VALUES = 100_003
-"""The buffer repeats this many. It is prime, so that the rows of a matrix differ."""
+"""Period of the shared buffer's values. It is prime, so that the rows of a matrix differ."""
 TRIAL_TEXTS = (3, 5)
-"""tokens of the two texts in the row"""
+"""lengths in tokens of the two texts in the trial row"""
 TOLERANCE = 1e-3
 
 
@@ -47,7 +47,7 @@ class TrialResult(NamedTuple):
 
 
 def trial_step(run: RunConfig) -> TrialResult:
-    """Raises ConfigError if the run's model cannot be trained as the run says."""
+    """Run the trial step. Raises ConfigError if the run's model cannot be trained as configured."""
     with torch.random.fork_rng(devices=[]), torch.enable_grad():
         with contextlib.suppress(Exception):  # leaving out blocks may be the cause
             if (result := _try(run, is_shallow=True)).has_stages:
@@ -60,7 +60,7 @@ def trial_step(run: RunConfig) -> TrialResult:
             how = " with adapters" if run.model.lora else ""
             raise ConfigError(
                 f"this {architecture(run).model_type} model cannot be trained{how}",
-                why=f"a trial step has failed with {type(error).__name__}: {one_line(error)}",
+                why=f"a trial step failed with {type(error).__name__}: {one_line(error)}",
                 do="check the model's config, or choose a family from docs/reference/model-families.md",
             ) from None
 
@@ -101,7 +101,7 @@ def _keep_first_blocks(model: PreTrainedModel) -> None:
 
 
 def _fill(model: Any) -> None:
-    """Give every tensor values. Only the small ones, and none of the views, have gradients."""
+    """Materialize every tensor. Large matrices become views of one buffer, and only small tensors get gradients."""
     lm_head = model.get_output_embeddings()
     if isinstance(lm_head, nn.Linear) and lm_head.weight.numel() > LM_HEAD_VALUES:
         lm_head.weight = nn.Parameter(lm_head.weight[:LM_HEAD_ROWS])
@@ -127,7 +127,7 @@ def _fill(model: Any) -> None:
 
 
 def _train(model: Any, ids: torch.Tensor) -> frozenset[str]:
-    """Forward and backward. Returns the names of the linear layers that were not called."""
+    """Run a forward and a backward pass. Returns the names of the linear layers that were not called."""
     uncalled = {module: name for name, module in model.named_modules() if isinstance(module, LoraLinear)}
 
     def note_call(module: LoraLinear, *_: Any) -> None:

@@ -1,4 +1,4 @@
-"""Packed rows for models that cannot keep their texts apart by a mask.
+"""Computes packed rows for models that cannot separate their texts with a mask.
 
 Recurrent, convolutional and linear-attention layers carry a state from one text to the next, and a custom mask would
 replace a sliding window. For such models the decoder computes the texts of a packed batch separately: it groups them
@@ -20,18 +20,18 @@ from transformers import PreTrainedModel
 from swarm.model.segment_support import longest_packed_row
 
 MAX_PADDING = 0.25
-"""share of the tokens of a group. Less padding means more groups, and each is a pass through the model"""
+"""maximum share of padding in a group. Less padding means more groups, and each group needs a forward pass"""
 
 
 class _Text(NamedTuple):
     places: torch.Tensor
-    """of its tokens in the flattened batch"""
+    """indices of its tokens in the flattened batch"""
     is_own: torch.Tensor
     """false for a beginning that it shares with an earlier text, such as the prompt of two answers"""
 
 
 def unpack_when_needed(model: PreTrainedModel) -> None:
-    """Make the model compute each text of a packed row alone, where a mask would not. Can be called again."""
+    """Make the model compute the texts of a packed row separately if a mask cannot separate them. Idempotent."""
     longest = longest_packed_row(model.config)
     if longest is None:
         return

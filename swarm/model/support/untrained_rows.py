@@ -1,4 +1,4 @@
-"""Finds tokens that a model has never learnt, from a few rows of its checkpoint.
+"""Finds tokens that a model was never trained on, by reading a few rows of its checkpoint.
 
 Such a token never occurred in training. In the embedding its row has decayed to almost zero, or still has the value
 that all new rows were given. In the head it has received the same gradient as all other unused tokens, so their rows

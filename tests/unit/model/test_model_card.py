@@ -80,8 +80,8 @@ def test_the_example_is_python_and_says_how_prompts_are_read() -> None:
         ast.parse(code)
     assert "is_causal" not in plain and "import torch" not in plain
     assert "model.config.is_causal = False" in prefixed and "torch.tensor([[50257]])" in prefixed
-    assert "Never take the likelihood" in render_model_card(facts(has_bidirectional_prompt=True))
-    assert "Never take the likelihood" not in render_model_card(facts())
+    assert "Do not compute a text's likelihood" in render_model_card(facts(has_bidirectional_prompt=True))
+    assert "Do not compute a text's likelihood" not in render_model_card(facts())
 
 
 @pytest.mark.parametrize(("tokens", "wanted"), [
@@ -105,7 +105,7 @@ def test_no_token_is_counted_twice(drawn: list[tuple[int, int]], tokens: int) ->
 
 
 def test_nobody_is_thanked_where_nobody_is_known() -> None:
-    assert "Nobody who gave a name" in render_model_card(facts(names=[]))
+    assert "No named contributors" in render_model_card(facts(names=[]))
 
 
 def test_contributors_are_listed_with_their_tokens() -> None:
@@ -114,15 +114,15 @@ def test_contributors_are_listed_with_their_tokens() -> None:
     assert people.splitlines()[4:7] == [
         "| `Ada` | 1,125 | 75.0% |", "| `misty?owl` | 300 | 20.0% |", "| others | 75 | 5.0% |",
     ]
-    assert people.endswith("\n\nOthers who gave a name: `Grace`.")
+    assert people.endswith("\n\nOther named contributors: `Grace`.")
 
 
 @pytest.mark.parametrize("name", ["x`](http://evil) <script>", "a\n# Title", "pipe|cell", "\x1b[2J", "z" * 300])
 def test_names_are_harmless(name: str) -> None:
     line = next(
-        line for line in render_model_card(facts(names=[name])).splitlines() if line.startswith("Those who gave")
+        line for line in render_model_card(facts(names=[name])).splitlines() if line.startswith("Named contributors")
     )
-    shown = line.removeprefix("Those who gave a name: ").removesuffix(".")
+    shown = line.removeprefix("Named contributors: ").removesuffix(".")
     assert shown[0] == shown[-1] == "`" and not set("`|<>[]") & set(shown[1:-1]) and line.isprintable()
     assert len(shown) < 50
 

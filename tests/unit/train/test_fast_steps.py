@@ -113,7 +113,7 @@ def test_without_a_compiler_the_peer_says_so_once_and_trains(monkeypatch):
 
     said = []
     assert error(whole(MemoryMode(block_forward=compiler(monkeypatch, missing, said.append)))) == 0
-    assert len(said) == 1 and "torch.compile has failed" in said[0] and "no g++" in said[0]
+    assert len(said) == 1 and "torch.compile failed" in said[0] and "no g++" in said[0]
 
 
 def test_a_peers_model_learns_through_the_fast_gelu():

@@ -43,7 +43,7 @@ def test_a_large_model_is_tried_in_the_memory_of_one_matrix(monkeypatch: pytest.
 def test_a_model_that_fails_is_refused_with_its_error() -> None:
     with pytest.raises(ConfigError, match="this llama model cannot be trained") as caught:
         trial_step(run_of(family("llama", num_attention_heads=4, num_key_value_heads=3)))
-    assert "a trial step has failed with RuntimeError" in caught.value.why
+    assert "a trial step failed with RuntimeError" in caught.value.why
 
 
 def test_texts_that_see_each_other_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
