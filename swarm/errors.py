@@ -42,7 +42,7 @@ class SwarmError(Exception):
             lines.append(f"  why:  {self.why}")
         if self.do:
             lines.append(f"  do:   {self.do}")
-        # names of files and keys can hold escape sequences, which a terminal would obey
+        # file names and keys can contain escape sequences, which a terminal would interpret
         return "".join(c if c.isprintable() or c in "\n\t" else "?" for c in "\n".join(lines))
 
 

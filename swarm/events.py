@@ -71,7 +71,7 @@ class Activity(Event):
 
     kind: ClassVar[str] = "activity"
     state: str
-    """starting, training, waiting, paused, leaving or complete"""
+    """starting, training, waiting, paused, leaving or complete; serving for a rendezvous peer without a run"""
     text: str = ""
     """The reason, and how long it will last"""
 

@@ -1,4 +1,4 @@
-"""Watches a swarm without taking part in it; the commands that monitor, export and ask a running swarm are built on it.
+"""Watches a swarm without taking part in it. The monitor, export and inference commands use it for a live swarm.
 
 An observer has a temporary identity and no home folder. It asks its initial peers for the run, then each peer directly
 for its status, because entries of the DHT may be a minute old. Peers do not count an observer or pass on its address,
@@ -112,7 +112,7 @@ class Observer:
 
     def ask_everybody(self, *, at_least: int = 1, wait_s: float = 8.0) -> None:
         """Query all known peers. Returns when all have answered and `at_least` of them are alive, or
-        after `wait_s`. From then on peers send their status every second."""
+        after `wait_s`. From then on peers send their status with each heartbeat."""
         self._network.run(self._ask_everybody(at_least, wait_s))
 
     def ask_again(self, *, wait_s: float = 2.0) -> None:

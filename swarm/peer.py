@@ -60,8 +60,8 @@ def _start(arguments: list[str]) -> int:
 
 
 def _replace_process(config: PeerConfig) -> NoReturn:
-    """Replace this process by one that waits for the end of the pause. Nothing less gives back what torch and the GPU's
-    driver have taken."""
+    """Replace this process by one that waits for the end of the pause. Nothing else frees the memory of torch and the
+    GPU's driver."""
     signal.pthread_sigmask(signal.SIG_BLOCK, STOPS)  # until the new program can answer them
     command = peer_options.peer_command(restart.resume_config(config))
     os.execve(command[0], command, peer_options.without_settings(os.environ))

@@ -31,7 +31,7 @@ def parse_bytes(text: str) -> int:
 
 
 def parse_rate(text: str) -> int:
-    """Bytes a second: "1MB" and "1MB/s" -> 1000000, and so do "8mbit" and "8Mbps". Raises ValueError."""
+    """Bytes per second: "1MB" and "1MB/s" -> 1000000, and so do "8mbit" and "8Mbps". Raises ValueError."""
     plain = text.strip()
     if plain.lower().endswith("bps"):  # Mbps are bits, and MBps are bytes
         plain = plain[:-3] + ("B" if plain.endswith("Bps") else "bit")

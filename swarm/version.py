@@ -1,4 +1,4 @@
-"""The version of this program. Not in `__init__.py`, which Python passes over where it is started beside a checkout
-that is called swarm."""
+"""The version of this program. It is not in `__init__.py`, which Python skips when it is started next to a checkout
+called swarm."""
 
 VERSION = "0.1.0"

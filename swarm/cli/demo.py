@@ -72,7 +72,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def train(swarm: LocalSwarm, options: argparse.Namespace, clock: Clock, total: int) -> bool:
-    """From the first peer's start to the last one's end; returns whether all ended with the same weights."""
+    """Run the peers from the first start to the last exit. Returns whether all ended with the same weights."""
     until = min(total, options.until_tokens or total)
     run = ["--run", str(options.run)] if options.run else []
     ends = ["--until-tokens", str(until)]

@@ -4,7 +4,7 @@
     swarm evaluate ~/.swarm --tasks                      and the run's tasks
     swarm evaluate EleutherAI/pythia-14m --data notes    the original model
     swarm evaluate my-model --raft raft/ --card          RAFT
-    swarm evaluate --initial-peers /ip4/203.0.113.7/...  of a live swarm
+    swarm evaluate --initial-peers /ip4/203.0.113.7/...  a live swarm
 
 Loss and tasks are measured on text and examples that no peer trained on. --card writes the table into the model's card.
 
@@ -71,8 +71,8 @@ def run(options: argparse.Namespace) -> int:
 
 
 def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple[OpenedModel, argparse.Namespace]:
-    """Gives a model that is from no run the text on which its fine-tuned version is measured: that of the peer's run,
-    if it began with this model; otherwise what a new run would hold out of --data. Raises ConfigError."""
+    """For a model that is not from a run, choose the text on which its fine-tuned version is measured: that of the
+    peer's run if it started from this model, otherwise the held-out part of --data. Raises ConfigError."""
     from swarm.config import PeerConfig
     from swarm.inference.prompt_format import prompt_format_of_run
     from swarm.new_run.from_model import run_from_model
@@ -96,7 +96,7 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
 
 
 def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
-    """For an export of a run with shared text: a peer that has joined it has that text only in its home folder."""
+    """Find the text of an exported run that shares its text: a peer that joined has it only in its home folder."""
     from swarm.host.home import Home
     from swarm.participant.run_choice import noted_files
 
@@ -205,7 +205,7 @@ def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:
 def held_out_examples(
     run: RunConfig, *, most: int, files: LocalFiles | None = None
 ) -> dict[str, list[tuple[str, str]]]:
-    """Source of tasks -> (prompt, right answer) of examples that no peer trained on. Raises ConfigError."""
+    """Task source -> (prompt, correct answer) of examples that no peer trained on. Raises ConfigError."""
     from swarm.data.stream.held_out_data import held_out_questions
 
     found = held_out_questions(run, most=most, files=files)

@@ -1,7 +1,7 @@
 """swarm export: write a swarm's model as a plain Hugging Face folder, from a live swarm or from a peer's home folder.
 
-    swarm export my-model                               of your peer
-    swarm export my-model --initial-peers /ip4/203...   of any swarm
+    swarm export my-model                               from your peer
+    swarm export my-model --initial-peers /ip4/203...   from any swarm
 
 From a home folder it takes the newest checkpoint, or the best one if the run is complete and has overfitted; the peer
 may run or not. From a live swarm it downloads and checks the model as a newcomer does.
@@ -49,7 +49,7 @@ def run(options: argparse.Namespace) -> int:
             "--evaluate is for a whole model", why="adapters cannot run without their base model",
             do="leave out --adapter, or evaluate the home folder with swarm evaluate",
         )
-    dtype = getattr(options, "dtype", "auto")  # callers may pass options of their own making
+    dtype = getattr(options, "dtype", "auto")  # callers may build their own options
     if options.adapter and dtype != "auto":
         raise ConfigError("--dtype is for a whole model", why="adapters are always in fp32", do="leave it out")
     if options.best and options.initial_peers:
@@ -86,7 +86,7 @@ def run(options: argparse.Namespace) -> int:
 def write(
     found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, adapter: bool = False, dtype: str = "auto"
 ) -> dict[str, Any]:
-    """Write the model with these global weights, or only its adapters, to `out`; returns what it is. `dtype`: as for
+    """Write the model with these global weights, or only its adapters, to `out`; returns a summary. `dtype`: as for
     --dtype. Raises ConfigError or HomeError."""
     import torch
 

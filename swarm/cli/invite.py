@@ -27,7 +27,7 @@ from swarm.units import DURATIONS, parse_quantity
 MAX_DURATION_S = 3660 * 86400.0
 """ten years"""
 MAX_INVITED = 50_000
-"""`MAX_USES` of network/access/tickets.py, which --help must not wait for"""
+"""a copy of `MAX_USES` in network/access/tickets.py, so that --help does not wait for that import"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:

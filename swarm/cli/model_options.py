@@ -30,7 +30,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
-    """--best and --newest, also of `swarm.export`."""
+    """Add --best and --newest, which `swarm export` has too."""
     group = parser.add_mutually_exclusive_group()
     group.add_argument("--best", action="store_true", help="the checkpoint with the best held-out score")
     group.add_argument(
@@ -39,7 +39,7 @@ def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:
 
 
 def chosen_checkpoint(options: argparse.Namespace) -> Which:
-    """Callers may build their own options, which lack the newer ones."""
+    """The checkpoint that the options select. Callers may build their own options, which lack the newer ones."""
     return "best" if getattr(options, "best", False) else "newest" if getattr(options, "newest", False) else "auto"
 
 

@@ -249,7 +249,7 @@ def describe_forecast(
     run: RunConfig, costs: Costs, need: FewestMachines, computer: HardwareSpec, found: LineTopology,
     options: argparse.Namespace
 ) -> dict[str, Any] | None:
-    """None where machines of this kind alone cannot hold the model. `found`: one line for each chain of machines."""
+    """The forecast as plain data; None if such machines alone cannot hold the model. `found`: one line per chain."""
     from swarm.averaging.state import outer_step
     from swarm.forecast.outlook import forecast_run
 

@@ -1,8 +1,8 @@
 """The values of an averaging round on the wire: quantised (codec/quantise.py), then compressed with zstandard.
 
 Most of the quantised integers are small. Level 1 of zstandard gives these short codes and does little else: 2 bits per
-value become 1.7 and 4 become 3.5, at 7 GB of fp32 a second and core, while quantising runs at 1.4. Scales, fine blocks
-and coarse blocks are compressed as separate zstandard blocks, with the two bytes of the scales apart, so that each has
+value become 1.7 and 4 become 3.5, at 7 GB/s of fp32 per core, while quantising runs at 1.4. Scales, fine blocks and
+coarse blocks are compressed as separate zstandard blocks, with the two bytes of the scales apart, so that each has
 codes that fit.
 
 The compressed size depends on the values. Messages may have at most `max_size`, and plans use `usual_bytes`.
@@ -23,7 +23,7 @@ ZSTD_FRAME_BYTES, ZSTD_BLOCK_BYTES = 64, 32 * 1024
 USUAL_BITS = {1: 1.12, 2: 1.75, 3: 2.42, 4: 3.52, 8: 7.5}
 """bits in the run config -> bits on the wire of a value in a coarse block, measured on the demo"""
 USUAL_FINE_BITS = {1: 3.0, 2: 3.0, 3: 3.0, 4: 5.5, 8: 5.5}
-"""the same in a fine block"""
+"""the same for a value in a fine block"""
 
 
 def compress_and_dequantise(values: torch.Tensor, num_fine: int, bits: int) -> tuple[bytes, torch.Tensor]:

@@ -72,7 +72,7 @@ for 5 % of values that are not zero, and for pseudo-gradients of the demo (one f
 STRIDE_BLOCKS, GPU_STRIDE_BLOCKS = 2048, 2**16
 """blocks that are processed together; see `_stride_blocks`"""
 MAX_MAGNITUDE = 1e30
-"""of a unit and of an fp32 value, so that sums of received values stay finite"""
+"""limit on a unit and on an fp32 value, so that sums of received values stay finite"""
 SHORT_SCALES = (1, 2, 3)
 """with these bits, scales are rounded to 2 binary places. Then one of their two bytes is zero, and an error of up to an
 eighth hardly matters with this few quantisation levels"""

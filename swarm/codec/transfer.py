@@ -20,17 +20,17 @@ import torch
 T = TypeVar("T")
 
 PINNED_BYTES = 2**23
-"""of one buffer"""
+"""size of one pinned buffer"""
 
 _worker = ThreadPoolExecutor(1, thread_name_prefix="transfer")
 
 
 def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
-    """A flat tensor of main memory on `device`, for the current stream. Does not wait for that stream's kernels."""
+    """Copy a flat CPU tensor to `device`, for the current stream. Does not wait for that stream's kernels."""
     if not _has_streams(device):
         return values.to(device)
     compute, copies = torch.cuda.current_stream(device), _stream(device, "to device")
-    with torch.cuda.device(device), torch.cuda.stream(copies):  # or leaving it would touch GPU 0
+    with torch.cuda.device(device), torch.cuda.stream(copies):  # otherwise leaving it would touch GPU 0
         moved = torch.empty_like(values, device=device)
         for source, target in _pieces(values, moved):
             pinned = _pinned_like(source).copy_(source)
@@ -64,7 +64,7 @@ def reading_stream(device: torch.device) -> Iterator[None]:
 
 
 def read_in_background(read: Callable[[torch.Tensor], T], values: torch.Tensor) -> Future[T]:
-    """Wait until `values` are computed, then leave `read(values)` to another thread and stream."""
+    """Wait until `values` are computed, then run `read(values)` on another thread and stream."""
     if not _has_streams(values.device):
         done: Future[T] = Future()
         done.set_result(read(values))

@@ -1,1 +1,1 @@
-"""Everything between peers. The only folder that imports hivemind (its Kademlia DHT and its libp2p daemon)."""
+"""All communication between peers. Only this package imports hivemind (its Kademlia DHT and its libp2p daemon)."""

@@ -47,12 +47,12 @@ WATCH_S = 0.5
 REQUESTS_SHARE = 1 / 8
 """share of the memory that may hold the bodies of incoming requests"""
 STEP_S = 5.0
-"""how long each part may take to stop"""
+"""timeout for each component to start or stop"""
 _PARTS = (
     "directory", "notices", "forwarded_links", "forwarder", "hole_puncher", "rendezvous_puncher", "endpoint",
     "rendezvous", "dht",
 )
-"""in the order in which they stop"""
+"""the components of `Network`, in the order in which they stop"""
 
 log = logging.getLogger(__name__)
 
@@ -62,9 +62,9 @@ class Network:
         self, keypair: Keypair, *, clock: Callable[[], float] = time.time, max_upload: float = math.inf,
         memory_bytes: float = math.inf,
     ) -> None:
-        """`max_upload`: bytes a second; `memory_bytes`: main memory that this program may take."""
+        """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use."""
         self.membership = Membership(clock=clock)
-        """of the peers that this one admits; what is known of the run before `start` is put in here"""
+        """decides which peers this one admits; set what is known about the run here before `start`"""
         self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload
         self._budget = BodyBudget(
             limit=int(min(MAX_BYTES, memory_bytes * REQUESTS_SHARE)), is_known=self._takes_part
@@ -195,7 +195,7 @@ class Network:
         log.error("libp2p's daemon is gone")
 
     async def enter(self, run: RunConfig, memory: AccessMemory | None = None) -> None:
-        """The run is known: from now on its rules say who may take part. `memory`: as in `Membership.enter`."""
+        """Apply the run's access rules, once its config is known. `memory`: as in `Membership.enter`."""
         self.membership.enter(run, memory)
         for link in self.endpoint.links_to_end():
             link.close(NOT_ADMITTED)
@@ -245,7 +245,7 @@ class Network:
     async def refresh_addresses(self) -> None:
         """Update `maddrs`, because a laptop moves from one network to another."""
         assert self._daemon is not None
-        with contextlib.suppress(Exception):  # the next look comes soon
+        with contextlib.suppress(Exception):  # the next refresh comes soon
             maddrs = with_usable_addresses(await asyncio.wait_for(self._daemon.addresses(), STEP_S), self._listen)
             if self._mapping is not None:
                 maddrs += [f"{maddr}/p2p/{self.peer_id}" for maddr in self._mapping.maddrs]
@@ -308,11 +308,10 @@ async def _as_given(peer_id: str, maddrs: list[str]) -> list[str]:
 async def _bounded(step: Coroutine[Any, Any, None], limit_s: float = STEP_S) -> None:
     try:
         await asyncio.wait_for(step, limit_s)
-    except Exception:  # the other parts must stop all the same
+    except Exception:  # the other components must still stop
         log.debug("while stopping", exc_info=True)
 
 
 def _log_quietly(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Errors of tasks that nobody waits for. Most are hivemind's, about malformed bytes from strangers; -v shows
-    them."""
+    """Logs errors of tasks that are never awaited. Most are hivemind's, about malformed bytes from unknown peers."""
     log.debug("%s", context.get("message"), exc_info=context.get("exception"))

@@ -40,7 +40,7 @@ DECISION_INTERVAL_S = 60.0
 """how often a peer considers moving, in swarms of up to `SMALL_SWARM_PEERS`"""
 SMALL_SWARM_PEERS = 256
 MAX_DECISION_INTERVAL_S = 600.0
-"""the longest interval: in large swarms one peer matters less, and more of them look"""
+"""the longest interval: in large swarms one peer matters less, and more peers consider a move"""
 CLAIM_S = 10.0
 """after two refreshes, a claim has reached all peers"""
 HEAL_S = 4.0
@@ -56,7 +56,7 @@ MIN_GAIN = 1.0
 unbalanced swarm one more peer at the bottleneck lets many others work. Lower limits (0.3 and 0.6) give up to twice as
 many moves and no more speed"""
 LOAD_GAIN_PER_S = 0.5 / 1800
-"""what a move must gain in addition for each second of loading, in the same unit"""
+"""additional gain that a move needs per second of loading, in the unit of `MIN_GAIN`"""
 
 
 @dataclass(frozen=True)
@@ -90,9 +90,9 @@ class Decision:
 
 
 def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
-    """The stage for a newcomer: of those that fill its memory, the one that raises the swarm's value most. Of equal
-    ones, the hash of its peer id chooses. `me`: its memory and speed; its present stage does not matter. Raises
-    ConfigError if no fragment fits."""
+    """The stage for a newcomer: of those that fill its memory, the one that raises the swarm's value most. Ties are
+    broken by the hash of its peer id. `me`: its memory and speed; its present stage does not matter. Raises ConfigError
+    if no fragment fits."""
     options = stages_that_fit(me.room_bytes, snapshot.fragments)
     return _stage(options, _best(snapshot.placement_values(me, options), options, me.peer_id))
 
@@ -100,9 +100,9 @@ def choose_stage(snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan:
 def decide(
     snapshot: PlacementSnapshot, me: PlacedPeer, memory: PlacementState, *, now_s: float, load_s: float
 ) -> Decision:
-    """Whether this peer moves. To be called every one or two heartbeats; most calls are quick.
+    """Decide whether this peer moves. Call it every one or two heartbeats; most calls are quick.
 
-    `load_s`: the time that this peer needs to load one fragment; `now_s`: any clock that only goes forward.
+    `load_s`: the time that this peer needs to load one fragment; `now_s`: a monotonic clock.
     """
     gaps = snapshot.gaps(me)
     if gaps.any():

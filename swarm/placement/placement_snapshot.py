@@ -32,7 +32,7 @@ NO_STAGE: StageSpan = (0, 0)
 
 @dataclass(frozen=True)
 class FragmentCosts:
-    """What all peers of a run know of its fragments."""
+    """The memory and compute cost of each fragment, which all peers of a run know."""
 
     sizes_bytes: tuple[int, ...]
     """memory that each fragment takes: weights, gradients, optimizer, global state"""
@@ -56,7 +56,7 @@ class Claim:
     """what the swarm gains, in multiples of the peer's speed; if it fills a gap, the factor by which the swarm's value
     rises"""
     heals: bool = False
-    """the move gives a holder to fragments that have none"""
+    """whether the move gives a holder to fragments that have none"""
 
 
 @dataclass(frozen=True)
@@ -73,11 +73,11 @@ class PlacedPeer:
     """measured, in work per second"""
     claim: Claim | None = None
     first_allowed: int = 0
-    """it never moves to fragments before this one"""
+    """the lowest fragment that it may move to"""
 
 
 class PlacementSnapshot:
-    """All holders at one moment. Making it takes O(holders), and each method a few milliseconds at most."""
+    """All holders at one moment. Construction takes O(holders), and each method at most a few milliseconds."""
 
     def __init__(
         self, holders: Iterable[PlacedPeer], fragments: FragmentCosts, *, like: PlacementSnapshot | None = None
@@ -112,7 +112,7 @@ class PlacementSnapshot:
         return gaps
 
     def served_rates(self, me: PlacedPeer) -> Floats:
-        """(F,) microbatches per second that the other peers can do of each fragment now, if each divides its time
+        """(F,) microbatches per second that the other peers can compute for each fragment now, if each divides its time
         equally over its stage."""
         places = self._places
         others = places.others(me)

@@ -1,4 +1,4 @@
-"""How many microbatches per second a set of stages can do, and the single figure that placement maximises.
+"""The throughput of a set of stages in microbatches per second, and the objective that placement maximises.
 
 A microbatch may enter and leave a stage at any fragment boundary, so a peer can divide its time over the fragments of
 its stage in any way. `flow` is the highest rate of the whole model under this condition: the linear program

@@ -92,7 +92,7 @@ def ask_peer(home: Path, command: str, **arguments: Any) -> dict[str, Any]:
 def pause_peer(
     home: Path, seconds: float | None, *, timeout_s: float, on_asked: Callable[[], None] = lambda: None
 ) -> str:
-    """Pause the peer, and wait until it has handed over its work. Returns when the pause ends. Raises SwarmError."""
+    """Pause the peer and wait until it has handed over its work. Returns the pause's description. Raises SwarmError."""
     status = ask_peer(home, "pause", seconds=seconds)
     deadline = time.monotonic() + timeout_s
     on_asked()
@@ -107,7 +107,7 @@ def pause_peer(
 
 @contextlib.contextmanager
 def _short_path(home: Path) -> Iterator[str]:
-    """The path of a socket must have about 100 bytes at most. Linux has a short name for each open folder."""
+    """Yields a short path to the socket, since about 100 bytes are the limit. Linux has an alias for an open folder."""
     folder = os.open(home, os.O_RDONLY)
     try:
         alias = Path(f"/proc/self/fd/{folder}")

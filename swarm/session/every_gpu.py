@@ -40,7 +40,7 @@ def gpu_devices() -> list[str]:
 
 
 def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
-    """Returns the first exit code that is not 0."""
+    """Run one peer on each device, and return the first non-zero exit code."""
     config = dataclasses.replace(
         config, device=devices[0], max_upload=config.max_upload and config.max_upload // len(devices),
         max_memory=(config.max_memory or psutil.virtual_memory().available) // len(devices),

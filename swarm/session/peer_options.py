@@ -142,7 +142,7 @@ class _Yaml(BoundedYaml):
 
 
 class _ConfigFile(configargparse.ConfigFileParser):  # type: ignore[misc]
-    """Flat YAML whose keys have dashes or underscores. Unknown keys are errors, or a misspelt limit would be
+    """Flat YAML whose keys have dashes or underscores. Unknown keys are errors, so that a misspelt limit is not
     ignored."""
 
     def get_syntax_description(self) -> str:

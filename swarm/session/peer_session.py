@@ -46,14 +46,14 @@ TOLD_TO_STOP = "told to stop"
 
 
 class PeerSession:
-    """A context manager, for the main thread."""
+    """Runs one peer. It is a context manager, and must be used on the main thread."""
 
     def __init__(self, config: PeerConfig) -> None:
         """Raises SwarmError if the home folder or the page's port cannot be used."""
         self._config, self._bus, self._dashboard = config, Bus(), Dashboard()
         self._stop = Stop(echo_s=ECHO_S if config.restart else 0.0)
         self._peer: Participant | None = None
-        """once it has joined"""
+        """set once the peer has joined"""
         self._page: Page | None = None
         self._stop.install()
         self._stack = contextlib.ExitStack()
@@ -176,7 +176,7 @@ class PeerSession:
         self._bus.listen(journal)
 
     def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
-        """Returns why the peer has left, and the exit code."""
+        """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
         from swarm.evaluation.validator import Validator
         from swarm.new_run.start_notes import start_notes
 

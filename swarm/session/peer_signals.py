@@ -61,7 +61,7 @@ class Stop:
             self._at_once = False
 
     def ask(self) -> None:
-        """The same as a first signal, from any thread."""
+        """Request a stop as the first signal does. Can be called from any thread."""
         if not self.asked:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
 

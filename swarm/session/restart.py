@@ -36,7 +36,7 @@ FORWARDED = (*STOPS, signal.SIGUSR1)
 PAUSE_S, MAX_PAUSE_S = 0.1, 60.0
 """first and longest delay before a restart; it doubles with each consecutive early exit"""
 EARLY_S = 60.0
-"""a peer that exits sooner has exited early"""
+"""a peer that exits within this time counts as an early exit"""
 SUPERVISOR_POLL_S = 1.0
 """interval at which signals are polled, and at which the peer checks that its supervisor is alive"""
 
@@ -109,9 +109,9 @@ def load_libraries() -> None:
 
 
 def restart_delay_s(code: int, *, was_ready: bool, early: int) -> float | None:
-    """Seconds until a peer that has ended is started again; None: it is not. `code`: its exit code, or minus the signal
-    that killed it; `was_ready`: a peer of this command has been in the swarm; `early`: how many in a row ended
-    early."""
+    """Seconds until a peer that has exited is restarted, or None for no restart. `code`: its exit code, or minus the
+    signal that killed it; `was_ready`: whether a peer of this command has joined the swarm; `early`: the number of
+    consecutive early exits."""
     if not was_ready or code in FINAL_CODES:
         return None
     return min(MAX_PAUSE_S, PAUSE_S * 2.0 ** max(0, early - 1))
@@ -127,8 +127,8 @@ def describe_exit(code: int) -> str:
 
 
 def resume_config(config: PeerConfig) -> PeerConfig:
-    """For the next start of the same peer: it resumes the run in its home folder, through the peers that it has met."""
-    data = None if config.model is not None else config.data  # the run has its text's place in its own settings
+    """The config for restarting this peer: it resumes the run in its home folder, through the peers that it has met."""
+    data = None if config.model is not None else config.data  # the run's own settings say where its text is
     return dataclasses.replace(config.without_model(), new_swarm=False, run=None, initial_peers=[], data=data)
 
 

@@ -37,11 +37,11 @@ class PauseRequest:
 
 
 class Steering:
-    """Thread-safe."""
+    """The pauses and limits of one peer. Thread-safe."""
 
     def __init__(self, config: PeerConfig, home: Path, *, clock: Callable[[], float] = time.time) -> None:
         self.config = self._started_with = config
-        """with the current limits"""
+        """the peer's config with the current limits"""
         self._file, self._clock, self._lock = home / STEERING_FILE, clock, threading.RLock()
         self._pause: PauseRequest | None = None
         self._changes: dict[str, dict[str, Any]] = {}

@@ -30,7 +30,7 @@ class CountHistory:
         self._num_counts += 1
 
     def lines(self, *, encoding: str) -> list[str]:
-        """Empty before the second count. Bars start at zero. `encoding`: of the stream that they are written to."""
+        """Empty before the second count. Bars start at zero. `encoding`: that of the output stream."""
         if self._num_counts < 2:
             return []
         blocks = _BLOCKS if _BLOCKS.encode(encoding, "ignore").decode(encoding) == _BLOCKS else _ASCII_BLOCKS

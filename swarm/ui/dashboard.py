@@ -47,9 +47,9 @@ METRICS = {
 
 class WatchedPeer(Protocol):
     alive_statuses: dict[str, PeerStatus]
-    """this peer's own first"""
+    """statuses of the live peers, this peer's own first"""
     blocks: list[tuple[int, int]]
-    """of each fragment"""
+    """the block range of each fragment"""
 
     def contributors(self) -> tuple[Credit, Mapping[str, str]]: ...
 
@@ -144,7 +144,7 @@ def page_data(
     status: UiState, curve: list[tuple[float, float]], statuses: Mapping[str, PeerStatus],
     contributors: Sequence[dict[str, Any]] = (), *, blocks: Sequence[tuple[int, int]] = (),
 ) -> dict[str, Any]:
-    """The data that the page shows. `blocks`: of each fragment, where they are known. Pure."""
+    """The data that the page shows. `blocks`: the block range of each fragment, if known. A pure function."""
     now, ready = status.progress, status.ready
     held = [set(peer.held()) for peer in statuses.values()]
     fragments = len(blocks) or max((len(peer.heads) for peer in statuses.values()), default=0)

@@ -30,10 +30,10 @@ from swarm.ui.dashboard import Dashboard
 
 HOST, FIRST_PORT, PORTS = "127.0.0.1", 8390, 10
 IDLE_S = 10.0
-"""until a silent connection is closed"""
+"""timeout after which an idle connection is closed"""
 MAX_BROWSER_CONNECTIONS = 64
 BROWSER_POLL_S = 3.0
-"""a page that is in view asks more often"""
+"""a visible page polls more often than this"""
 PAGE_HEADERS = {
     "Cache-Control": "no-store", "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff",
     "Content-Security-Policy": "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "

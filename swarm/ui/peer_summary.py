@@ -18,6 +18,6 @@ def summarise_peer(status: Status) -> dict[str, Any]:
 
 
 def mean_reported_loss(losses: Iterable[float | None]) -> float | None:
-    """The mean over the peers that report one; None if none does."""
+    """The mean loss of the peers that report one; None if none does."""
     known = [loss for loss in losses if loss is not None]
     return sum(known) / len(known) if known else None

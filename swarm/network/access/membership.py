@@ -1,16 +1,16 @@
-"""Who takes part in a run. Every request of another peer passes this gate.
+"""Decides who may take part in a run. Every request from another peer is checked here.
 
-    run without `access`    everybody
-    join: open              everybody whom the run's owner has not removed
+    run without `access`    anyone
+    join: open              anyone whom the run's owner has not removed
     join: invite            every peer that shows a ticket (tickets.py), on links that this peer dialled, too
 
-The owner removes people with a signed notice. The one with the highest number counts. Peers keep it and pass it
+The owner removes people with a signed notice, and the notice with the highest number applies. Peers keep it and pass it
 on (removal_notices.py), so it also holds while the owner is away.
 
-There is no global count of an invitation's uses. Each peer admits the first ones that it meets with it, as
-many as the invitation says, and remembers them. A shared invitation can therefore admit more people than its limit, but
-each of them only at peers that have not met the others before. A peer remembers the last `MAX_MET` people, so a run
-can have any number of them.
+There is no global count of an invitation's uses. Each peer admits and remembers the first holders that it meets, up to
+the invitation's limit. A shared invitation can therefore admit more people than its limit, but each of them only at
+peers that have not met the others before. A peer remembers the last `MAX_MET` people, so a run can have any number of
+them.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from swarm.network.wire.keys import Keypair, verify
 from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_PEOPLE = 2000
-"""in each list of a notice"""
+"""limit on the entries in each list of a notice"""
 MAX_MET = 10_000
 UNSAVED_SHARE = 0.01
-"""The people that were met are saved once this share of them is new, so that the writes for each stay constant"""
+"""The met peers are saved once this share of them is new, so that the bytes written per peer stay constant"""
 MAX_NOTICE_BYTES = 256 * 1024
 NOT_ADMITTED = "not admitted"
 """prefix of the error that a peer gets if its hello is refused"""
@@ -61,9 +61,9 @@ class AccessMemory(Strict):
     """A peer's stored access data for one run."""
 
     ticket: str = ""
-    """its own"""
+    """this peer's own ticket"""
     notice: str = ""
-    """the newest one, as its owner signed it"""
+    """the newest notice, as signed by the run's owner"""
     met: Annotated[dict[PeerIdText, list[PeerIdText]], Field(max_length=MAX_MET)] = {}
     """peer that was admitted with a ticket -> keys that the ticket depends on, as in `Ticket.entries`"""
     crowd_invitations: Annotated[list[PeerIdText], Field(max_length=MAX_MET)] = []
@@ -71,25 +71,25 @@ class AccessMemory(Strict):
 
 
 class Membership:
-    """One peer's view of who is admitted. Lives on the network's event loop."""
+    """One peer's view of who is admitted. Use it only on the network's event loop."""
 
     def __init__(self, *, ticket: str = "", clock: Callable[[], float] = time.time) -> None:
-        """`ticket`: of this peer, if it has one. Until the run is known, everybody is admitted."""
+        """`ticket`: this peer's ticket, if it has one. Until the run is known, every peer is admitted."""
         self.ticket, self._clock = ticket, clock
         self._run_id = ""
         self.is_open = True
-        """no ticket is required"""
+        """whether peers are admitted without a ticket"""
         self.owner: str | None = None
         """None if the run has none, or is not known yet"""
         self.notice: Notice | None = None
         self.signed_notice = b""
-        """the same as its owner signed it, to be passed on; empty if there is none"""
+        """`notice` as signed by the owner, to be passed on; empty if there is none"""
         self._removed, self._staying = frozenset[str](), frozenset[str]()
         self._met: dict[str, list[str]] = {}
-        """the oldest first"""
+        """see `AccessMemory.met`; oldest first"""
         self._uses, self._crowd_invitations, self._num_unsaved = Counter[str](), set[str](), 0
         self.has_news = False
-        """`memory` has unsaved changes; the caller that saves it resets this"""
+        """whether `memory` has unsaved changes; the caller that saves it resets this"""
         self.removed_by: set[str] = set()
         """peers that have refused this one because it was removed"""
 
@@ -108,7 +108,7 @@ class Membership:
             self.take(memory.notice.encode())
 
     def expect(self, ticket: Ticket) -> None:
-        """This peer joins a run of which it knows only its own ticket: admit only members of that run."""
+        """Admit only members of the ticket's run. Call it when joining a run whose config is not known yet."""
         self._set_rules(ticket.run_id, ticket.owner, is_open=False)
 
     def _set_rules(self, run_id: str, owner: str, *, is_open: bool) -> None:
@@ -163,14 +163,14 @@ class Membership:
             return False
 
     def reason_to_leave(self, me: str, *, is_alone: bool) -> str:
-        """Why this peer does not belong to the run any more. Empty if it does. The owner's notice is signed; a refusal
-        by another peer is not, so it counts only if no other peer is present."""
+        """Why this peer must leave the run; empty if it may stay. The owner's notice is signed; a refusal by another
+        peer is not, so it counts only if no other peer is present."""
         if self.notice is not None and (reason := self.admit(me, self.ticket)):
             return reason
         return REMOVED if is_alone and self.removed_by else ""
 
     def note_refusal(self, peer_id: str, reason: str) -> None:
-        """Another peer has refused this one's hello."""
+        """Record that another peer has refused this peer's hello."""
         if f"{REMOVED}, {self._run_id}" in reason:
             self.removed_by.add(peer_id)
 

@@ -17,9 +17,9 @@ from swarm.events import Event, Warning
 from swarm.network.wire.records import MAX_CAUGHT
 
 FAILURES = 2
-"""failed checks after which a peer is caught. One alone may be an accident, unless others have caught that peer too"""
+"""failed checks after which a peer is excluded. A single one may be an accident, unless others accuse that peer too"""
 EVASIONS = 5
-"""times in a row that a living peer does not show its work, after which it is caught. It may just have restarted"""
+"""consecutive refusals to provide inputs after which a live peer is excluded. It may only have restarted"""
 CLEARED = 8
 """consecutive checks that a suspect must pass to be cleared"""
 ACCUSED_RATE = 0.5
@@ -35,14 +35,14 @@ class _Record:
 
     failures: int = 0
     passed: int = 0
-    """checks in a row, while it is a suspect"""
+    """consecutive passed checks while it is a suspect"""
     evasions: int = 0
-    """in a row"""
+    """consecutive checks for which it provided no inputs"""
     caught_at: float | None = None
 
 
 class Reputation:
-    """`clock` in seconds."""
+    """Tracks which peers are suspects and which are excluded (caught). `clock` returns seconds."""
 
     def __init__(self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic) -> None:
         self._emit, self._clock = emit, clock
@@ -69,7 +69,7 @@ class Reputation:
         return True
 
     def caught(self) -> list[str]:
-        """The peers that were caught last, for this peer's status."""
+        """The most recently caught peers, for this peer's status."""
         return [peer_id for peer_id in list(self._records) if self.is_caught(peer_id)][-MAX_CAUGHT:]
 
     def passed(self, peer_id: str) -> None:
@@ -86,8 +86,8 @@ class Reputation:
             del self._records[peer_id]
 
     def failed(self, peer_id: str, what: str, *, is_certain: bool = False) -> None:
-        """Record that a peer has failed a check. `what`: for the user, such as "results of rounds".
-        `is_certain`: the peer has signed something that no rounding or accident of this one explains."""
+        """Record that a peer has failed a check. `what`: for the user, such as "results of rounds". `is_certain`: the
+        peer has signed a result that no rounding or local fault explains."""
         record = self._record(peer_id)
         record.failures, record.passed = record.failures + 1, 0
         if is_certain or record.failures >= FAILURES or self._accusers(peer_id):

@@ -3,7 +3,7 @@
 A ticket is a chain of grants. The run's owner signs the first one, and the key in each grant signs the next one:
 
     owner -> member -> peer                         a friend of the owner
-    owner -> delegate -> peer -> member -> peer     a friend of somebody who may invite others, too
+    owner -> delegate -> peer -> member -> peer     a friend of someone who may invite others
     ... -> peer -> guest                            a command of that peer, such as `swarm monitor`
 
 "member" and "delegate" are invitations: fresh keys, whose secrets are in the lines that friends get. A friend's peer
@@ -33,9 +33,9 @@ from swarm.network.wire.records import PeerIdText, RunId, Strict, parse
 
 MAX_WORD_CHARACTERS = 1000
 MAX_USES, MAX_RELEASED_USES = 50_000, 1000
-"""of one invitation; peers that speak only formats 1 and 2 refuse more than the second"""
+"""limit on the uses of one invitation, and the lower limit of peers that speak only formats 1 and 2"""
 GUEST_S = 24 * 3600
-"""a guest's key is valid for this long"""
+"""how long a guest's key is valid"""
 AHEAD_S = 60
 """how far a date may be in the future, because clocks differ"""
 
@@ -54,15 +54,14 @@ _SIGNATURE_BYTES = 64
 
 
 class Grant(Strict):
-    """What the key before it in the chain allows to `key`."""
+    """A permission for `key`, signed by the previous key in the chain."""
 
     kind: GrantKind
     key: PeerIdText
     date: Annotated[int, Field(ge=0, lt=2**32)]
-    """of a peer: when it used the invitation; else the end, after which nobody can use the grant. In seconds of Unix
-    time"""
+    """Unix time in seconds. For a peer: when it used the invitation; otherwise when the grant expires"""
     uses: Annotated[int, Field(ge=0, le=MAX_USES)] = 0
-    """of an invitation: how many peers it admits"""
+    """for an invitation: the number of peers that it admits"""
     signature: Annotated[bytes, Field(min_length=_SIGNATURE_BYTES, max_length=_SIGNATURE_BYTES)]
 
 
@@ -82,12 +81,12 @@ class Ticket(Strict):
 
     @property
     def person(self) -> str:
-        """The peer whose ticket it is; for a guest the peer that has signed its key."""
+        """The peer that the ticket belongs to; for a guest, the peer that signed its key."""
         return next((grant.key for grant in reversed(self.grants) if grant.kind == "peer"), self.owner)
 
     def entries(self) -> Iterator[tuple[str, Grant, list[str]]]:
-        """Each peer in the chain, the invitation that it has used, and the keys that it depends on: all before it,
-        apart from the owner's. The last of these is the invitation's."""
+        """For each peer in the chain: its id, the invitation that it used, and the keys that it depends on. These are
+        all earlier keys except the owner's, and the last of them is the invitation's."""
         keys = [grant.key for grant in self.grants]
         for index, grant in enumerate(self.grants):
             if grant.kind == "peer":
@@ -102,7 +101,7 @@ class Ticket(Strict):
         return _checked(parse(Ticket, {**dict(self), "grants": (*self.grants, parse(Grant, grant))}))
 
     def check_dates(self, now: float) -> None:
-        """Raises BadMessage if an invitation was used after its end, or a date is in the future."""
+        """Raises BadMessage if an invitation was used after it expired, or if a date is in the future."""
         used_at = now
         for grant in reversed(self.grants):
             if grant.kind == "peer":
@@ -116,7 +115,7 @@ class Ticket(Strict):
 
 
 def encode(ticket: Ticket, secret: bytes = b"") -> str:
-    """The ticket as a word. `secret`: the 32 bytes of the key, of an unused invitation."""
+    """The ticket as a word. `secret`: for an unused invitation, its 32-byte private key."""
     run_id = ticket.run_id.encode()
     data = bytes([_VERSION, len(run_id)]) + run_id + key_of_peer_id(ticket.owner) + b"".join(
         _packed(grant.kind, grant.key, grant.date, grant.uses) + grant.signature for grant in ticket.grants
@@ -128,7 +127,7 @@ def encode(ticket: Ticket, secret: bytes = b"") -> str:
 def decode(word: str) -> tuple[Ticket, bytes]:
     """The ticket in a word, and the secret of its invitation; the secret is empty if the ticket is a peer's.
 
-    Raises BadMessage if anything in it is damaged or forged. Dates are not checked, nor who shows the ticket."""
+    Raises BadMessage if anything in it is damaged or forged. Dates and the presenter are not checked."""
     if not re.fullmatch(f"[a-z2-7]{{1,{MAX_WORD_CHARACTERS}}}", word):
         raise _damaged("it is too long, or has characters other than a-z and 2-7")
     try:

@@ -1,9 +1,9 @@
-"""Which of the addresses that other peers name may be dialled.
+"""Decides which addresses received from other peers may be dialled.
 
-Any peer can claim any address for itself or for others. A peer on the internet must not make this one dial
-machines in its local network, or services of this machine. So an address must reach as far as the connection over which
-it was named: through a peer on the internet come addresses on the internet, through one in the local network also those
-there, and only through one on this machine those of this machine.
+Any peer can claim any address for itself or for others. A peer on the internet must not make this one dial machines in
+its local network, or services of this machine. So an address must have at least the scope of the connection that
+reported it: a peer on the internet may report only public addresses, a peer in the local network also local ones, and
+only a peer on this machine loopback addresses.
 
 There is one exception. Two peers in the same home often know each other only through a third one outside, and their
 router does not connect them through its outside address. So addresses in this machine's own networks are allowed from
@@ -21,9 +21,9 @@ from swarm.network.wire.interfaces import IpAddress, interface_addresses
 from swarm.network.wire.maddr import host_and_port, host_of, host_scope, maddr_scope
 
 MIN_PORT = 1024
-"""system services have lower ones"""
+"""system services use lower ports"""
 SHARED_BITS = {4: 16, 6: 48}
-"""leading bits that two addresses of one local network have in common, by the version of IP"""
+"""length of the prefix that two addresses of one local network share, by IP version"""
 MAX_HEARSAY_MADDRS = 2
 LOOK_UP_S = 5.0
 
@@ -54,7 +54,7 @@ def own_addresses() -> list[IpAddress]:
 
 
 async def look_up(maddrs: Iterable[str]) -> list[str]:
-    """The same addresses, with IP addresses in place of names: otherwise a name could stand for any machine."""
+    """Resolve the host names in these addresses, since a name could point to any machine."""
     found: list[str] = []
     for maddr in maddrs:
         parts = maddr.split("/")

@@ -16,7 +16,7 @@ _TOPIC = "initial peers"
 
 
 def lacks_network(maddrs: Sequence[str]) -> bool:
-    """Whether these peers are on other machines, while this one is in no network."""
+    """Whether all these peers are on other machines while this machine is offline."""
     if not maddrs or usable_addresses():
         return False
     own = {"localhost", *(str(ip) for _, ip in interface_addresses())}

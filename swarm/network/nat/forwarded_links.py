@@ -39,14 +39,14 @@ FORWARDED_DIAL_S = 20.0
 MAX_FORWARDERS_TRIED = 3
 MAX_ACCEPTED_OF_FORWARDER = 64
 GO_DIRECT_S = (2.0, 10.0, 30.0, 120.0, 600.0)
-"""Pauses between attempts to replace a forwarded link; the last one repeats. The peer with the higher id waits half as
-long again, so that the two dials do not cross"""
+"""Pauses between attempts to replace a forwarded link; the last one repeats. The peer with the higher id waits 50 %
+longer, so that the two dials do not cross"""
 FORWARDING_FAILED = "forwarding through"
-"""begins the lines of an error that are about forwarders"""
+"""prefix of the lines in an error that are about forwarders"""
 
 
 class ForwardedLinks:
-    """Lives on the network's event loop."""
+    """Dials and accepts links through forwarders. Use it only on the network's event loop."""
 
     def __init__(
         self, endpoint: Endpoint, rendezvous: RendezvousLinks, identity: TlsIdentity, *,

@@ -35,8 +35,8 @@ FORWARD_REQUESTS = CallRate(10.0, burst=100)
 RUN_PEER_CAPACITY, RENDEZVOUS_CAPACITY = 64, 384
 """links that are forwarded at once by a peer of a run, and by a rendezvous peer without a run"""
 MAX_ASKED_BY_PEER, NETWORK_SHARE = 32, 0.5
-"""One peer can ask for this many links. Keys are free, so one IP network can also only take this share of the
-capacity"""
+"""Limits on the links of one peer, and on the share of the capacity for one IP network, since anyone can create new
+peer ids"""
 OFFER_S, ATTACH_S = 4.0, 10.0
 """deadlines for the other peer's consent, and for both streams to arrive"""
 FORWARD_IDLE_S = 120.0
@@ -75,12 +75,12 @@ class _Circuit:
 
 
 class Forwarder:
-    """Lives on the network's event loop."""
+    """The forwarding service of one peer. Use it only on the network's event loop."""
 
     def __init__(self, endpoint: Endpoint, *, capacity: int) -> None:
         self._endpoint, self._capacity = endpoint, capacity
         self._circuits: dict[str, _Circuit] = {}
-        """by token"""
+        """token -> forwarded link"""
         self._background = BackgroundTasks()
 
     def __len__(self) -> int:

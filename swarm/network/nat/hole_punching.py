@@ -4,15 +4,15 @@
            <-- other's address ---         <-- done -------------------          listens on, without success at first
     asker dials other, from the port that it listens on
 
-Both routers have now seen an outgoing connection to the other side's address, and take the packets from there for its
-answers: a simultaneous open (RFC 9293, 3.5; RFC 5128, 3.4). This works with routers that keep a connection's port
+Both routers have now seen an outgoing connection to the other side's address, and treat packets from there as its
+replies: a simultaneous open (RFC 9293, 3.5; RFC 5128, 3.4). This works with routers that keep a connection's port
 whatever its destination ("cone"). Both ends have dialled, but libp2p needs one that has listened. So the other peer
 forwards its socket to the listening port of its own p2pd.
 
-libp2p's own way leads through relays (https://libp2p.io/docs/dcutr/), but p2pd reserves a relay only once it has four
+libp2p's own method uses relays (https://libp2p.io/docs/dcutr/), but p2pd reserves a relay only once it has four
 candidates or after three minutes, and a relay cuts streams after 128 KiB (both measured). Here the third peer only
-passes on two addresses; if that is not enough, it forwards the link (forwarder.py). Sending a SYN from one socket
-and answering from another does not work, because Linux routers check sequence numbers (measured).
+passes on two addresses; if that is not enough, it forwards the link (forwarder.py). Sending a SYN from one socket and
+answering from another does not work, because Linux routers check sequence numbers (measured).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ KNOCK_S = 8.0
 MAX_INTRODUCERS = 3
 MAX_FORWARDED = 32
 INTRODUCTIONS = CallRate(10.0, burst=100)
-"""a rendezvous peer introduces everybody to a newcomer"""
+"""high, since a rendezvous peer introduces every peer to a newcomer"""
 CHUNK_BYTES = 64 * 1024
 
 
@@ -84,8 +84,8 @@ class HolePuncher:
         return {"host": place[0], "port": place[1]}, b""
 
     async def _on_knock(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
-        """Dials the address once, and sends nothing before libp2p's handshake, so that nobody can use this peer for an
-        attack."""
+        """Dials the address once and sends nothing before libp2p's handshake, so that this peer cannot be used to
+        attack other hosts."""
         host, port = _place(header)
         if not reaches_as_far(host, seen=host_of(link.observed_maddr)):
             raise PeerRefused("an address in this peer's own network, asked for from outside")
@@ -97,7 +97,7 @@ class HolePuncher:
         except OSError as error:
             raise PeerRefused(f"cannot dial: {error.strerror or error}") from None
         self._forwarding.spawn(_forward(dialling, (host, port), self._inside))
-        await asyncio.sleep(0)  # lets it run up to its first wait: the SYN is on its way
+        await asyncio.sleep(0)  # run the task up to its first wait, which sends the SYN
         return {}, b""
 
     async def stop(self) -> None:

@@ -18,7 +18,7 @@ MAPPING_LEASE_S, MAPPING_RENEW_S, ROUTER_SEARCH_MS, ROUTER_S = 600, 30.0, 1000, 
 
 
 class PortMapping:
-    """Works on a thread of its own, until it is closed."""
+    """Keeps a port mapped, on a thread of its own, until it is closed."""
 
     def __init__(self, port: int, say: Callable[[str], None]) -> None:
         """Waits some seconds for the router's first answer. `say` gets each new result."""
@@ -52,7 +52,7 @@ class PortMapping:
                 self._router.deleteportmapping(self._port, "TCP")
 
     def _map(self) -> str:
-        """Returns the router's outside address."""
+        """Create or renew the mapping, and return the router's external address."""
         import miniupnpc
 
         router = miniupnpc.UPnP()

@@ -2,7 +2,7 @@
 
 A peer asks a few others to open a plain TCP connection to the address that they see it come from, at the port that it
 listens on, and to look for libp2p's greeting there. They connect nowhere else, so a stranger cannot use them to scan
-other machines. From their answers follows one of three results:
+other machines. Their answers give one of three results:
 
     public     others can dial it. It opens rounds, reduces parts, and introduces peers behind routers to each other
     punched    behind a router that keeps a connection's port whatever its destination ("cone"): others can dial it
@@ -40,7 +40,7 @@ class Sighting:
     """The answer of a peer that was asked to dial this one."""
 
     reached: bool
-    """it could connect"""
+    """whether it could connect"""
     host: str
     port: int
     """the source address of this peer's connection, as it sees it; port 0 if not reported"""
@@ -73,7 +73,7 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
             "introduction (hole punching)",
         )
     return Reachability(
-        OUTBOUND, f"nobody can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
+        OUTBOUND, f"no peer can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
         "connections only. This is fine for training",
     )
 

@@ -25,7 +25,7 @@ from swarm.network.wire.maddr import peer_id_of, through
 RENDEZVOUS_PROTOCOL = "/swarm/rendezvous/1"
 MAX_RENDEZVOUS_PEERS = 3
 PING_S, REDIAL_S = 10.0, 2.0
-"""Pings keep a router's mapping alive, and notice a connection that has died in silence"""
+"""Intervals between pings and between dials. Pings keep a router's mapping alive, and detect a dead connection"""
 PINGS = CallRate(1.0, burst=10)
 _IN_A_RUN = "it is a peer of a run, so give its address to --initial-peers instead"
 
@@ -38,7 +38,7 @@ def serve_pings(endpoint: Endpoint) -> None:
 
 
 class RendezvousLinks:
-    """Lives on the network's event loop; `linked` and `own_maddrs` may be called from any thread."""
+    """Links to rendezvous peers, on the network's event loop. `linked` and `own_maddrs` are thread-safe."""
 
     def __init__(self, endpoint: Endpoint, maddrs: Iterable[str]) -> None:
         """`endpoint`: speaks `RENDEZVOUS_PROTOCOL`. `maddrs`: full addresses. Raises ConfigError for a bad one."""
@@ -74,7 +74,7 @@ class RendezvousLinks:
             self._background.spawn(self._stay_linked(peer_id))
 
     async def wait_until_linked(self, timeout_s: float) -> None:
-        """Wait for the first one, if any was named. Raises NobodyAnswers with the reason for each."""
+        """Wait for the first link, if a rendezvous peer was named. Raises NobodyAnswers with the reason for each."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while self._maddrs and not self.linked():

@@ -1,11 +1,11 @@
-"""Estimates how much this machine's internet line carries, and the share of it that each stream of bodies may take.
+"""Estimates the bandwidth of this machine's internet connection, and the share of it that each stream may use.
 
 In a pipeline each line carries activations to one neighbour and gradients to the other, and receives as much. A sender
-that learns from delays how fast a body may leave (pacing.py) has sent it before it knows, and begins anew with the next
-one: four stages on lines of 50 Mbit/s reached 0.66 of what the lines allow, and 0.85 if each link was limited by
-hand to half the line. So each machine measures what passes while its line is busy, divides it by the number of active
-streams, and tells senders their share with each acknowledgement. A sender keeps to the smaller one of that share and
-the share of its own line.
+that learns from delays how fast a body may leave (pacing.py) has sent the body before it has learnt the rate, and
+starts over with the next one: four stages on lines of 50 Mbit/s reached 0.66 of what the lines allow, and 0.85 if each
+link was limited by hand to half the line. So each machine measures what passes while its line is busy, divides it by
+the number of active streams, and tells senders their share with each acknowledgement. A sender keeps to the smaller one
+of that share and the share of its own line.
 
 The clock is an argument.
 """
@@ -17,19 +17,18 @@ from collections import deque
 from collections.abc import Hashable
 
 WINDOW_S = 1.0
-"""A measurement takes this long of a busy line. Shorter ones found twice the line's rate if bytes had waited for a
-busy processor. With such shares the outer stages of a pipeline took the line from the inner ones, whose windows
-closed"""
+"""Busy time of the line that one measurement covers. Shorter windows measured twice the line's rate if bytes had waited
+for a busy CPU. With such shares the outer stages of a pipeline starved the inner ones, whose windows closed"""
 LEAST_BURST_S, GAP_S = 0.12, 0.1
 """Only bursts of at least the first length count, and a pause longer than the second one ends a burst. Counting all
 bursts finds twice the line's rate again. With 0.3 s, which is more than a microbatch takes on 100 Mbit/s, the rate
 would be unknown for the first minute"""
 WINDOWS = 30
-"""measurements that are remembered"""
+"""number of measurements that are kept"""
 RARE = 0.05
-"""share of the measurements that are faster than what the line can carry"""
+"""share of the fastest measurements that are discarded as outliers"""
 MEMORY_S, STREAM_BYTES = 2.0, 256 * 1024
-"""A stream is active while its bytes, weighted by age (to a third after the first of these), are at least the second.
+"""A stream is active while its bytes, decayed with the time constant `MEMORY_S`, are at least `STREAM_BYTES`.
 Microbatches follow each other sooner than that, and a stream that only trickles takes no share from others"""
 
 
@@ -42,7 +41,7 @@ class BandwidthEstimator:
         self._rates: deque[float] = deque(maxlen=WINDOWS)
         self._last = float("-inf")
         self._bytes, self._busy_s = 0, 0.0
-        """of the current measurement"""
+        """bytes and busy time of the current measurement"""
         self._burst_bytes, self._burst_s = 0, 0.0
         self._brought: dict[Hashable, tuple[float, float]] = {}
         """stream -> (bytes weighted by age, at this time)"""
@@ -61,7 +60,7 @@ class BandwidthEstimator:
             self._end_burst()
 
     def share_bytes_per_s(self, stream: Hashable, *, now: float) -> float:
-        """Bytes a second; 0 if unknown."""
+        """The stream's share of the line in bytes per second; 0 if unknown."""
         self._brought = {other: said for other, said in self._brought.items() if now - said[1] < 10 * MEMORY_S}
         busy = {other for other in self._brought if self._weighed(other, now) >= STREAM_BYTES}
         return self.bytes_per_s / len(busy | {stream})

@@ -1,7 +1,7 @@
-"""Limits how many bytes of request bodies are in memory, so that no peer fills it with requests that it never ends.
+"""Limits the bytes of request bodies in memory, so that no peer can exhaust it with requests that it never finishes.
 
-Bodies count while they arrive and until their requests are answered. If all together are too many, room is made at
-the cost of the peer with most of them, and of strangers first: a contribution that is under way must not lose its link
+Bodies count while they arrive and until their requests are answered. If the total exceeds the limit, the links of the
+peer with the most bytes are closed, unknown peers first: a contribution that is under way must not lose its link
 because another peer leaves its requests unfinished.
 """
 
@@ -29,7 +29,7 @@ class BodySender(Protocol):
 
 
 class BodyBudget:
-    """Shared by all links of this peer."""
+    """Counts the body bytes of all links of this peer."""
 
     def __init__(
         self, *, limit: int = MAX_BYTES, is_known: Callable[[str], bool] = lambda peer_id: False
@@ -41,8 +41,8 @@ class BodyBudget:
         """peer id -> bytes of its unfinished bodies, on all its links"""
 
     def add(self, link: BodySender, size: int, *, body_bytes: int) -> None:
-        """`size` more bytes have come of a body that will have `body_bytes`. Raises BadMessage if the sender has too
-        many."""
+        """Count `size` more bytes of a body that will have `body_bytes`. Raises BadMessage if the sender exceeds its
+        limit."""
         unfinished, limit = self._unfinished[link.peer_id] + size, max(int(self._limit * PEER_SHARE), body_bytes)
         if unfinished > limit:
             raise BadMessage("too many bytes of unfinished requests", why=f"the limit is {limit}")
@@ -53,13 +53,13 @@ class BodyBudget:
         self._unfinished[link.peer_id] = unfinished
 
     def finish(self, link: BodySender, size: int) -> None:
-        """Release a body of `size` bytes that is complete or was abandoned."""
+        """Stop counting a complete or abandoned body of `size` bytes as unfinished. `free` releases its memory."""
         self._unfinished[link.peer_id] -= size
         if not self._unfinished[link.peer_id]:
             del self._unfinished[link.peer_id]
 
     def free(self, link: BodySender, size: int) -> None:
-        """A finished body is no longer in memory."""
+        """Record that a finished body is no longer in memory."""
         self.used -= size
         self._held[link] -= size
         if not self._held[link]:

@@ -1,9 +1,9 @@
 """Limits on incoming links.
 
-Keys are free, so a number of links for each peer id is no limit. Half of the places are kept for peers that take part
-in the run. In the other half, everybody is let in while there is room. Once it is half full, each network gets a few
-places only, so that one of them cannot keep out all others. A crowd behind one address gets in all the same, because
-its peers leave that half as soon as they have sent their status.
+Anyone can create new peer ids, so a limit per peer id is not enough. Half of the slots are reserved for peers that take
+part in the run. The other half accepts any peer while there is room. Once it is half full, each network gets only a few
+slots, so that one network cannot lock out all others. Many peers behind one address still get in, because each leaves
+that half as soon as it has sent its status.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from swarm.network.wire.maddr import host_and_port
 MAX_LINKS, MAX_LINKS_OF_ONE_PEER = 512, 4
 MAX_STRANGERS = MAX_LINKS // 2
 ROOMY = MAX_STRANGERS // 2
-"""the limit per network applies only from this many links of unknown peers"""
+"""the limit per network applies once unknown peers have this many links"""
 MAX_OF_ONE_NETWORK = 8
 PREFIX_BITS = {4: 24, 6: 48}
 """prefix length that identifies one home or company network, by IP version"""

@@ -31,8 +31,8 @@ START_TIMEOUT_S = 60.0
 """p2pd takes 0.1 s on an idle machine; hivemind's own limit of 15 s fails on slow and busy ones"""
 SHUTDOWN_S = 2.0
 MAX_SOCKET_PATH = 60
-"""characters of the folder's path. A unix socket's path must be under 108 bytes, and the runtime folder takes 13 more
-and the socket's name 30"""
+"""limit on the length of the folder's path. A Unix socket's path must be under 108 bytes, of which the runtime folder
+takes 13 and the socket's name 30"""
 
 
 class Daemon:
@@ -114,12 +114,12 @@ class Daemon:
         await asyncio.get_running_loop().run_in_executor(None, self.end)
 
     def end(self) -> None:
-        """End p2pd without the event loop, for the case that the loop does not react."""
+        """End p2pd without the event loop, in case the loop is unresponsive."""
         _end(self._process, self.folder)
 
 
 async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str, listen: list[str]) -> P2P:
-    """hivemind's client of the daemon, as soon as that answers."""
+    """Wait until the daemon answers, and return hivemind's client for it."""
     # this prefix makes replicate() put the client's socket beside the daemon's
     attach: Any = type("SwarmP2P", (P2P,), {"_UNIX_SOCKET_PREFIX": f"/unix{runtime}/"})
     loop = asyncio.get_running_loop()
@@ -170,7 +170,7 @@ def _check_port_is_free(maddr: str) -> None:
     if len(parts) < 5 or parts[1] not in ("ip4", "ip6") or parts[3] != "tcp" or parts[4] == "0":
         return
     with socket.socket(socket.AF_INET6 if parts[1] == "ip6" else socket.AF_INET) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a connection in TIME_WAIT is no user of the port
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore connections in TIME_WAIT
         try:
             probe.bind((parts[2], int(parts[4])))
         except (OSError, OverflowError, ValueError) as error:
@@ -180,7 +180,7 @@ def _check_port_is_free(maddr: str) -> None:
 def _start_error(reason: str, listen: list[str]) -> NetworkError:
     if "address already in use" in reason or "failed to listen" in reason:
         return _listen_error(listen, reason)
-    return NetworkError("libp2p's daemon ended at once", why=reason, do="run again with -v and report the lines above")
+    return NetworkError("libp2p's daemon exited early", why=reason, do="run again with -v and report the lines above")
 
 
 def _listen_error(listen: list[str], reason: str) -> NetworkError:

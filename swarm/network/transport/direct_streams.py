@@ -15,7 +15,7 @@ BLIND_S = 3.0
 """Deadline without an address. Only an open connection can carry the stream then, so it opens at once or never"""
 MAX_ADDRESSES_DIALLED = 8
 WRONG_PROTOCOL = "protocols not supported"
-"""Words in libp2p's error if the peer is there and does not speak the protocol"""
+"""Text in libp2p's error if the peer is reachable but does not support the protocol"""
 
 
 async def open_stream(

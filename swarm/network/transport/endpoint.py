@@ -37,9 +37,9 @@ listen on, so they get one TCP connection, on which both begin the handshake"""
 BACKOFF = "dial backoff"
 """Words in libp2p's error soon after any dial that failed: the two DHTs' dials have crossed, or that peer is dead"""
 DIAL_AGAIN_S = (5.2, 6.2)
-"""until the next dial after two have crossed, for the lower and the higher peer id; libp2p refuses to dial for 5 s"""
+"""delay before redialling after crossed dials, for the lower and the higher peer id; libp2p backs off for 5 s"""
 MAX_DIALS_AGAIN = 3
-"""they can cross again, since the two need not have noticed it at the same time"""
+"""dials can cross again, since the two peers may not have noticed it at the same time"""
 HELLO_S = 10.0
 HELLOS = CallRate(2.0, burst=50)
 SAME_IDENTITY = "this identity is in use"
@@ -54,9 +54,9 @@ class Endpoint:
         find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]], membership: Membership,
         protocol: str = PROTOCOL,
     ) -> None:
-        """`is_known(peer_id)`: does that peer take part in the run? `max_upload`: bytes a second that all links
-        together send. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these
-        addresses; it raises PeerGone if that peer is not to be dialled."""
+        """`is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
+        together. `find_maddrs(peer_id, maddrs)`: where to dial a peer now, for a caller that knows these addresses; it
+        raises PeerGone if that peer is not to be dialled."""
         self.peer_id = peer_id
         self.session = secrets.token_hex(8)
         self.skews_s: dict[str, float] = {}
@@ -79,7 +79,7 @@ class Endpoint:
         self._lines, self._throttle = (BandwidthEstimator(), BandwidthEstimator()), Throttle(max_upload)
         self._closed_bytes = [0, 0]
         self.forwarded_bytes = 0
-        """received from one peer and sent to another"""
+        """bytes received from one peer and sent on to another"""
         self.answered_bytes = Counter[str]()
         """bytes in the bodies of this peer's answers, by method"""
         self._background = BackgroundTasks()
@@ -140,7 +140,7 @@ class Endpoint:
         return [link.observed_maddr for link in self._all_links()]
 
     def hints_heard(self, key: str) -> list[int]:
-        """One hint of each open link."""
+        """The value of the hint `key` on each greeted link; 0 where it is missing."""
         return [link.hints.get(key, 0) for link in self._all_links() if link.greeted]
 
     def close_unused(self, peer_id: str, *, since: float) -> None:
@@ -159,8 +159,8 @@ class Endpoint:
         )
 
     def mark_silent(self, peer_id: str) -> None:
-        """Nothing comes from a peer that should send a heartbeat every few seconds: end the calls that wait for it now,
-        instead of at their deadlines."""
+        """Fail the calls that wait for a peer now instead of at their deadlines. Call it when the peer's heartbeats
+        have stopped."""
         for link in list(self._links.get(peer_id, ())):
             link.mark_silent()
 
@@ -178,7 +178,7 @@ class Endpoint:
         return max((link.last_heard for link in self._links.get(peer_id, ())), default=float("-inf"))
 
     def newest_format(self, peer_id: str) -> int:
-        """The newest format that both that peer and this one speak. 1: it is of the first release, or not linked."""
+        """The newest format that both peers speak; 1 if that peer is from the first release, or is not linked."""
         formats = [link.format for link in self._links.get(peer_id, ()) if link.greeted and not link.closed.is_set()]
         return formats[-1] if formats else 1
 
@@ -187,7 +187,7 @@ class Endpoint:
         return any(self.membership.is_guest(link.ticket) for link in self._links.get(peer_id, ()))
 
     def links_to_end(self) -> list[Link]:
-        """Links to peers that are not admitted any more, or not now that the run's rules are known."""
+        """Links to peers that the current access rules do not admit."""
         return [
             link for link in self._all_links()
             if link.greeted and not link.closed.is_set() and self.membership.admit(link.peer_id, link.ticket)
@@ -271,7 +271,7 @@ class Endpoint:
         return await self.greet(peer_id, *await open_stream(self.p2p, peer_id, maddrs, self._protocol))
 
     async def greet(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link:
-        """Make a link of an authenticated stream that this peer has opened. Raises PeerGone or PeerRefused."""
+        """Create a link from an authenticated stream that this peer has opened. Raises PeerGone or PeerRefused."""
         link = self._add(peer_id, reader, writer, observed_maddr)
         asked = self._clock()
 
@@ -308,7 +308,7 @@ class Endpoint:
         self.accept(info.peer_id.to_base58(), reader, writer, str(info.addr))
 
     def accept(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link | None:
-        """Make a link of an authenticated stream that another peer has opened, or close it if there is no room."""
+        """Create a link from an authenticated stream that another peer has opened, or close it if there is no room."""
         if not has_capacity(peer_id, observed_maddr, self._all_links(), is_known=self._is_known):
             writer.transport.abort()
             return None

@@ -20,7 +20,7 @@ class Greeting:
     session: str
     time: float
     format: int
-    """the newest one that both sides speak"""
+    """the newest format that both sides speak"""
     ticket: object
     hints: dict[str, int]
 

@@ -3,8 +3,8 @@
 A call to p2pd that fails leaves its connection open. Python from 3.11.5 on closes it with the garbage collection. With
 older versions, a peer that keeps dialling another one that has left runs out of file descriptors within hours.
 
-If p2pd's answer arrives in the very moment in which its call is cancelled, the client stops reading: no DHT request
-is answered from then on, and no error is shown.
+If p2pd's answer arrives just as its call is cancelled, the client stops reading: no DHT request is answered from then
+on, and no error is shown.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _OPENED: ContextVar[list[asyncio.StreamWriter] | None] = ContextVar("opened", de
 
 
 def patch_client(p2p: P2P) -> None:
-    """To be called right after the client was attached to p2pd."""
+    """Apply the workarounds. Call it right after the client is attached to p2pd."""
     control = p2p._client.control
     control.daemon_connector = _Connector(control.daemon_connector.control_maddr)
     control._pending_calls = _Calls(control._pending_calls)

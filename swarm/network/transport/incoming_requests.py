@@ -1,7 +1,7 @@
 """Receives the requests of the peer at the other end of a link, hands them to their handlers, and sends the answers.
 
 It limits how much that peer can make this one do and store: how often it calls (call_rates.py), the number of requests,
-the size and duration of their bodies (body_budget.py), and the answers that it does not take. A broken limit raises
+the size and duration of their bodies (body_budget.py), and the answers that it does not read. Exceeding a limit raises
 BadMessage, which closes the link.
 """
 
@@ -25,12 +25,12 @@ MAX_CALLS = 64
 MAX_DROPPED_BYTES = 512 * 1024 * 1024
 """the longest body of a refused request, which is read and dropped"""
 MAX_BODY_S, BODY_PAUSE_S = 900.0, 120.0
-"""A request's body takes at most the first time to arrive. If no part of any body comes over its link for the second
-one, it is given up: a peer that sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
+"""Deadlines for a request's whole body, and for a pause in which no part of any body arrives on its link. A peer that
+sends 50 kB/s to 64 others at once needs 80 s for each part of 64 KiB"""
 NO_METHOD = CallRate(10.0, burst=100)
-"""for calls of methods that this peer does not have, as newer versions may make them"""
+"""rate limit for calls of unknown methods, which newer versions may make"""
 MAX_QUEUED_FRAMES = 2000
-"""frames that wait to be sent; a peer that asks and does not read the answers reaches this"""
+"""limit on the frames that wait to be sent; it is reached by a peer that sends requests and reads no answers"""
 
 log = logging.getLogger(__name__)
 
@@ -49,8 +49,8 @@ class RequestSender(BodySender, Protocol):
 
 @dataclass
 class Method:
-    """A method that other peers may call. `rate`: how often one of them may; `max_body`: bytes of a request, checked
-    before anything is allocated; `steady`: its answers follow each other for hours (send_queue.py)."""
+    """A method that other peers may call. `rate`: the limit per peer; `max_body`: the limit on a request's bytes,
+    checked before anything is allocated; `steady`: its answers follow each other for hours (send_queue.py)."""
 
     handler: Handler
     rate: CallRate

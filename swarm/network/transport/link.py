@@ -67,7 +67,7 @@ class Link:
         """the hints in the other side's hello (greeting.py)"""
         self.bytes_sent = self.bytes_received = 0
         self.greeted = False
-        """both sides have sent hello; until then no other request is accepted"""
+        """whether both sides have sent hello; until then no other request is accepted"""
         self.ticket: object = ""
         """the ticket that the other side has presented"""
         self.format = 1
@@ -120,9 +120,9 @@ class Link:
     async def notify(
         self, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *, deadline_s: float
     ) -> None:
-        """Send a message that gets no answer, which takes half the messages of a call. Returns once the body is sent;
-        whether it was handled does not become known. Raises PeerGone when the link closes or the deadline passes before
-        that."""
+        """Send a message that gets no answer, which halves the number of messages. Returns once the body is sent; the
+        caller does not learn whether it was handled. Raises PeerGone if the link closes or the deadline passes
+        first."""
         if self.closed.is_set():
             raise PeerGone(f"{method}: the link to {self.peer_id[-6:]} is closed")
         call = self._new_call()
@@ -188,7 +188,7 @@ class Link:
                 data = await self._outbox.next()
                 self._writer.write(data)
                 self.bytes_sent += len(data)
-                if self._writer.transport.get_write_buffer_size():  # else it went straight into the socket
+                if self._writer.transport.get_write_buffer_size():  # otherwise it went straight into the socket
                     await asyncio.wait_for(self._writer.drain(), STALL_S)
         except asyncio.TimeoutError:
             self.close(f"it took no bytes for {STALL_S:.0f} s")

@@ -5,12 +5,12 @@ and later ones wait behind them: up to several megabytes, which take seconds on 
 as dead while they send. So the receiver reports how much has arrived, and when. The sender keeps only as much in flight
 as keeps the delay within `TARGET_S` of the smallest one that was seen: LEDBAT (RFC 6817), applied to a window as in TCP
 Vegas. Only the delay towards the receiver counts. Its reports come back behind its own bodies, so with round trips as
-the measure, two peers that send to each other each take the other's queue for their own, and both lines are half empty.
-The two clocks need not agree, because delays are only compared with each other. Until the path has been full once, the
-window doubles each round trip, as in TCP's slow start.
+the measure, two peers that send to each other each mistake the other's queue for their own, and both lines are half
+empty. The two clocks need not agree, because delays are only compared with each other. Until the path has been full
+once, the window doubles each round trip, as in TCP's slow start.
 
-TCP itself starts anew after each pause, with 14 kB a round trip, and bytes that wait for it look like a full path. The
-path is not full as long as more bytes arrive in each round trip than in the one before; BBR (Cardwell et al. 2016)
+TCP restarts slow start after each pause, with 14 kB per round trip, and bytes that wait for it look like a full path.
+The path is not full as long as more bytes arrive in each round trip than in the one before; BBR (Cardwell et al. 2016)
 detects the end of its start-up in the same way. The window does not shrink before that. If it did, neither TCP nor the
 window could grow: this gave 13 Mbit/s on a line of 100.
 
@@ -31,8 +31,7 @@ from collections import deque
 from dataclasses import dataclass
 
 ACK_BYTES = 64 * 1024
-"""The receiver sends an acknowledgement after each of this many bytes of bodies. Smaller bodies get none and need
-none"""
+"""The receiver sends one acknowledgement per this many body bytes. Smaller bodies get none and need none"""
 MIN_WINDOW = 2 * ACK_BYTES
 FIRST_WINDOW = 4 * ACK_BYTES
 MAX_WINDOW = 64 * 1024 * 1024
@@ -40,8 +39,8 @@ TARGET_S = 0.1
 """Queueing delay that this link may add. Home routers buffer 100 ms and more; with a lower limit a busy CPU would look
 like a queue"""
 STEADY_TARGET_S, STEADY_PACE, STEADY_BYTES = 0.04, 1.05, 256 * 1024
-"""Steady bodies, from this size on, have a lower limit: taking a busy CPU for a queue costs a stream less than a lost
-packet. They leave this many times as fast as the path carries"""
+"""Delay target, pacing factor and minimum size of steady bodies. The target is lower because mistaking a busy CPU for a
+queue costs a stream less than a lost packet. The factor is relative to the path's rate"""
 STANDING_S = 0.2
 """The delay of a steady stream's queue is the smallest delay in this time (CoDel, RFC 8289). Single bytes are also late
 because they waited for a processor; if each of them counted as a queue, windows would be closed a third of the time"""
@@ -52,7 +51,7 @@ longer. At other times it is `PROBE` times as fast, because a share is only know
 CATCH_UP, LAG_S = 1.2, 0.05
 """A steady stream makes up for what it could not send in the last `LAG_S`, at `CATCH_UP` times its rate"""
 DELAY_MEMORY_S = 30.0
-"""the smallest delay of this time is taken for that of the empty path"""
+"""the smallest delay within this time is used as the delay of the empty path"""
 GROWTH = 0.25
 """Share by which the window grows in a round trip, once the path has been full. Doubling it would add a whole round
 trip of delay each time"""
@@ -62,10 +61,10 @@ PACE, BURST_S = 1.25, 0.01
 behind a whole window of the other's and releases a whole window at once, so that one of the lines is always empty. In a
 simulation of 100 Mbit/s both lines are three quarters full without it, and full with it, with a shorter queue"""
 SLOWEST, FASTEST = float(MIN_WINDOW), 1e12
-"""Limits of a rate in bytes a second, whatever the other side says of its clock. So pauses are short, and only the
-window slows down on a slow line"""
+"""Bounds on a rate in bytes per second, whatever clock the other side reports. So pauses are short, and only the window
+slows the sender on a slow line"""
 RATE_MEMORY_S = 2.0
-"""The highest rate of this time counts, as in BBR. A measured rate is too low if there was nothing to send or a
+"""The highest rate within this time is used, as in BBR. A measured rate is too low if there was nothing to send or a
 machine was busy, and never much too high"""
 OPENING = 1.25
 """While TCP grows, each round trip brings at least this many times as much as the one before, even with the queue that
@@ -93,11 +92,11 @@ class Pacing:
     def __init__(self) -> None:
         self.window = FIRST_WINDOW
         self.bytes_per_s = 0.0
-        """the highest rate of the last seconds at which bytes arrived"""
+        """the highest delivery rate of the last `RATE_MEMORY_S`"""
         self.is_steady = False
-        """the bodies that are sent now follow each other for hours"""
+        """whether the bodies that are being sent are steady (see the module's docstring)"""
         self.told_share = 0.0
-        """share of the receiver's line in bytes a second, as reported by the receiver; 0 if unknown"""
+        """share of the receiver's line in bytes per second, as reported by the receiver; 0 if unknown"""
         self.sent = self.arrived = 0
         self.progress_at = float("-inf")
         """when something arrived last, or when bytes were sent after a pause"""
@@ -129,8 +128,8 @@ class Pacing:
         return max(0.0, self._free_at - now, self._caught_up_at - now)
 
     def on_sent(self, size: int, *, now: float, own_share: float = 0.0) -> None:
-        """`own_share`: share of this machine's line in bytes a second (bandwidth.py); 0 if unknown."""
-        # idle until now, so TCP starts anew, and so does the measuring. The last bytes of a body are never acknowledged
+        """`own_share`: share of this machine's line in bytes per second (bandwidth.py); 0 if unknown."""
+        # idle until now, so TCP and the measurement both restart. The last bytes of a body are never acknowledged
         if self.sent - self.arrived < ACK_BYTES:
             self.progress_at, self._there_at = now, None
             self._flat, self._best, self._reference = 0, 0.0, 0.0
@@ -192,7 +191,7 @@ class Pacing:
         return mark
 
     def _follow(self, rate: float) -> None:
-        """Count the round trips in a row that brought no more than the ones before."""
+        """Count the consecutive round trips in which the delivery rate did not grow."""
         self._best = max(self._best, rate)
         if self.arrived < self._round_trip_ends:
             return

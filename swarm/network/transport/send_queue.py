@@ -46,7 +46,7 @@ class SendQueue:
         self._control_frames: deque[bytes] = deque()
         self._bodies: deque[_BodyFrame] = deque()
         self._burst_bytes = 0
-        """bytes of bodies that wait and are not steady"""
+        """queued bytes of bodies that are not steady"""
         self._wake, self._room = asyncio.Event(), asyncio.Event()
 
     def __len__(self) -> int:
@@ -87,7 +87,7 @@ class SendQueue:
             await self._room.wait()
 
     async def next(self) -> bytes:
-        """All bytes that may be sent now, at once, because each write wakes up four processes on its way.
+        """Return all bytes that may be sent now as one batch, because each write wakes up four processes on its way.
 
         Waits until there are some. Raises asyncio.TimeoutError if the other side has accepted nothing for `STALL_S`.
         """
@@ -118,7 +118,7 @@ class SendQueue:
         """The other side acknowledges `total` bytes of bodies; see frames.py."""
         before, self.pacing.told_share = self.pacing.arrived, share
         self.pacing.on_ack(total, there_at=there_at, now=now)
-        if self.pacing.arrived > before:  # else the number was impossible
+        if self.pacing.arrived > before:  # otherwise the total was invalid
             self._line.on_bytes(self, self.pacing.arrived - before, now=self.pacing.left_at)
         self._wake.set()
 

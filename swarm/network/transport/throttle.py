@@ -1,7 +1,7 @@
 """Enforces the user's upload limit, over all links together.
 
-Only bodies wait. Heartbeats and other envelopes are counted and sent at once, or others would take a peer with a low
-limit for a dead one. To them the limit looks like a slow line. The clock is an argument.
+Only bodies wait. Heartbeats and other envelopes are counted and sent at once; otherwise a peer with a low limit would
+be considered dead. To other peers the limit looks like a slow line. The clock is an argument.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""What peers send: frames, records, addresses and keys."""
+"""The wire formats: frames, records, addresses and keys."""

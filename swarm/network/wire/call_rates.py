@@ -1,10 +1,10 @@
 """Rate limits for each peer and method, so that no peer can take all of this peer's time.
 
-Every method has a rate where it is registered, above what an honest peer needs. A call over the rate is refused at
-once, and a notification is dropped. A peer that keeps exceeding the rate loses its link.
+Every method is registered with a rate above what an honest peer needs. A call over the rate is refused at once, and a
+notification is dropped. A peer that keeps exceeding the rate loses its link.
 
-These are token buckets (RFC 2697 has the idea): a bucket of `burst` calls fills with `per_s` calls a second. They are
-kept by peer id, so that a new link brings no new calls. The clock is an argument.
+These are token buckets (RFC 2697 has the idea): a bucket of `burst` calls refills at `per_s` calls per second. They are
+kept by peer id, so that a new link does not reset the limit. The clock is an argument.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from swarm.errors import BadMessage
 PATIENCE = 10
 """a link is closed once refused calls exceed the rate limit by this factor"""
 MAX_BUCKETS = 20_000
-"""The newest ones are remembered: about 40 for each of the 512 links that a peer may have"""
+"""Limit on the stored buckets: about 40 for each of the 512 links that a peer may have"""
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class TokenBucket:
 
 
 class TokenBuckets:
-    """A bucket for each key. Those that were used last are remembered; the others are full again by then."""
+    """A bucket for each key. The least recently used ones are evicted; they would be full again by then."""
 
     def __init__(self, *, most: int = MAX_BUCKETS) -> None:
         self._most = most

@@ -29,8 +29,8 @@ MAX_FRAME_BYTES = 512 * 1024
 FRAME_BYTES = 64 * 1024
 """the longest frame of a body that is sent"""
 MAX_ENVELOPE_BYTES = 96 * 1024
-"""as long as the largest commit with its signatures. Peers of format 1 accept 64 KiB, which is enough for
-every message that they receive"""
+"""fits the largest commit with its signatures. Peers of format 1 accept 64 KiB, which is enough for every message that
+they receive"""
 MAX_JSON_DEPTH = 8
 
 REQUEST, REQUEST_BODY, ANSWER, ANSWER_BODY, REFUSED, CANCEL, ACK = range(1, 8)
@@ -65,13 +65,13 @@ _ARRIVED = struct.Struct("!Qdd")
 
 
 def pack_ack(total: int, *, at: float, share: float) -> bytes:
-    """`total`: bytes of bodies that have arrived; `at`: local time in seconds, with any origin; `share`: bytes a
+    """`total`: bytes of bodies that have arrived; `at`: local time in seconds, with any origin; `share`: bytes per
     second, 0 if unknown."""
     return pack(ACK, 0, _ARRIVED.pack(total, at, share))
 
 
 def parse_ack(payload: bytes) -> tuple[int, float, float]:
-    """(bytes that have arrived, when by the other side's clock, the stream's share of its line in bytes a second).
+    """(bytes that have arrived, when by the other side's clock, the stream's share of its line in bytes per second).
     Raises BadMessage."""
     if len(payload) != _ARRIVED.size:
         raise BadMessage("an acknowledgement of a wrong size")
@@ -101,7 +101,7 @@ def parse_json(data: bytes) -> dict[str, Any]:
             data.decode(), parse_constant=_finite, parse_float=_finite, object_pairs_hook=_without_duplicates
         )
         if b"\\u" in data:
-            json.dumps(envelope, ensure_ascii=False).encode()  # fails for half a surrogate pair, which is no text
+            json.dumps(envelope, ensure_ascii=False).encode()  # fails for a lone surrogate, which is not valid text
     except (ValueError, RecursionError) as error:
         raise BadMessage("an envelope is not JSON", why=str(error)[:100]) from None
     if not isinstance(envelope, dict):

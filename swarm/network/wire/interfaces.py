@@ -18,7 +18,7 @@ _HOME_INTERFACES = ("en", "eth", "wl")
 
 
 def interface_addresses() -> Iterator[tuple[str, IpAddress]]:
-    """(name of the interface, address) of all."""
+    """(interface name, address) for every IP address of this machine."""
     for name, addresses in psutil.net_if_addrs().items():
         for one in addresses:
             if one.family in (socket.AF_INET, socket.AF_INET6):
@@ -51,7 +51,7 @@ def with_usable_addresses(maddrs: Sequence[str], listen: Sequence[str]) -> list[
 
 
 def listen_choices(last_port: int | None) -> Iterator[list[str]]:
-    """Where to listen, the best first: on IPv4 and IPv6 with one port, and that of the last start if it is free."""
+    """Listen addresses to try, best first: IPv4 and IPv6 on one port, which is the last start's if it is free."""
     for port in dict.fromkeys([last_port or 0, 0]):
         with contextlib.suppress(OSError, ValueError):  # the port is taken, or the system has no IPv6
             with socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True) as probe:

@@ -53,8 +53,8 @@ def key_of_peer_id(peer_id: str) -> bytes:
 
 
 _verified: set[tuple[str, bytes, bytes]] = set()
-"""peer id, SHA-256 of the message, and signature, if they were right: the same commit comes from several peers, and
-checking a signature takes fifty times as long as finding it here"""
+"""Cache of valid (peer id, SHA-256 of the message, signature). The same commit comes from several peers, and verifying
+a signature takes fifty times as long as a lookup here"""
 
 
 def verify(peer_id: str, message: bytes, signature: bytes) -> bool:

@@ -160,7 +160,7 @@ def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str =
 
 
 def _network_of(maddr: str) -> tuple[int, bool, str]:
-    """Tells apart the internet by IPv4 and by IPv6, the home network, and a VPN."""
+    """A key that distinguishes the IPv4 internet, the IPv6 internet, the home network and a VPN."""
     scope, is_ipv6 = maddr_scope(maddr), maddr.startswith("/ip6")
     return scope, is_ipv6, maddr.partition(".")[0] if scope == 2 and not is_ipv6 else ""
 

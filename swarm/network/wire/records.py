@@ -1,8 +1,8 @@
 """The messages in which peers describe themselves, and the signed records that the DHT keeps.
 
 A peer's status is sent directly every 1.5 s and kept in the DHT, which also has the run configs. The schemas are strict
-and bounded: a message that does not fit is dropped, never repaired. A signature proves a key, not good will, so a
-status is only what a peer says of itself. Tips and run configs are checked by their hashes.
+and bounded: a message that does not fit is dropped, never repaired. A signature proves only who sent a message, so a
+status is a peer's own unverified claim. Tips and run configs are checked by their hashes.
 
 Peers of different versions train together. A format is everything that they must do alike: messages, codec, outer step
 and the rules of a round. Each peer says which formats it speaks, and rounds use the highest that all holders speak
@@ -38,7 +38,7 @@ MAX_RECORD_BYTES = 9_500
 """hivemind's DHT fails with records over 10 kB"""
 MAX_TTL_S = 600.0
 MAX_SPARES = 128
-"""spare copies in one status, which must fit into a heartbeat"""
+"""limit on the spare copies in one status, which must fit into a heartbeat"""
 MAX_TOKENS = 10**15
 MAX_CAUGHT = 8
 """maximum number of misbehaving peers that one status reports"""
@@ -62,8 +62,8 @@ class Strict(BaseModel):
 
 
 class Hashed(Strict):
-    """A message that is known by the hash of its content, and passed on from peer to peer. It stays as it came: a key
-    that only newer peers know is part of its hash."""
+    """A message that is identified by the hash of its content and relayed between peers. It is kept as received, since
+    keys that only newer peers know are part of its hash."""
 
     ADDED: ClassVar[Mapping[str, Any]] = {}
     """keys that format 1 does not have -> their values there. With this value a key is left out, so that the hash is
@@ -144,7 +144,7 @@ class TextStatus(Strict):
     """A peer's part in the shared text of a run."""
 
     chunks: Annotated[int, Field(ge=0, le=2**40)]
-    """how many it has"""
+    """number of chunks that it has"""
     readings: Annotated[dict[Annotated[str, Field(max_length=60)], TextReading], Field(max_length=MAX_TEXT_READINGS)]
 
 
@@ -175,7 +175,7 @@ class Status(Strict):
     target: Span | None = None
     """the stage that it is loading fragments for; None if it serves its final stage"""
     speed: Annotated[float, Field(ge=0, le=1e12)] = 0.0
-    """fragments times tokens a second that it can compute, measured; 0 if unknown yet"""
+    """measured compute speed, in fragments times tokens per second; 0 if not yet known"""
     claim: StageClaim | None = None
     loss: Annotated[float, Field(ge=0, le=1e6)] | None = None
     leaving: bool = False
@@ -183,7 +183,7 @@ class Status(Strict):
     abstains: Annotated[list[Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]], Field(max_length=MAX_FRAGMENTS)] = []
     """fragments of which it may have missed versions, so that it opposes no new one (averaging/commits/voters.py)"""
     caught: Annotated[list[PeerIdText], Field(max_length=MAX_CAUGHT)] = []
-    """peers whose work was wrong when this one did it again (reputation.py)"""
+    """peers whose work was wrong when this peer recomputed it (reputation.py)"""
     text: TextStatus | None = None
     """None if the run shares no text, or this peer does not train"""
     duty: Duty = "training"
@@ -201,7 +201,7 @@ class Status(Strict):
         return self.duty in ("applying", "waiting")
 
     def as_format_1(self) -> Status:
-        """Without the keys that peers of format 1 refuse."""
+        """A copy without the keys that peers of format 1 refuse."""
         later = ("formats", "abstains", "caught", "text", "duty", "notices")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
@@ -230,7 +230,7 @@ Model = TypeVar("Model", bound=Strict)
 
 
 def parse(model: type[Model], document: Any) -> Model:
-    """A message from plain data. Raises BadMessage with the first thing that is wrong with it."""
+    """Parse a message from plain data. Raises BadMessage with the first validation error."""
     try:
         return model.model_validate(document, context=RECEIVED)
     except ValidationError as error:
@@ -240,8 +240,8 @@ def parse(model: type[Model], document: Any) -> Model:
 
 
 def seal(keypair: Keypair, key: bytes, payload: str, *, expires: float, ticket: str = "") -> bytes:
-    """A signed value for the DHT. The signature covers its key and its expiry, so nobody can store it under another key
-    or for longer. `ticket`: of the signer, in a run for invited people."""
+    """A signed value for the DHT. The signature covers its key and expiry, so it cannot be stored under another key or
+    for longer. `ticket`: the signer's ticket, in a private run."""
     signature = keypair.sign(_signed_bytes(key, payload, expires))
     value = json.dumps({
         "payload": payload, "sig": signature.hex(), **({"ticket": ticket} if ticket else {}),
@@ -255,8 +255,8 @@ def unseal(
     peer_id: str, key: bytes, value: bytes, *, expires: float, now: float,
     admit: Callable[[str, object], str] = lambda peer_id, ticket: "",
 ) -> str | None:
-    """The payload of a signed value. None if it is too long, not signed by `peer_id`, expired, or its expiry is too
-    far away or no number. `admit`: as in `Membership`, of the signer."""
+    """The payload of a signed value. None if it is too long, not signed by `peer_id`, expired, or its expiry is too far
+    away or not a number. `admit`: `Membership.admit`, which is applied to the signer."""
     if not isinstance(expires, float) or not math.isfinite(expires) or not now < expires < now + MAX_TTL_S + 60:
         return None
     if len(value) > MAX_RECORD_BYTES:
