@@ -205,7 +205,7 @@ def _is_running(home: Home) -> bool:
 
 
 def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float) -> int:
-    """The run's tokens. The swarm is asked if it may have continued without the owner's peer."""
+    """The tokens trained so far. The swarm is asked if it may have continued without the owner's peer."""
     from swarm.averaging.sync.tips import attested_tokens
     from swarm.observer import Observer
     from swarm.train.storage.amendment_file import kept_versions
@@ -219,7 +219,7 @@ def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float)
     if addresses and not has_ended and not _is_running(home):
         print("asking other peers for the run's progress ...", file=sys.stderr, flush=True)
         with (
-            contextlib.suppress(SwarmError),  # nobody answers, so nobody has continued
+            contextlib.suppress(SwarmError),  # no peer answers, so none has continued
             Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer,
         ):
             observer.ask_everybody()
@@ -228,7 +228,7 @@ def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float)
 
 
 def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> int:
-    """Returns the number of peers that have the amendment now."""
+    """Send the amendment to all live peers. Returns the number of peers that have it now."""
     from swarm.observer import Observer
 
     async def tell(observer: Observer, peer_id: str) -> bool:
@@ -250,7 +250,7 @@ def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: 
         with Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer:
             observer.ask_everybody()
             return observer.network.run(tell_all(observer))
-    except SwarmError:  # nobody of the run answers; the amendment is on disk
+    except SwarmError:  # no peer of the run answers; the amendment is on disk
         return 0
 
 

@@ -1,9 +1,9 @@
-"""How much memory a stage needs, row by row, and whether it fits.
+"""Estimates the memory that a stage needs, item by item, and checks whether it fits.
 
-Counts what training and averaging keep, and what they take for a moment: weights, gradients, the inner optimizer's
-state, global weights with outer momentum, error feedback, old states (retention.py), a running round, and the
-activations of the microbatches in flight. What a block keeps is measured (train/holding/block_memory.py); where that
-is not possible, an upper bound over the usual families takes its place.
+Counts the persistent and temporary memory of training and averaging: weights, gradients, the inner optimizer's state,
+global weights with outer momentum, error feedback, old states (retention.py), a running round, and the activations of
+the microbatches in flight. What a block keeps is measured (train/holding/block_memory.py); where that is not possible,
+an upper bound over the usual families takes its place.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from swarm.units import format_bytes, format_count
 PROGRAM_BYTES = 750_000_000
 """Python, torch, transformers, datasets, hivemind: 490 MB after the imports, 750 MB with the text open"""
 EIGHT_BIT_BYTES = 70_000_000
-"""bitsandbytes, where it is used"""
+"""memory of bitsandbytes, if it is used"""
 CUDA_BYTES = 850_000_000
 """main memory of CUDA's libraries and driver: a peer that takes 0.5 to 0.7 GB on the CPU takes 1.4 to 1.6 GB with a GPU
-(torch 2.11, CUDA 13). They also take 0.8 GB of an H200's own memory, but before free memory is looked up"""
+(torch 2.11, CUDA 13). They also take 0.8 GB of an H200's own memory, before free memory is measured"""
 VALUES_PER_HIDDEN = 50
 """upper bound of the values that a block keeps for its backward, for each token and hidden unit. Without dropout:
 gpt_neox 18, opt 22, gptj 26, gpt2 28, llama 33, qwen3 49"""
@@ -34,21 +34,21 @@ INPUTS_PER_BLOCK = 1
 VALUES_AT_LM_HEAD = 5
 """fp32 values for each token and hidden unit that the final norm and the loss keep"""
 ACTIVATION_MARGIN = 1.05
-"""for what real kernels and allocators take beyond a measurement on the meta device"""
+"""factor for the memory that real kernels and allocators use beyond a measurement on the meta device"""
 HEAP_SHARE, HEAP_BYTES_KEPT = 0.45, 60_000_000
 """freed memory that glibc keeps in a CPU peer (malloc.py): a share of the activations, and a fixed amount"""
 DECODING_BYTES = 50_000_000
-"""temporary tensors while a frozen matrix is decoded, at most"""
+"""upper bound on the temporary memory for decoding a frozen matrix"""
 LOADER_BYTES = 100_000_000
 ROUND_BYTES = 26
-"""for each value of a fragment in a round, without outer momentum: this peer's contribution, as it is and encoded, the
-others' contributions to the part that this peer reduces, their sum, the average, and the next weights: at most 24 at
-once. The rest is for what others may check of the round before (averaging/round/worksheet.py)"""
+"""bytes per value of a fragment in a round, without outer momentum. This peer's contribution (raw and encoded), the
+others' contributions to the part that it reduces, their sum, the average and the next weights take at most 24 at once.
+The rest is kept so that others can check the previous round (averaging/round/worksheet.py)"""
 SPARE_BYTES = 9
-"""for each value of a spare copy that is brought up to date, without the states before and after: the result of the
-round as it came and decoded, and the average"""
+"""bytes per value for updating a spare copy, without the states before and after: the round's result (as received and
+decoded) and the average"""
 MUON_BYTES = 24
-"""for each value of the matrix that Muon works on: gradient, momentum, two states of an iteration and their squares"""
+"""bytes per value of the matrix that Muon updates: gradient, momentum, two iterates and their squares"""
 GPU_STRIDE_VALUES, STRIDE_BYTES = 2**22, 32
 """values that AdamW converts at a time on a GPU, and its temporary bytes for each; on a CPU strides are short"""
 FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
@@ -56,12 +56,12 @@ FP32_BYTES, BF16_BYTES, EXTRA_BITS_BYTES = 4, 2, 1
 
 @dataclass(frozen=True)
 class BlockBytes:
-    """What one block takes for one sequence, without weights and their gradients."""
+    """Bytes that one block needs for one sequence, without weights and their gradients."""
 
     kept: int
-    """from its forward to its backward"""
+    """saved from the forward pass until the backward pass"""
     peak: int
-    """at any moment of the two"""
+    """maximum at any time during both passes"""
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class StageSize:
     num_parameters: int
     num_blocks: int
     logits: int = 0
-    """for each token: the vocabulary's size where the stage has the model's head, else 0"""
+    """logits per token: the vocabulary size if the stage has the LM head, otherwise 0"""
     num_fragments: int = 1
     largest: int = 0
     """parameters of the largest fragment; 0: there is only one fragment"""
@@ -84,9 +84,9 @@ class StageSize:
     largest_tensor: int = 0
     """values of the largest tensor that is trained"""
     loading_bytes: int = 0
-    """main memory that loading one block of a frozen base takes for a moment"""
+    """peak main memory for loading one block of a frozen base"""
     tied_bytes: int = 0
-    """of `base_bytes`: a head that shares the embedding's memory if the peer holds the whole model"""
+    """the part of `base_bytes` for an LM head that shares the embedding's memory if the peer holds the whole model"""
 
     @property
     def largest_fragment(self) -> int:
@@ -119,46 +119,46 @@ class Workload:
     batch_sequences: int = 0
     """sequences in an inner step of a peer with the whole model; 0: it holds a part"""
     averaging_bits: int = 4
-    """bits a value when fragments are averaged; below 32 there is error feedback"""
+    """bits per value in averaging; below 32, error feedback is used"""
     buffers: int = 1
-    """vectors of outer optimizer state"""
+    """number of state vectors of the outer optimizer"""
     is_sync: bool = False
-    """gradients are averaged, and there is no inner optimizer"""
+    """whether gradients are averaged instead of weights, so that there is no inner optimizer"""
     optimizer_bits: int = 32
     """bits of AdamW's two moments: 32, or 8 with bitsandbytes. Muon needs half of it, but is counted as AdamW"""
     muon_values: int = 0
     """size of the largest matrix, or stack of small ones, that Muon works on; 0: there is none"""
     uses_bf16: bool = False
-    """weights in bfloat16 with 8 further bits, gradients and activations in bfloat16"""
+    """whether gradients and activations are bfloat16, and weights are bfloat16 with 8 extra bits"""
     retention: Retention = FULL_RETENTION
     on_gpu: bool = False
     recompute: bool = False
-    """the forward of each block is computed again in its backward"""
+    """whether each block's forward pass is recomputed in the backward pass"""
     forward_sequences: int = 0
     """sequences in one forward; 0: all of a microbatch, or of the batch of a whole model"""
     masked: bool = False
-    """rows hold several texts, and each row has its own attention mask"""
+    """whether rows hold several texts, so that each row has its own attention mask"""
     spare_values: int = 0
     """parameters of the largest fragment that this peer may keep a spare copy of; 0: it keeps none"""
     autocast: bool = False
-    """each graph keeps a copy of the weights in bfloat16"""
+    """whether autocast is on, so that each graph keeps a 16-bit copy of the weights"""
     keeps_parts: bool = False
-    """the graphs of all slices of a microbatch are kept"""
+    """whether the graphs of all slices of a microbatch are kept"""
     loss_tokens: int = 0
     """tokens that have logits at the same time; 0: all of a forward"""
     chunk_targets: int = 0
     """with `loss_tokens`: a larger number of such tokens, for the cross-entropy only"""
     uses_fp16: bool = False
     keeps_heap: bool = False
-    """freed tensors are not returned to the system at once"""
+    """whether the allocator keeps freed memory instead of returning it to the system"""
     lm_head_slice: int = 0
     """with `loss_tokens`: rows of a frozen head that have logits at the same time in training; 0: all"""
     block: BlockBytes | None = None
-    """as measured; None: an upper bound is used"""
+    """measured memory of one block; None: an upper bound is used"""
     adapters: bool = False
-    """only adapters are trained. They and their gradients are fp32, also with `uses_bf16`"""
+    """whether only adapters are trained. They and their gradients are fp32, even with `uses_bf16`"""
     validates: bool = False
-    """the global weights are measured on held-out text: on a GPU between two microbatches, otherwise beside them"""
+    """whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
 
     @property
     def value_bytes(self) -> int:
@@ -189,7 +189,7 @@ class MemoryItem:
     num_bytes: int
     on_gpu: bool
     shared: bool = False
-    """the same for any number of fragments"""
+    """whether the size is independent of the number of fragments"""
 
 
 @dataclass(frozen=True)
@@ -216,7 +216,7 @@ class MemoryPlan:
         return format_bytes(self.main_bytes) + gpu
 
     def table(self) -> str:
-        """A line for each row, then for each memory its sum and its limit."""
+        """One line per item, then the total and the limit of main memory and of GPU memory."""
         lines = [(row.what + (" (GPU)" if row.on_gpu else ""), format_bytes(row.num_bytes), "") for row in self.rows]
         sums = [("main memory", self.main_bytes, self.main_limit_bytes)]
         sums += [("GPU memory", self.gpu_bytes, self.gpu_limit_bytes)] if self.gpu_bytes else []
@@ -228,7 +228,7 @@ class MemoryPlan:
 
 
 def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_limit_bytes: int = 0) -> MemoryPlan:
-    """What a stage of this size needs for this work, and the limits of this peer's memories.
+    """Estimate the memory that a stage of this size needs for this workload, to compare it with the limits.
 
     Without a GPU everything is in main memory. Averaging always is (I1: fp32 on the CPU). Rows of 0 bytes are left
     out."""
