@@ -232,6 +232,8 @@ class Failed(Event):
     """What the user can do"""
 
 
+TOLD_TO_STOP = "told to stop"
+"""`Left.reason` after Ctrl+C or `swarm finish`"""
 Listener = Callable[[Event], None]
 
 

@@ -65,6 +65,8 @@ def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
     join = with_name(join, name)
     reads_files = any(source.files and source.hub is None for source in config.named_sources().values())
     data = " --data FOLDER" if reads_files and not config.share_text else ""
+    if sys.stdout.isatty():
+        print(f"Send this line to {name or 'your friend'}:\n", file=sys.stderr, flush=True)
     # scripts take the line apart, or add their own options, so they get it without the placeholder
     print(join + (data if sys.stdout.isatty() else ""), flush=True)
     notes = [who_can_join([word for word in shlex.split(join) if word.startswith("/")])]

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.config import PeerConfig
 from swarm.errors import HomeError
-from swarm.events import Activity, Bus, Check, Left, Warning
+from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Left, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
 from swarm.network.nat.first_contact import lacks_network, warn_if_unreachable
@@ -42,7 +42,6 @@ ECHO_S = 1.0
 this time is ignored"""
 TRACKER_CLOSE_S = 60.0
 """time for a tracker to upload its last metrics"""
-TOLD_TO_STOP = "told to stop"
 
 
 class PeerSession:

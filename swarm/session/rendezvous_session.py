@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, HomeError, NetworkError
-from swarm.events import Activity, Bus, Check, Event, Left, NewAddress, Ready, Warning
+from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Event, Left, NewAddress, Ready, Warning
 from swarm.host.home import Home
 from swarm.session.control_socket import ControlSocket
 from swarm.session.peer_signals import Interrupted, Stop
@@ -61,7 +61,7 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
             bus.emit(Warning(note))
         with contextlib.suppress(Interrupted):
             session.run(on_ready)
-        bus.emit(Left("told to stop"))
+        bus.emit(Left(TOLD_TO_STOP))
     return 0
 
 

@@ -18,7 +18,7 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from swarm.events import Check, Complete, Event, Progress, Ready, Round, Validation, Warning
+from swarm.events import TOLD_TO_STOP, Check, Complete, Event, Progress, Ready, Round, Validation, Warning
 from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.status import (
     UiState,
@@ -127,8 +127,10 @@ def panel(status: UiState, width: int) -> RenderableType:
     ]
     parts += [Text(fold_fields(line, width - FRAME)) for line in detail_lines(status)]
     title = f"swarm  {printable(status.ready.run_id)}" if status.ready else "swarm"
-    keys = "Ctrl+C again stops at once" if status.activity.state == "leaving" else "Ctrl+C finishes"
-    return Panel(Group(*parts), title=Text(title), subtitle=None if status.left else Text(keys), width=width)
+    keys = "Ctrl+C again stops at once" if status.activity.state == "leaving" else "Ctrl+C stops this peer"
+    if status.left is not None:
+        keys = "the same command resumes the run" if status.left == TOLD_TO_STOP and not status.complete else ""
+    return Panel(Group(*parts), title=Text(title), subtitle=Text(keys) if keys else None, width=width)
 
 
 def _stream_handlers() -> Iterator[logging.StreamHandler[Any]]:

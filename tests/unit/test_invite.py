@@ -219,7 +219,9 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
     assert "--data" not in piped.out and ("--data FOLDER" in piped.err) != share_text
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert invite.main(["Ada L", "--home", str(folder)]) == 0
-    friend = parse_peer_config(shlex.split(capsys.readouterr().out)[3:], {})
+    shown = capsys.readouterr()
+    assert shown.err.startswith("Send this line to Ada L:\n") and "Send this" not in piped.err
+    friend = parse_peer_config(shlex.split(shown.out)[3:], {})
     assert (friend.name, friend.data) == ("Ada L", None if share_text else "FOLDER") and friend.ticket
     assert "a name is for one person" in refused(capsys, invite, "ada", "--uses", "2", "--home", folder)
 

@@ -14,7 +14,7 @@ import pyte
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.events import Activity, Check
+from swarm.events import TOLD_TO_STOP, Activity, Check, Left
 from swarm.ui.console import PlainView, check_line, make_ui
 from swarm.ui.live import LiveView
 
@@ -197,6 +197,16 @@ for n in range(30):
 ui.close(60)
 print("after", flush=True)
 """
+
+
+@pytest.mark.parametrize(("reason", "has_hint"), [(TOLD_TO_STOP, True), ("paused until 07:00", False)])
+def test_the_last_panel_says_how_to_resume_after_a_stop(reason, has_hint):
+    stream = io.StringIO()
+    view = LiveView(stream)
+    view.show(Left(reason), 0.0)
+    view.close()
+    assert ("the same command resumes the run" in stream.getvalue()) == has_hint
+    assert "Ctrl+C" not in stream.getvalue()
 
 
 def test_on_a_real_terminal_logs_come_out_whole_above_the_panel():
