@@ -30,6 +30,7 @@ from swarm.network.discovery import join
 from swarm.network.discovery.peer_count import PeerCount
 from swarm.network.discovery.record_tree import MAX_NEIGHBOURS
 from swarm.network.network import Network
+from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import peer_id_of
 from swarm.network.wire.records import Status, Tip
@@ -207,9 +208,7 @@ class Observer:
         tasks = [asyncio.create_task(self._network.directory.exchange_status(peer_id)) for peer_id in peers]
         if tasks:
             _, late = await asyncio.wait(tasks, timeout=max(0.0, wait_s))
-            for task in late:
-                task.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
+            await cancel_and_wait(late)
 
     # -- the swarm's state ------------------------------------------------------------------------------------------
 

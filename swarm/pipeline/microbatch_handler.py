@@ -43,7 +43,7 @@ from swarm.errors import NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
 from swarm.network.wire import records
-from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.pipeline import microbatch_codec
 from swarm.pipeline.admission import Admission, FinishedMicrobatches, check_size
 from swarm.pipeline.compute import StageCompute
@@ -347,9 +347,6 @@ class MicrobatchHandler:
         return [key for key, entry in self._entries.items() if is_orphan(entry)]
 
     async def stop(self) -> None:
-        tasks = [entry.task for entry in self._entries.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait([entry.task for entry in self._entries.values()])
         await self._background.stop()
         await self.downstream.stop()

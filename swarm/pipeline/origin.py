@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from swarm.data.base.batch import Batch
 from swarm.errors import NetworkError
+from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.pipeline.downstream import DOWNSTREAM_RETRY_S, PeerTransport
 from swarm.pipeline.messages import MicrobatchAnswer, Verdict, Verdicts
 from swarm.pipeline.microbatch_handler import MicrobatchHandler
@@ -193,10 +194,7 @@ class Origin:
     async def stop(self) -> None:
         """Abandon unfinished microbatches and notify their peers. In a peer with room for few microbatches, those that
         wait for a verdict would otherwise keep all others out for two minutes."""
-        tasks = [*self._running, *self._telling]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait([*self._running, *self._telling])
         told = await self._handler.abandon(self._unjudged)
         self._unjudged.clear()
         await asyncio.gather(*(

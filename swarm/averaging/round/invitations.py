@@ -18,6 +18,7 @@ from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundPropo
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.wire import records
+from swarm.network.wire.background_tasks import cancel_and_wait
 from swarm.network.wire.keys import verify
 
 MADDRS_PER_MEMBER = 2
@@ -98,9 +99,7 @@ class Invitations:
                 self._deadlines.all_answered(clock() - began)
             return replies
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(tasks)
 
     async def _ask(self, peer_id: str, invitation: dict[str, Any], *, push_s: float) -> dict[str, Any]:
         """Raises PeerGone where the peer does not answer in time."""

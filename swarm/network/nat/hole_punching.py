@@ -28,7 +28,7 @@ from swarm.network.nat.dial_guard import MIN_PORT, reaches_as_far
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link
-from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.background_tasks import BackgroundTasks, cancel_and_wait
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import host_and_port, host_of
 
@@ -118,9 +118,7 @@ async def _forward(dialling: socket.socket, outside: tuple[str, int], inside: tu
             try:
                 await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
             finally:
-                for pump in pumps:
-                    pump.cancel()
-                await asyncio.gather(*pumps, return_exceptions=True)
+                await cancel_and_wait(pumps)
     except (OSError, asyncio.TimeoutError):
         pass  # the asker notices, because its own dial fails
     finally:
