@@ -21,7 +21,7 @@ from benches.gpu import compare as gpu
 from benches.large_base import bench as large_base
 from benches.links import churn, count, join, large, overlap, traffic, wan
 from benches.links import round as rounds
-from benches.parts import codec, shared_text, step, text
+from benches.parts import codec, objectives, shared_text, step, text
 from benches.quality import liars, loss, poison, yardstick
 from benches.scale import crowd, many, seats
 from benches.soak import bench as soak
@@ -36,7 +36,7 @@ BENCHES = {
     for bench in (
         speed_up, first_tune, throughput, post_training, gpu, large_base, seats, count, many, soak, liars,
         loss, yardstick, recipe, finetune, poison, wan, traffic, rounds, large, overlap, join, churn, crowd,
-        pipeline, placement, memory, step, codec, text, shared_text, first_minutes,
+        pipeline, placement, memory, step, codec, objectives, text, shared_text, first_minutes,
     )
 }
 

@@ -11,7 +11,7 @@ from benches import table as tables
 from benches.labpeer import Peer
 from benches.links import large
 from benches.links import round as rounds
-from benches.systems import Setup
+from benches.systems import SYSTEMS, Setup
 from wanlab.topology import load
 
 from swarm.config import load_run
@@ -32,12 +32,9 @@ def applied(at: float, fragment: int, version: int) -> tuple[float, dict[str, An
     return at, {"event": "round", "fragment": fragment, "version": version, "seconds": 0.5, "contributors": 2}
 
 
-def test_quick_or_not_it_is_the_demo_in_another_shape() -> None:
-    run = large.shaped(load_run(BENCH), 2, quick=True)
-    assert run.fragments == 2 and run.averaging.max_round_s == large.QUICK_PAUSE_S
-    assert 100_000 < large.parameters(run) < 500_000
-    whole = large.shaped(load_run(BENCH), 8, quick=False)
-    assert whole.model.config is not None and whole.model.config["n_layer"] == 24 and whole.fragments == 8
+def test_it_is_the_demo_in_another_shape() -> None:
+    run = rounds.shaped(load_run(BENCH), large.QUICK_SHAPE, 2, max_round_s=7.0)
+    assert run.fragments == 2 and run.averaging.max_round_s == 7 and 100_000 < large.parameters_of(run) < 500_000
 
 
 def test_rounds_of_each_fragment_are_counted_apart() -> None:
@@ -58,8 +55,8 @@ def test_what_a_peer_planned_is_held_against_what_it_took() -> None:
 
 
 def test_peers_are_told_how_much_they_may_take(tmp_path: Path) -> None:
-    setup = Setup(BENCH, 2, None, tmp_path, 0)
-    argv = large.Limited("9GB").command(setup, 1, ["10.0.0.1", "10.0.0.2"], ["/a/way/in"])
+    setup = Setup(BENCH, 2, None, tmp_path, 0, ("--max-memory", "9GB"))
+    argv = SYSTEMS["swarm"].command(setup, 1, ["10.0.0.1", "10.0.0.2"], ["/a/way/in"])
     assert argv[-2:] == ["--max-memory", "9GB"] and "/a/way/in" in argv
 
 

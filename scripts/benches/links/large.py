@@ -8,18 +8,16 @@ has to be. Fragments take turns; a round of the model is one of each. Inner step
 from __future__ import annotations
 
 import argparse
-import os
 from typing import Any
 
 from benches import options as common
 from benches import table as tables
 from benches.labpeer import Peer
 from benches.labrun import LabSwarm
-from benches.links.round import LATE_S, TINY, bound, encoded_bytes, foretold, whole_rounds
+from benches.links.round import expected, shaped, time_rounds
+from benches.links.traffic import parameters_of
 from benches.stages.memory import peak_bytes, planned_bytes
-from benches.systems import Setup
-from benches.systems.ours import Ours
-from swarm.config import RunConfig
+from benches.systems import SYSTEMS, Setup
 from swarm.units import format_bytes
 
 NAME = "large"
@@ -35,16 +33,6 @@ DROPPED = 1
 PATIENCE_S = 900.0
 
 
-class Limited(Ours):
-    """Peers that may take so much memory."""
-
-    def __init__(self, max_memory: str) -> None:
-        self._max_memory = max_memory
-
-    def command(self, setup: Setup, number: int, ips: list[str], join: list[str]) -> list[str]:
-        return [*super().command(setup, number, ips, join), "--max-memory", self._max_memory]
-
-
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_places(parser, topologies=["home-100"], peers=[PEERS])
     common.add_run(parser)
@@ -56,53 +44,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     if options.quick:
         options.max_memory, options.fragments, options.rounds = "2GB", 2, 1
-    run = shaped(common.run_of(options), options.fragments, quick=options.quick)
-    rows = []
-    with common.workspace() as folder:
-        for name, topology, numbers in common.places(options):
-            for count in numbers:
-                place = folder / f"{name}-{count}"
-                setup = Setup(common.write(run, place / "bench.yaml"), count, None, place, run.seed)
-                with common.lab(topology) as lab, LabSwarm(lab, Limited(options.max_memory), setup) as swarm:
-                    hosts, cores = lab.hosts[:count], (os.cpu_count() or 1) / count
-                    found = _rounds(swarm, run.fragments, DROPPED + options.rounds)
+    shape, pause_s = (QUICK_SHAPE, QUICK_PAUSE_S) if options.quick else (SHAPE, PAUSE_S)
+    run = shaped(common.run_of(options), shape, options.fragments, max_round_s=pause_s)
+    rows, flags, kept = [], ("--max-memory", options.max_memory), slice(DROPPED, DROPPED + options.rounds)
+    for name, topology, numbers in common.places(options):
+        for count in numbers:
+            with common.workspace() as folder, common.lab(topology) as lab:
+                setup = Setup(common.write(run, folder / "bench.yaml"), count, None, folder, run.seed, flags)
+                with LabSwarm(lab, SYSTEMS[common.OURS], setup) as swarm:
+                    found = time_rounds(swarm, run.fragments, kept, timeout_s=PATIENCE_S)
                     rows.append({
-                        "topology": name, "peers": count, "encoded_bytes": encoded_bytes(run),
-                        "bound_s": bound(topology, hosts, encoded_bytes(run), rounds=run.fragments),
-                        "foretold_s": foretold(topology, hosts, run, cores=cores),
-                        "seconds": tables.spread([sum(each) for each in zip(*found, strict=True)]),
+                        "topology": name, "peers": count, **expected(lab, run, count),
+                        "seconds": tables.spread([sum(s for s, _ in each) for each in zip(*found, strict=True)]),
                         "memory": [memory(peer) for peer in swarm.peers.values()],
                     })
-    return {"parameters": parameters(run), "fragments": run.fragments, "rounds": options.rounds, "rows": rows}
-
-
-def shaped(run: RunConfig, fragments: int, *, quick: bool) -> RunConfig:
-    averaging = {"tokens_per_round": 10**9, "max_round_s": QUICK_PAUSE_S if quick else PAUSE_S, "mode": "local"}
-    config = {**(run.model.config or {}), **(QUICK_SHAPE if quick else SHAPE), "model_type": "gptj"}
-    return common.changed(
-        run, {"model": {"config": config}, "fragments": fragments, "train": TINY, "averaging": averaging}
-    )
-
-
-def parameters(run: RunConfig) -> int:
-    from swarm.train.holding.held_model import build_held_model
-
-    return sum(layout.num_parameters for layout in build_held_model(run).layouts.values())
-
-
-def _rounds(swarm: LabSwarm, num_fragments: int, wanted: int) -> list[list[float]]:
-    """Seconds of the rounds of each fragment that count."""
-
-    def of(fragment: int) -> list[tuple[float, float]]:
-        return whole_rounds(list(swarm.peers.values()), len(swarm.peers), fragment=fragment)
-
-    swarm.start_all(together=True)
-    swarm.wait(
-        lambda: all(len(of(fragment)) >= wanted for fragment in range(num_fragments)),
-        timeout_s=PATIENCE_S, what=f"{wanted} rounds of all {num_fragments} fragments",
-    )
-    swarm.sleep(LATE_S)
-    return [[seconds for seconds, _ in of(fragment)[DROPPED:wanted]] for fragment in range(num_fragments)]
+    return {"parameters": parameters_of(run), "fragments": run.fragments, "rounds": options.rounds, "rows": rows}
 
 
 def memory(peer: Peer) -> dict[str, Any]:

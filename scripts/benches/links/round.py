@@ -81,37 +81,52 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def sized(run: RunConfig, size: str, bits: int) -> RunConfig:
     """The run with a model of that size in one fragment, and a round every few seconds."""
-    averaging = {"bits": bits, "tokens_per_round": 10**9, "max_round_s": PAUSE_S, "mode": "local"}
-    config = {**(run.model.config or {}), **SIZES[size], "model_type": "gptj"}
-    return common.changed(
-        run, {"model": {"config": config}, "fragments": 1, "train": TINY, "averaging": averaging}
-    )
+    return shaped(run, SIZES[size], 1, bits=bits, max_round_s=PAUSE_S)
+
+
+def shaped(run: RunConfig, shape: dict[str, int], fragments: int, **averaging: float) -> RunConfig:
+    """The run with a GPT-J of this shape, tiny batches, and rounds that are opened only by `max_round_s`."""
+    return common.changed(run, {
+        "model": {"config": {**(run.model.config or {}), **shape, "model_type": "gptj"}}, "fragments": fragments,
+        "train": TINY, "averaging": {"tokens_per_round": 10**9, "mode": "local", **averaging},
+    })
 
 
 def one(lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, rounds: int) -> dict[str, Any]:
-    size = encoded_bytes(run)
-    bound_s = bound(lab.topology, lab.hosts[:num_peers], size)
-    expected_s = foretold(lab.topology, lab.hosts[:num_peers], run, cores=(os.cpu_count() or 1) / num_peers)
-    row: dict[str, Any] = {"encoded_bytes": size, "bound_s": bound_s, "foretold_s": expected_s}
+    row = expected(lab, run, num_peers)
     setup = Setup(common.write(run, folder / "bench.yaml"), num_peers, None, folder, run.seed)
-    wanted = DROPPED + rounds
+    timeout_s = FIRST_ROUND_S + (DROPPED + rounds) * (PAUSE_S + PATIENCE * row["bound_s"])
     try:
         with LabSwarm(lab, SYSTEMS[common.OURS], setup) as swarm:
-            swarm.start_all(together=True)  # who joins later may never come level where rounds are quick
-            swarm.wait(
-                lambda: len(whole_rounds(list(swarm.peers.values()), num_peers)) >= wanted,
-                timeout_s=FIRST_ROUND_S + wanted * (PAUSE_S + PATIENCE * bound_s), what=f"{wanted} rounds of all peers",
-            )
-            swarm.sleep(LATE_S)
-            found = whole_rounds(list(swarm.peers.values()), num_peers)[DROPPED:wanted]
+            [found] = time_rounds(swarm, 1, slice(DROPPED, DROPPED + rounds), timeout_s=timeout_s)
     except DidNotFinish as error:
         return {**row, "failure": error.said}
     return {
         **row, "seconds": tables.spread([seconds for seconds, _ in found]),
         "opener_seconds": tables.spread([seconds for _, seconds in found]),
-        "over_bound": tables.spread([seconds / bound_s for seconds, _ in found]),
-        "over_foretold": tables.spread([seconds / expected_s for seconds, _ in found]),
+        "over_bound": tables.spread([seconds / row["bound_s"] for seconds, _ in found]),
+        "over_foretold": tables.spread([seconds / row["foretold_s"] for seconds, _ in found]),
     }
+
+
+def expected(lab: Lab, run: RunConfig, num_peers: int) -> dict[str, Any]:
+    """Size, lower bound and forecast of one round of every fragment."""
+    hosts, size = lab.hosts[:num_peers], encoded_bytes(run)
+    return {
+        "encoded_bytes": size, "bound_s": bound(lab.topology, hosts, size, rounds=run.fragments),
+        "foretold_s": foretold(lab.topology, hosts, run, cores=(os.cpu_count() or 1) / num_peers),
+    }
+
+
+def time_rounds(swarm: LabSwarm, fragments: int, kept: slice, *, timeout_s: float) -> list[list[tuple[float, float]]]:
+    """Start the peers, and return the `kept` part of `whole_rounds` for each fragment."""
+    def found() -> list[list[tuple[float, float]]]:
+        return [whole_rounds(list(swarm.peers.values()), len(swarm.peers), fragment=i) for i in range(fragments)]
+
+    swarm.start_all(together=True)  # a peer that joins later may never catch up with quick rounds
+    swarm.wait(lambda: min(map(len, found())) >= kept.stop, timeout_s=timeout_s, what=f"{kept.stop} complete rounds")
+    swarm.sleep(LATE_S)
+    return [rounds[kept] for rounds in found()]
 
 
 def whole_rounds(peers: list[Peer], num_peers: int, *, fragment: int = 0) -> list[tuple[float, float]]:

@@ -29,7 +29,7 @@ class Ours:
             sys.executable, "-m", "swarm.peer", "--ui", "json", "--home", str(self._home(setup, number)),
             "--no-validation",  # the other systems do not measure their model either
             "--threads", str(THREADS), "--listen", f"/ip4/{ips[number]}/tcp/{PORT + number}", *start, *until,
-            *ALL_FILES,
+            *ALL_FILES, *setup.flags,
         ]
 
     def weights(self, setup: Setup, number: int) -> Path:

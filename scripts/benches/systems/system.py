@@ -33,6 +33,8 @@ class Setup:
     folder: Path
     """of this swarm alone: homes, weights, logs"""
     seed: int
+    flags: tuple[str, ...] = ()
+    """further options for the peers of swarm"""
 
 
 class System(Protocol):

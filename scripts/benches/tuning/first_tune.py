@@ -37,6 +37,7 @@ LIMIT_S = 3600.0
 TRAIN_PAIRS, TEST_PAIRS, PROSE_ROWS, PROSE_ROW_TOKENS = 300, 100, 4, 256
 PEFT_EPOCHS, PEFT_CHATS_PER_STEP, PEFT_WARMUP_STEPS = 3, 3, 9
 
+Chat = list[dict[str, str]]
 Example = tuple[list[int], list[int]]
 """token ids of a prompt and its answer"""
 
@@ -87,9 +88,9 @@ def load(model: str) -> Any:
 class ChatTask:
     def __init__(self, data: Path, tokenizer: Any, *, size: int) -> None:
         pairs = bash_pairs(task_folder(data, "nl2bash"))
-        self._tokenizer, self._chats = tokenizer, [chat_of(pair) for pair in pairs[:size]]
-        self.train = [self._example(chat) for chat in self._chats]
-        self._test = [self._example(chat_of(pair)) for pair in pairs[TRAIN_PAIRS:TRAIN_PAIRS + min(size, TEST_PAIRS)]]
+        self._chats, test = [chat_of(pair) for pair in pairs[:size]], pairs[TRAIN_PAIRS:][:min(size, TEST_PAIRS)]
+        self.train = [example_of(tokenizer, chat) for chat in self._chats]
+        self._test = [example_of(tokenizer, chat_of(pair)) for pair in test]
         prose = tokenizer(" ".join(grimm_text(task_folder(data, "grimm"))[50_000:60_000].split())).input_ids
         self._prose: list[Example] = [
             ([], prose[row * PROSE_ROW_TOKENS:(row + 1) * PROSE_ROW_TOKENS]) for row in range(PROSE_ROWS)
@@ -101,13 +102,14 @@ class ChatTask:
     def score(self, model: Any) -> dict[str, float]:
         return {**score_tokens(model, self._test)._asdict(), "prose": score_tokens(model, self._prose).loss}
 
-    def _example(self, chat: list[dict[str, str]]) -> Example:
-        prompt = self._tokenizer.apply_chat_template(chat[:-1], add_generation_prompt=True)["input_ids"]
-        whole = self._tokenizer.apply_chat_template(chat)["input_ids"][:-1]  # a line break follows the stop token
-        return prompt, whole[len(prompt):]
+
+def example_of(tokenizer: Any, chat: Chat, *, end: int | None = -1) -> Example:
+    """`end`: of the chat's tokens; by default without the line break that follows the stop token."""
+    prompt = tokenizer.apply_chat_template(chat[:-1], add_generation_prompt=True)["input_ids"]
+    return prompt, tokenizer.apply_chat_template(chat)["input_ids"][len(prompt):end]
 
 
-def chat_of(pair: Pair) -> list[dict[str, str]]:
+def chat_of(pair: Pair) -> Chat:
     return [{"role": "user", "content": pair[0]}, {"role": "assistant", "content": pair[1]}]
 
 
@@ -155,14 +157,19 @@ def train_peft(model: Any, examples: Sequence[Example], rate: float) -> Any:
     steps = len(order) // PEFT_CHATS_PER_STEP
     for step in range(steps):
         batch = order[step * PEFT_CHATS_PER_STEP:(step + 1) * PEFT_CHATS_PER_STEP]
-        ids = pad_sequence([torch.tensor(prompt + answer) for prompt, answer in batch], batch_first=True)
-        rows = [torch.tensor([IGNORED] * len(prompt) + answer) for prompt, answer in batch]
-        optimizer.param_groups[0]["lr"] = rate * min((step + 1) / PEFT_WARMUP_STEPS, 1 - step / steps)
-        model(input_ids=ids, labels=pad_sequence(rows, batch_first=True, padding_value=IGNORED)).loss.backward()
-        torch.nn.utils.clip_grad_norm_(trained, 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
+        step_rate = rate * min((step + 1) / PEFT_WARMUP_STEPS, 1 - step / steps)
+        take_step(model, optimizer, batch, rate=step_rate, clip_norm=1.0)
     return model
+
+
+def take_step(model: Any, optimizer: Any, batch: Sequence[Example], *, rate: float, clip_norm: float) -> None:
+    ids = pad_sequence([torch.tensor(prompt + answer) for prompt, answer in batch], batch_first=True)
+    rows = [torch.tensor([IGNORED] * len(prompt) + answer) for prompt, answer in batch]
+    optimizer.param_groups[0]["lr"] = rate
+    model(input_ids=ids, labels=pad_sequence(rows, batch_first=True, padding_value=IGNORED)).loss.backward()
+    torch.nn.utils.clip_grad_norm_(optimizer.param_groups[0]["params"], clip_norm)
+    optimizer.step()
+    optimizer.zero_grad()
 
 
 def table(result: Sequence[Mapping[str, Any]]) -> str:
