@@ -1,10 +1,10 @@
-"""A seeded schedule of accidents, and who does them to a swarm in the lab.
+"""A seeded schedule of faults, and its injection into a swarm in the lab.
 
-    crash      SIGKILL; the machine lives on and closes its connections. Started again after some seconds
-    power      the machine goes silent and its processes are gone. Started again after some seconds
-    freeze     SIGSTOP of all its processes, SIGCONT after some seconds: a laptop that was closed
-    cut        the machine is silent for some seconds, its processes live
-    partition  two halves of the swarm cannot hear each other for some seconds
+    crash       SIGKILL; the host closes the connections, and the peer restarts after some seconds
+    power       the host goes silent and loses its processes; the peer restarts after some seconds
+    freeze      SIGSTOP, and SIGCONT after some seconds, like a closed laptop
+    cut         the host is silent for some seconds, and its processes keep running
+    partition   two halves of the swarm cannot reach each other for some seconds
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from benches.labrun import LabSwarm
 
 KINDS = ("crash", "power", "freeze", "cut", "partition")
 LASTS_S = {"crash": (3, 15), "power": (5, 20), "freeze": (3, 15), "cut": (5, 20), "partition": (5, 20)}
-"""from, to; uniform"""
+"""Range of a uniform distribution"""
 SPARED = 2
-"""peers that no fault touches at any time, but for partitions: where all die at once there is nothing to measure"""
+"""Number of peers that stay healthy at any time, partitions aside: if all die, there is nothing to measure"""
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ class Fault:
     """since the schedule began"""
     kind: str
     numbers: tuple[int, ...]
-    """the peers that it befalls; of a partition one half"""
+    """The affected peers; for a partition, one half"""
     lasts_s: float
 
     @property
@@ -42,9 +42,8 @@ class Fault:
 def schedule(
     *, seed: int, seconds: float, per_hour: float, kinds: Sequence[str], num_peers: int, spare_first: bool = False
 ) -> list[Fault]:
-    """Faults come at random (Poisson), of random kind, to a random peer of those that are well; all end in time.
-
-    `spare_first`: the first peer's machine has something on it that the others cannot do without."""
+    """Faults arrive as a Poisson process, each at a random healthy peer, and all end in time. `spare_first`: exempt the
+    first peer, whose host runs a service that the others need."""
     dice = random.Random(seed)
     found: list[Fault] = []
     at = 0.0
@@ -68,7 +67,7 @@ def schedule(
 
 
 class Mischief:
-    """Does what a schedule says to a swarm, as time passes: `tick` often."""
+    """Applies a schedule to a swarm. Call `tick` often."""
 
     def __init__(self, swarm: LabSwarm, faults: Sequence[Fault]) -> None:
         self.began = time.monotonic()

@@ -1,6 +1,5 @@
-"""What a long benchmark has found so far, in a folder beside its JSON file: asked for again after it was interrupted,
-it goes on where it was. One file a result, named by a hash of all that the result depends on.
-"""
+"""A cache of results beside a benchmark's JSON file, so that an interrupted benchmark resumes. Each result is a file,
+named by a hash of its inputs."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ class Kept:
         self._folder = folder
 
     def figures(self, key: str) -> dict[str, Any] | None:
-        """What `keep` was given under this key; None: nothing yet."""
+        """The result stored under this key, or None."""
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             found = json.loads(self._file(key, "json").read_text())
             return dict(found["figures"]) if found["key"] == key else None

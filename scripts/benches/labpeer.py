@@ -1,4 +1,4 @@
-"""One process of a swarm in the lab: how it is started, what it says, stamped with the time of receipt."""
+"""Starts one process of a swarm in the lab, and records its events with their time of receipt."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from swarm.errors import SwarmError
 
 ROOT = Path(__file__).resolve().parents[2]
 PYTHONPATH = os.pathsep.join([str(ROOT), str(ROOT / "scripts")])
-"""of a process that takes `swarm` and `benches` from this checkout"""
+"""Environment of a process that imports `swarm` and `benches` from this checkout"""
 END_S = 10.0
 QUOTED_CHARS = 600
 PR_SET_PDEATHSIG = 1
 
 Launch = Callable[..., Any]
-"""as `popen` here"""
+"""The signature of `popen` below"""
 Line = tuple[float, dict[str, Any]]
 """(monotonic seconds of receipt, the JSON line)"""
 
 
 class DidNotFinish(SwarmError):
-    """A system failed at what was asked of it."""
+    """A system failed to complete the benchmark."""
 
     @property
     def said(self) -> str:
@@ -53,7 +53,7 @@ class Peer:
     began: float
     lines: list[Line] = field(default_factory=list)
     may_end: bool = False
-    """it has been asked to, or killed"""
+    """Whether it was asked to end, or killed"""
     ended: float | None = None
     """when we killed it, or saw that it had ended"""
     _reader: threading.Thread | None = None
@@ -62,7 +62,7 @@ class Peer:
     def start(
         cls, lab: Lab, number: int, host: str, argv: list[str], *, errors: Path, launch: Launch | None = None
     ) -> Peer:
-        """`errors`: file for its stderr. `launch`: None starts a process that has everything yet to load."""
+        """`errors`: file for its stderr. `launch`: None starts a fresh process."""
         began = time.monotonic()
         with errors.open("w") as stderr:
             process = (launch or popen)(lab, host, argv, stdout=subprocess.PIPE, stderr=stderr, text=True)
@@ -72,7 +72,7 @@ class Peer:
         return peer
 
     def wait(self) -> None:
-        """It is about to end: until it has, and all that it said is read."""
+        """Wait until the process has ended and all of its output is read."""
         self.process.wait(END_S)
         if self._reader is not None:
             self._reader.join(END_S)
@@ -87,7 +87,7 @@ class Peer:
         return default
 
     def points(self, key: str) -> list[Point]:
-        """`tokens` or `swarm_tokens`, as it told them."""
+        """The reported values of `tokens` or `swarm_tokens` over time."""
         return [(at, event[key]) for at, event in self.of("progress")]
 
     def is_ready(self) -> bool:
@@ -97,7 +97,7 @@ class Peer:
         return self.process.poll() is None
 
     def complaint(self) -> str:
-        """What it said in the end."""
+        """The end of its stderr."""
         with contextlib.suppress(OSError):
             text = " / ".join(self.errors.read_text(errors="replace").split("\n")[-12:]).strip(" /")
             return text[-QUOTED_CHARS:]
@@ -126,11 +126,11 @@ class Peer:
 
 
 def popen(lab: Lab, host: str, argv: list[str], **streams: Any) -> subprocess.Popen[Any]:
-    """A process on a host of the lab, with this checkout's code. From the main thread only: it ends with it.
+    """Start a process on a host of the lab. Call it from the main thread, with which the process ends.
 
-    A process group of its own, but no session: Linux shares the processor out by session first (sched(7), autogroup),
-    and a peer's round would have to wait for its share while other peers do nothing but train. On machines of their own
-    they would not stand in its way; in one session the niceness of training sees to that."""
+    It gets its own process group but no session. Linux divides CPU time by session first (sched(7), autogroup), so a
+    round would compete with the other peers' training. Within one session, the niceness of training prevents that.
+    """
     return subprocess.Popen(
         lab.command(host, argv), cwd=ROOT, preexec_fn=on_its_own,
         env={**os.environ, **lab.environment(host), "PYTHONPATH": PYTHONPATH}, **streams,
@@ -138,7 +138,7 @@ def popen(lab: Lab, host: str, argv: list[str], **streams: Any) -> subprocess.Po
 
 
 def on_its_own() -> None:
-    """Ctrl+C on the terminal is this program's alone; should it be killed, its peers finish as after Ctrl+C (Linux)."""
+    """Ctrl+C reaches only the benchmark. If that is killed, its peers finish as after Ctrl+C (Linux)."""
     os.setpgid(0, 0)
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

@@ -1,7 +1,6 @@
-"""One swarm of any system in the lab: a process a host, what it says with the time of receipt, what it costs.
+"""Runs a swarm of any system in the lab, with one process per host, and records its events.
 
-None of it survives its `with` block, however that ends. What goes wrong is a DidNotFinish that names the peer and
-quotes the end of its stderr, because that, too, is a result.
+No process outlives the `with` block. A failure is a result too: DidNotFinish names the peer and quotes its stderr.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ START_S = 180.0
 FINISH_S = 60.0
 QUOTED_CHARS = 600
 START_WORDS = {"--new-swarm": 1, "--run": 2}
-"""words of the product that start a run, and how many to leave out"""
+"""Options that start a run, and the number of arguments to remove with each"""
 
 
 class LabSwarm:
@@ -44,7 +43,7 @@ class LabSwarm:
         self.peers: dict[int, Peer] = {}
         """the newest process of each number"""
         self.lives: list[Peer] = []
-        """all processes that there ever were"""
+        """All processes, including those that have ended"""
         self._helpers: list[tuple[str, subprocess.Popen[bytes], Path]] = []
         self._others: list[subprocess.Popen[str]] = []
         self._join: list[str] = []
@@ -68,10 +67,9 @@ class LabSwarm:
     # ---- start and end ----
 
     def start_all(self, *, together: bool = False) -> None:
-        """Start all peers and wait until they train. The product's others join through the first one.
+        """Start all peers and wait until they train. Peers of swarm join through the first one.
 
-        `together`: no peer of the product begins long before the others, so that all tokens are the whole swarm's. They
-        join through a rendezvous then, which leaves again.
+        `together`: they start at the same time instead, through a temporary rendezvous peer, so that none trains alone.
         """
         meeting = None
         if self.system.name == "swarm" and together:
@@ -117,7 +115,7 @@ class LabSwarm:
         return peer
 
     def _ways_in(self) -> list[str]:
-        """For the product: the rendezvous, or else the first peer."""
+        """The addresses to join through: the rendezvous peer's, or else the first peer's."""
         return self._join or (self.peers[0].last("ready", "maddrs", []) if self.peers else [])
 
     def _launch(self, number: int, argv: list[str], errors: str) -> Peer:
@@ -134,7 +132,7 @@ class LabSwarm:
         return self.wait_for_the_end(timeout_s=timeout_s)
 
     def to_the_end(self, tokens: int, *, timeout_s: float) -> float:
-        """Wait until all have ended by themselves, because the run is complete; returns the seconds until it was."""
+        """Wait until all peers have ended because the run is complete. Returns the seconds until it was."""
         began = min(peer.of("ready")[0][0] for peer in self.peers.values())
         for peer in self.peers.values():
             peer.may_end = True
@@ -163,7 +161,7 @@ class LabSwarm:
         return late
 
     def end(self) -> None:
-        """Kill whatever is left on the hosts, helpers and grandchildren too."""
+        """Kill all remaining processes on the hosts, including helpers and their children."""
         for peer in self.peers.values():
             peer.may_end = True
         for host in self.hosts:
@@ -183,7 +181,7 @@ class LabSwarm:
         return peer
 
     def signal_host(self, host: str, number: int) -> None:
-        """To all processes of a host, such as SIGSTOP."""
+        """Send a signal, such as SIGSTOP, to all processes of a host."""
         for pid in pids_on(self.lab, host):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
@@ -191,7 +189,7 @@ class LabSwarm:
     # ---- wait ----
 
     def wait(self, condition: Callable[[], bool], *, timeout_s: float, what: str) -> None:
-        """Until it holds. Raises DidNotFinish when time is up, or when somebody ends who should not."""
+        """Wait for a condition. Raises DidNotFinish on a timeout, or if a process ends unexpectedly."""
         deadline = time.monotonic() + timeout_s
         while not condition():
             self.check()
@@ -221,7 +219,7 @@ class LabSwarm:
     # ---- look ----
 
     def committed(self) -> list[Point]:
-        """Tokens in commits, as the most advanced peer knew them, where they grew."""
+        """Each increase of the committed tokens, as seen by the most advanced peer."""
         return rises(peer.points("swarm_tokens") for peer in self.lives)
 
     def snapshot(self) -> Snapshot:
@@ -229,7 +227,7 @@ class LabSwarm:
 
 
 def without_run(argv: list[str]) -> list[str]:
-    """A command of the product without what starts or joins a run. Where the home has one, that resumes it."""
+    """A peer's command without the options that start or join a run, so that it resumes the run in its home."""
     words, kept = list(argv), []
     while words:
         if words[0] in START_WORDS:

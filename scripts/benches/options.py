@@ -1,4 +1,4 @@
-"""What the benchmarks in the lab have in common: their flags, the run that is measured, and the lab itself."""
+"""Shared by the benchmarks in the lab: their flags, the run that is measured, and the lab itself."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def lab(topology: Topology) -> Iterator[Lab]:
 
 
 def places(options: argparse.Namespace) -> list[tuple[str, Topology, list[int]]]:
-    """(name, topology, numbers of peers) of what was asked for. Raises ConfigError where there are too few hosts."""
+    """(name, topology, numbers of peers) for each requested topology. Raises ConfigError if it has too few hosts."""
     found = []
     for name in options.topology:
         topology = load(name)
@@ -87,7 +87,7 @@ def places(options: argparse.Namespace) -> list[tuple[str, Topology, list[int]]]
 
 @contextlib.contextmanager
 def workspace() -> Iterator[Path]:
-    """For homes, weights and logs. Short, because sockets lie in homes and their paths must be."""
+    """A temporary folder for homes, weights and logs. Its path is short, because homes contain Unix sockets."""
     with tempfile.TemporaryDirectory(prefix="bench-") as name:
         yield Path(name)
 
@@ -128,7 +128,7 @@ def endless(run: RunConfig) -> RunConfig:
 
 
 def write(run: RunConfig, file: Path) -> Path:
-    """As YAML, by way of JSON, which knows no tuples."""
+    """Write the run as YAML. The detour through JSON turns tuples into lists."""
     file.parent.mkdir(parents=True, exist_ok=True)
     file.write_text(yaml.safe_dump({"format": run.format, **json.loads(canonical_json(run))}), encoding="utf-8")
     return file

@@ -1,6 +1,5 @@
-"""How benchmarks show their figures: medians with min and max, markdown as README.md has it. And the arithmetic on
-what peers said: tokens come in lumps, a commit at a time, so a rate goes from one commit to another.
-"""
+"""Formats figures as Markdown tables with medians and ranges, and computes rates from the events of peers. Tokens
+arrive one commit at a time, so rates are measured between commits."""
 
 from __future__ import annotations
 
@@ -21,13 +20,13 @@ class Rate:
 
 
 def spread(values: Sequence[float]) -> dict[str, Any]:
-    """Of repeats: what every figure of a JSON file looks like. Six digits: more would be noise."""
+    """Median, minimum and maximum of repeated measurements, to six digits. All figures in JSON files have this form."""
     values = [float(f"{value:.6g}") for value in values]
     return {"median": statistics.median(values), "min": min(values), "max": max(values), "values": values}
 
 
 def shown(spread_of: dict[str, Any] | None, *, digits: int = 2, scale: float = 1.0) -> str:
-    """0.87 (0.85-0.88); just 0.87 of a single measurement, nothing of none."""
+    """"0.87 (0.85-0.88)"; "0.87" for a single measurement, and "" for None."""
     if spread_of is None:
         return ""
     median, least, most = (f"{spread_of[key] * scale:,.{digits}f}" for key in ("median", "min", "max"))
@@ -35,7 +34,7 @@ def shown(spread_of: dict[str, Any] | None, *, digits: int = 2, scale: float = 1
 
 
 def spreads(rows: Sequence[dict[str, Any]]) -> dict[str, dict[str, Any]]:
-    """[{figure: value}, ...], one of each repeat -> {figure: spread}, of what all of them have as a number."""
+    """One {figure: value} per repeat -> {figure: spread}, for the figures that are numbers in all repeats."""
     keys = [
         key for key in rows[0] if all(type(row.get(key)) in (int, float) for row in rows)
     ] if rows else []
@@ -48,7 +47,7 @@ def markdown(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
 
 
 def rises(series: Iterable[Sequence[Point]]) -> list[Point]:
-    """Where the most advanced of several peers got further, over time."""
+    """The points at which the maximum over several peers increased."""
     found: list[Point] = []
     most = 0.0
     for at, tokens in sorted(point for points in series for point in points):
@@ -59,7 +58,7 @@ def rises(series: Iterable[Sequence[Point]]) -> list[Point]:
 
 
 def rate(points: Sequence[Point], *, began: float, ended: float) -> Rate:
-    """Of `rises`, in the window."""
+    """The rate of `rises` in the window."""
     inside = [point for point in points if began <= point[0] <= ended]
     if len(inside) < 2:
         return Rate(0.0, len(inside))
@@ -68,15 +67,15 @@ def rate(points: Sequence[Point], *, began: float, ended: float) -> Rate:
 
 
 def slope(points: Sequence[Point], *, began: float, ended: float) -> float:
-    """Of `rises`, two of which are in the window: tokens a second by least squares. The last one before the window
-    counts too, or catching up after a standstill would look like speed."""
+    """Tokens per second of `rises` by least squares; needs two points in the window. The last point before the window
+    is included, so that catching up after a stall does not look like speed."""
     first = max((at for at, _ in points if at <= began), default=began)
     times, tokens = zip(*(point for point in points if first <= point[0] <= ended), strict=True)
     return statistics.linear_regression(times, tokens).slope
 
 
 def level(points: Sequence[Point], at: float) -> float:
-    """Of `rises`: how far they were by then."""
+    """The value of `rises` at a given time."""
     return max((tokens for when, tokens in points if when <= at), default=0.0)
 
 
@@ -87,7 +86,7 @@ def longest_gap(times: Iterable[float], *, began: float, ended: float) -> float:
 
 
 def tokens_at(points: Sequence[Point], at: float) -> float:
-    """What a peer had trained by then, on the line between what it said before and after; its start counts as 0."""
+    """A peer's tokens at a given time, interpolated between its reports; 0 before the first."""
     before: Point | None = None
     for point in points:
         if point[0] >= at:

@@ -13,7 +13,7 @@ from wanlab.lab import Lab
 
 @dataclass(frozen=True)
 class Snapshot:
-    """What the lab and the processes had used by then."""
+    """Cumulative resource usage of the lab and its processes at one time."""
 
     at: float
     hosts: dict[str, dict[str, float]]
@@ -35,12 +35,12 @@ def take(lab: Lab, hosts: list[str]) -> Snapshot:
 
 
 def pids_on(lab: Lab, host: str) -> list[int]:
-    """All processes of a host, whoever started them."""
+    """All processes of a host, including those that peers have started."""
     return processes.in_namespace(namespaces.NETNS / f"{lab.name}.{host}")
 
 
 def usage(before: Snapshot, after: Snapshot) -> dict[str, float]:
-    """Between two snapshots. Bytes are those on the wire, everything included, means over the peers."""
+    """Usage between two snapshots. Bytes are counted on the interfaces, and averaged over the peers."""
     seconds = after.at - before.at
 
     def mean(key: str) -> float:

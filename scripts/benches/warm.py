@@ -1,8 +1,7 @@
-"""Peers of the lab whose libraries are loaded already, so that a restart costs the others nothing.
+"""Starts peers with their libraries already loaded, so that a restart does not slow down the other peers.
 
-On machines of their own, a peer that starts loads its libraries with its own processor. Where one machine plays six
-peers, it takes that time from the five others, and three times as long: what a benchmark measures then is imports. So
-peers are forked from a process that has everything (swarm/testing/forked.py), and sleep for a set time instead.
+With six peers on one machine, imports would dominate the measurement. So peers are forked from a prepared process
+(swarm/testing/forked.py), and sleep for a fixed time instead.
 """
 
 from __future__ import annotations
@@ -21,8 +20,7 @@ from benches.labpeer import PYTHONPATH, ROOT, Launch, on_its_own
 from swarm.testing.forked import Forked
 
 LOADING_S = 4.5
-"""for imports: what `bench.py join` found (4.3 s), rounded up. It is no law: months of libraries later, and on a slower
-day, the same imports took 9 to 11 s on the machine whose figures are in README.md"""
+"""Time for imports: 4.3 s in `bench.py join`, rounded up. Later library versions took 9 to 11 s on the same machine"""
 CLONE_NEWNET = 0x40000000
 
 

@@ -22,7 +22,7 @@ class ChosenText:
     num_bytes: int
     paths: tuple[Path, ...] = ()
     all_files: bool = False
-    """as the key of a run config"""
+    """Same as the run config key `all_files`"""
 
 
 def choose_text(data: str, *, all_files: bool = False) -> ChosenText:

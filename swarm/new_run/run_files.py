@@ -50,7 +50,7 @@ class RunOptions:
     prompt_field: str | None = None
     expected_upload: int | None = None
     reward: str | None = None
-    """with the digest of its file, so that a changed file starts a new run"""
+    """Includes the digest of the reward file, so that a changed file starts a new run"""
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""

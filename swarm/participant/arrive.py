@@ -43,18 +43,18 @@ REMEMBER_S = 600.0
 """how often the peers that are alive are put in front of the address book: otherwise newcomers would push out the peers
 that stay"""
 ADDRESSES_PER_PEER = 3
-"""of the addresses of one peer, those that reach farthest are kept, so that it cannot fill the address book"""
+"""Cap that keeps one peer from filling the address book. The most widely reachable addresses are kept"""
 
 
 @dataclass(frozen=True)
 class SwarmEntry:
     run: RunConfig
     folder: Path
-    """of the run, in the home folder"""
+    """The run's folder in the home folder"""
     base_folder: str | None
     """where this computer has the frozen base model of the run"""
     files: LocalFiles
-    """of this computer, which the run may read as text"""
+    """The local files that the run may read as text"""
     trusted: Sequence[str]
     """the peers that this one trusts before it has a history of its own"""
     connection: SwarmConnection

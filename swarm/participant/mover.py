@@ -39,13 +39,13 @@ from swarm.train.optim.optimizers import OptimizerSet
 
 MOVER_POLL_S = 1.0
 LOAD_RETRY_S = 3.0
-"""until the next try, after a fragment could not be loaded"""
+"""Delay before retrying a fragment that could not be loaded"""
 DROP_DRAIN_S = 5.0
-"""for the microbatches under way on a fragment that is dropped; after that, other peers compute them"""
+"""Timeout for the microbatches in flight on a dropped fragment; other peers then compute them"""
 DROP_VERDICTS_S = 10.0
-"""for the verdicts of its finished microbatches"""
+"""Timeout for the verdicts of that fragment's finished microbatches"""
 REMOVE_S = 20.0
-"""for a round with what was learnt of it"""
+"""Timeout for the round that contributes that fragment's drift"""
 FIRST_LOAD_S = 30.0
 """assumed time to load a fragment, before this peer has loaded one"""
 
@@ -106,7 +106,7 @@ class Mover:
             await asyncio.sleep(wait_s)
 
     def tensors(self, index: int) -> Mapping[str, torch.Tensor]:
-        """Of a fragment, by name; none if it is not held."""
+        """A fragment's tensors by name; empty if it is not held."""
         return self._fragments[index].tensors if index in self._fragments else {}
 
     # -- for the status ---------------------------------------------------------------------------------------------

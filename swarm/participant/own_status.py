@@ -75,7 +75,7 @@ class OwnStatus:
 
 
 def standby_activity(averager: Averager) -> Activity | None:
-    """What a peer without a seat tells its user. None: it may train."""
+    """The activity that a peer without a seat shows. None if it may train."""
     doing = {
         "following": "it follows the rounds, checks them, and measures the model",
         "applying": "this one was selected, and takes the next free seat",
@@ -86,7 +86,7 @@ def standby_activity(averager: Averager) -> Activity | None:
 
 
 def outdated_model_warning(averager: Averager) -> Warning | None:
-    """For a peer that leaves without having followed the newest rounds."""
+    """The warning for a peer that leaves without having followed the newest rounds."""
     own, swarm = min((state.tokens for state in averager.states()), default=0), averager.standby.tokens
     if own >= swarm:
         return None

@@ -86,7 +86,7 @@ class Participant:
         )
         self.name = home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
         self.alive_statuses: dict[str, Status] = {}
-        """of this peer and all others that are alive, as of the last second"""
+        """Statuses of this peer and all other live peers, at most a second old"""
         self._status = OwnStatus(self.name, config.role)
         self.entry: SwarmEntry
         self._reporter: ProgressReporter

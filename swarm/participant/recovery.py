@@ -47,7 +47,7 @@ class Recovery:
         self._rollbacks = self._applied_rollbacks()
 
     def on_loss(self, loss: float) -> None:
-        """Of each inner step; infinite if it was skipped."""
+        """Record the loss of an inner step; infinite if the step was skipped."""
         self._unseen.append(loss if math.isfinite(loss) else math.inf)
 
     def poll(self, now: float) -> None:

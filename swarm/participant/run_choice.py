@@ -49,7 +49,7 @@ DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
 join line"""
 STARTED_HERE = "started here"
 FROM_PEERS = "swarm"
-"""as `--base`"""
+"""The value of `--base` that downloads the base from other peers"""
 _KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
 NOT_KNOWN = (
     "whether you started this run yourself is not known (home folders of the first release do not say so)"

@@ -29,7 +29,7 @@ PLACES_PER_SPARE = 8
 WAITING_S = 2.0
 """An origin that was refused because all slots were taken is expected to send its microbatch again within this time"""
 MAX_NUMBERS = 1024
-"""of each origin: several times what it can have under way while a repeated message may still come"""
+"""Microbatch numbers kept per origin: several times as many as can be in flight while a message may be repeated"""
 MAX_ORIGINS = 256
 
 

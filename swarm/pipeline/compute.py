@@ -66,7 +66,7 @@ class StageCompute:
         """all weights that share memory with the working weights, also of earlier stages"""
         self._graphs: dict[Hashable, MicrobatchGraph] = {}
         self.gradients = MicrobatchGradients(fragments)
-        """of the microbatches that are computed here"""
+        """Gradients of the microbatches that are computed here"""
         self.device, self._dtype = next(iter(parameters.values())).device, hidden_dtype(stage.model)
         self.oom_splitter = oom_splitter or OomSplitter()
         self._precision = MixedPrecision(self.device, autocast, self.oom_splitter.warn)

@@ -75,7 +75,7 @@ class ModelShape:
     hidden: int
     vocabulary: int
     max_tokens: int
-    """of a microbatch; memory is planned for this many"""
+    """Tokens in the largest microbatch that memory is planned for"""
     sequence_length: int
     """tokens of each row that is trained on"""
     max_length: int

@@ -37,7 +37,7 @@ class MicrobatchGraph:
     targets: torch.Tensor | None
     """token ids (or IGNORED), where the loss is computed here"""
     batch: Batch
-    """for its segments; only the shape of its tokens is meaningful"""
+    """Kept for its segments; only the shape of its tokens is meaningful"""
     loss: TrainingLoss
     weights: GraphWeights
     tokens: int

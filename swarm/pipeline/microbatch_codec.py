@@ -24,7 +24,7 @@ from swarm.pipeline.messages import MicrobatchRequest
 WIDE_VOCABULARY = 2**16
 SEGMENT_BYTES = 8
 MAX_LOGITS_BYTES = 2**22
-"""in one answer: enough for four positions of the largest vocabularies (256,000 tokens)"""
+"""Cap on one answer: enough for four positions of the largest vocabularies (256,000 tokens)"""
 
 
 class NotFinite(PeerRefused):

@@ -1,13 +1,12 @@
-"""What is left of a swarm's speed, and of its peers' work, while they die, freeze and lose each other.
+"""Speed and work that a swarm keeps while its peers die, freeze and lose their connections.
 
-The same swarm first has a calm window, then as long a one with faults on a seeded schedule (benches/faults.py); who
-was killed is started again with the same home. Then all is well again for a while, all finish, and the books are made:
+A calm window is followed by an equally long one with seeded faults (benches/faults.py). Killed peers restart with the
+same home. After a recovery period all peers finish, and their tokens are accounted for:
 
-    trained         what every process said it had trained, plus what it will have trained between its last word and
-                    its death
-    held            by processes that were killed: trained since the last rounds that they knew of. Nobody can save it
-    lost            trained, not held, and in no committed round in the end
-    counted twice   in committed rounds beyond all that was trained; must be 0
+    trained        reported by all processes, plus an estimate for the time between the last report and a kill
+    held           trained by a killed process since its last round, and so unrecoverable
+    lost           trained and not held, but in no committed round
+    counted twice  committed beyond all that was trained; must be 0
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ HELP = "speed and work that are kept while peers die, freeze and lose each other
 
 SYSTEMS = [common.OURS, "torchft", "hivemind", "ddp-bf16", "ddp-fp32"]
 KILLED_ONLY = ("crash", "power")
-"""for the others, whose first peer is spared as well: torchft's has the lighthouse, DDP's the store, and hivemind's is
-the way in. torchft has no answer to peers that come back without having died"""
+"""Faults for the other systems. Their first peer is exempt: it runs torchft's lighthouse, DDP's store or hivemind's
+entry point. torchft cannot handle peers that return without a restart"""
 SETTLE_S = 10.0
 RECOVER_S = 20.0
 """after the last fault, before all finish"""
@@ -139,7 +138,7 @@ def one(lab: Lab, system: System, setup: Setup, faults: list[Fault], *, seconds:
 
 
 def endure(swarm: LabSwarm, mischief: Mischief, done: Callable[[], bool]) -> list[str]:
-    """Let faults happen. Returns what was said by peers that ended by themselves; they are started again."""
+    """Inject the faults. Peers that exit by themselves are restarted, and their last output is returned."""
     badly: list[str] = []
     again: dict[int, float] = {}
     while not done() or again or not mischief.is_over():
@@ -167,13 +166,13 @@ def are_back(swarm: LabSwarm) -> bool:
 
 
 def commit_times(swarm: LabSwarm) -> list[float]:
-    """When anybody got further: rounds where peers tell of them, or else what they know to be committed."""
+    """Times of progress: of rounds if peers report them, and otherwise of increases in committed tokens."""
     rounds = [at for peer in swarm.lives for at, _ in peer.of("round")]
     return rounds or [at for at, _ in swarm.committed()]
 
 
 def books(lives: list[Peer]) -> dict[str, float]:
-    """Where the tokens went. `lives`: all processes that there were."""
+    """Account for all tokens. `lives`: all processes, including those that have ended."""
     longest: dict[tuple[int, int], float] = {}
     for life in lives:
         for _, event in life.of("round"):
@@ -200,7 +199,7 @@ def books(lives: list[Peer]) -> dict[str, float]:
 
 
 def unseen_tokens(points: list[tables.Point], ended: float) -> float:
-    """Trained between the last word and the end, at the speed of the last words."""
+    """Tokens trained between a process's last report and its end, estimated from its last speed."""
     if len(points) < 2:
         return 0.0
     (first_at, first), (last_at, last) = points[max(0, len(points) - 4)], points[-1]
@@ -210,7 +209,7 @@ def unseen_tokens(points: list[tables.Point], ended: float) -> float:
 def accounted_tokens(
     life: Peer, points: list[tables.Point], longest: dict[tuple[int, int], float], fragments: set[int]
 ) -> float:
-    """What a process had trained when the rounds began that it applied last, of the fragment that has fewest."""
+    """Tokens that a process had trained when its last applied rounds began; the minimum over fragments."""
     if not fragments:  # a system without rounds of fragments: what it knew to be committed last
         known = tables.rises([life.points("swarm_tokens")])
         return tables.tokens_at(points, known[-1][0]) if known else 0.0

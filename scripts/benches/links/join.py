@@ -1,13 +1,13 @@
-"""From the start of a newcomer's process to the first of its tokens that counts, and where the seconds go.
+"""Seconds from the start of a newcomer's process until its first tokens count, by phase.
 
-    import     until the first line of the checklist: Python, torch, the product
-    network    libp2p is up, the run's config is here, others have answered
-    state      the model is built, its global state is downloaded and checked
-    text       the text is read and cut into tokens, the peer takes part
-    trains     its first progress with tokens
-    counts     the first committed round, applied by it, that all peers have contributed to, itself included
+    import    Python, torch and swarm are loaded
+    network   libp2p is up, the run config has arrived, and other peers have answered
+    state     the model is built, and its global state is downloaded and verified
+    text      the text is read and tokenized
+    trains    the first progress event with tokens
+    counts    it has applied the first round to which all peers have contributed
 
-The download is held against its bytes over what the lines allow: the newcomer's downlink or all donors' uplinks.
+The download is compared with the bound set by the newcomer's downlink and the donors' uplinks.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ HELP = "seconds from a newcomer's start to its first token that counts"
 
 PARTS = ("import", "network", "state", "text", "trains", "counts")
 ENDS = {"import": "device", "network": "reachable", "state": "state", "text": "training"}
-"""the line of the checklist with which each part ends"""
+"""The line of the start checklist that ends each phase"""
 OLD_ROUNDS = 8
-"""that the swarm has made before anybody joins"""
+"""Rounds that the swarm completes before the newcomer joins"""
 SWARM_S = 240.0
 JOIN_S = 180.0
 LEAVE_S = 60.0
@@ -72,7 +72,7 @@ def sized(run: RunConfig, size: str) -> RunConfig:
 
 
 def one(lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, repeats: int) -> dict[str, Any]:
-    """A swarm of all peers but the last, which joins again and again, each time as somebody new."""
+    """Start all peers but the last, which then joins repeatedly, each time with a new identity."""
     size = state_bytes(run)
     hosts = lab.hosts[:num_peers]
     uplinks = [lab.topology.up_bits_per_s(host) for host in hosts[:-1]]
@@ -128,7 +128,7 @@ def counted_at(peer: Peer, num_peers: int) -> float | None:
 
 
 def parts(peer: Peer, num_peers: int) -> dict[str, float]:
-    """Seconds of each, and `total`."""
+    """Seconds of each phase, and their `total`."""
     checked = {event["name"]: at for at, event in peer.of("check")}
     ends = {part: checked[check] for part, check in ENDS.items()}
     trains, counted = trains_at(peer), counted_at(peer, num_peers)
@@ -142,7 +142,7 @@ def parts(peer: Peer, num_peers: int) -> dict[str, float]:
 
 
 def state_bytes(run: RunConfig) -> int:
-    """Weights and the outer optimizer's state, as they travel to a newcomer."""
+    """Size of the weights and the outer optimizer's state that a newcomer downloads."""
     from swarm.train.holding.held_model import build_held_model
 
     return sum(4 * state.weights.numel() * (1 + len(state.buffers)) for state in build_held_model(run).states.values())

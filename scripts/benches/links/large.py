@@ -1,8 +1,7 @@
-"""Rounds of a model of 300 M parameters between two peers: seconds against what the lines allow and what the plan
-foretells (as benches/links/round.py, which has one small fragment), and the peers' peak of memory against their plan.
+"""Rounds of a GPT-J with 300 M parameters between two peers, measured as in round.py, and peak memory against the plan.
 
-GPT-J's shape, random weights. Each peer has the whole model within `--max-memory`, and chooses itself how sparing it
-has to be. Fragments take turns; a round of the model is one of each. Inner steps are of a few tokens, and never rest.
+Each peer holds the whole model within `--max-memory`, and trains tiny batches throughout. Fragments take turns, so a
+round of the model is one round of each.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ QUICK_SHAPE = {"n_layer": 4, "n_embd": 64, "n_head": 4, "rotary_dim": 16}
 PAUSE_S, QUICK_PAUSE_S = 60.0, 5.0
 """between two rounds of a fragment"""
 DROPPED = 1
-"""the first round of each fragment, for which connections have yet to open up"""
+"""Warm-up rounds of each fragment, in which connections are still opening"""
 PATIENCE_S = 900.0
 
 
@@ -62,7 +61,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def memory(peer: Peer) -> dict[str, Any]:
-    """What a peer's plan says that it takes, and the most that it has taken."""
+    """A peer's planned and peak memory."""
     told = next(event["text"] for _, event in peer.of("check") if event["name"] == "memory")
     return {"plan": planned_bytes(told), "peak": peak_bytes(peer.process.pid), "table": told}
 

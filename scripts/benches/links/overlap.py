@@ -1,12 +1,10 @@
-"""Does training wait for rounds? Times of a peer's own inner steps, with a round under way and without, in one swarm.
+"""Duration of a peer's inner steps with and without a round in progress (systems/timed_peer.py).
 
-Each peer tells of every step whether one of its fragments had contributed and had no result yet
-(systems/timed_peer.py). Rounds are staggered, so steps of both kinds alternate, on the same machine in the same minute.
-Steps in which this peer contributed or applied a result are counted apart: what they last longer than others, over all
-of the time; and of that, how long training stands still for a copy and an addition. Where the peers of a lab share few
-cores, rounds and emulator take theirs from training, as they would not on machines of their own. With `--own-cores`
-only the first peer is measured: the others learn from one sequence of each batch, and sleep for as long as the rest
-would take.
+Rounds are staggered, so both kinds of step alternate within one swarm. Steps in which the peer contributes or applies a
+result are counted separately, with the time for which training stops.
+
+In the lab, rounds and the emulator take CPU time from training. `--own-cores` avoids that by measuring only the first
+peer: the others train one sequence of each batch, and sleep for as long as the rest would take.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ SETTLE_S, QUICK_S = 10.0, 20.0
 QUICK_ROUNDS = {"averaging": {"tokens_per_round": 8_192}}
 FIRST_COMMIT_S = 180.0
 FEWEST = 20
-"""steps of each kind, or their medians say nothing"""
+"""Fewest steps of each kind that give a meaningful median"""
 
 
 class Timed(Ours):
@@ -86,7 +84,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def figures(steps: Sequence[dict[str, Any]], *, fewest: int = FEWEST) -> dict[str, float]:
-    """Of one peer in one window. Raises ConfigError where there are too few steps of a kind."""
+    """Figures of one peer in one window. Raises ConfigError if there are too few steps of a kind."""
     plain = [step["seconds"] for step in steps if not step["rounds"] and not step["turns"]]
     beside = [step["seconds"] for step in steps if step["rounds"] and not step["turns"]]
     if min(len(plain), len(beside)) < fewest:

@@ -1,14 +1,10 @@
-"""Seconds of one round over the least that the lines allow, by size of what is averaged, bits, peers and topology.
+"""Duration of a round by model size, bits, peers and topology, against a lower bound and the forecast of `swarm plan`.
 
     bound = bytes that one peer must send / its line + four one-way legs (open, push, result, commit)
 
-Beside it stands what `python -m swarm.plan` would foretell (swarm/forecast/round_time.py) of peers that share the cores
-of this machine, and measured over foretold.
-
-Each peer sends 2 x (K-1)/K of the encoded fragment: its drift to the reducers of the other parts, and the result of its
-own part to the others. A round lasts from its opening until the last peer has applied it. The model is one fragment,
-and the next round opens only a few seconds after the last one. Batches are tiny, so that training stands in the way as
-little as a peer can: it never rests, and shares the cores with the round.
+Each of K peers sends 2 x (K-1)/K of the encoded fragment: its drift to the other reducers, and its result to all. A
+round lasts from its proposal until the last peer has applied it. The model is one fragment. Batches are tiny, so that
+training, which shares the cores, interferes as little as possible.
 """
 
 from __future__ import annotations
@@ -40,16 +36,16 @@ HELP = "seconds of one round over what the lines allow"
 
 LEGS = 4
 DROPPED = 2
-"""first rounds, in which connections have yet to open up"""
+"""Warm-up rounds, in which connections are still opening"""
 PAUSE_S = 5.0
 """between two rounds"""
 LATE_S = 1.0
-"""after the last round's opener has applied it: others may be applying"""
+"""Time for the other peers to apply the last round after its opener has"""
 FIRST_ROUND_S = 120.0
 PATIENCE = 30.0
-"""times the bound: a round that takes longer is a failure"""
+"""A round that takes longer than this multiple of the bound is a failure"""
 SIZES = {"1M": {"n_layer": 4, "n_embd": 144, "n_head": 4}, "10M": {"n_layer": 6, "n_embd": 368, "n_head": 8}}
-"""GPT-J's settings for about so many parameters"""
+"""GPT-J shapes by approximate number of parameters"""
 TINY = {"sequence_length": 8, "batch_sequences": 1, "total_tokens": common.ENDLESS_TOKENS}
 
 
@@ -130,9 +126,10 @@ def time_rounds(swarm: LabSwarm, fragments: int, kept: slice, *, timeout_s: floa
 
 
 def whole_rounds(peers: list[Peer], num_peers: int, *, fragment: int = 0) -> list[tuple[float, float]]:
-    """(seconds until the last peer had applied it, seconds until the opener had) of rounds with all peers in them.
+    """For each round with all peers: (seconds until the last peer had applied it, seconds until the opener had).
 
-    The opener is who took longest: its `seconds` begin with the opening, the others' with the commit."""
+    The opener is the peer with the most `seconds`, since it counts from the proposal and the others from the commit.
+    """
     by_version: dict[int, list[tuple[float, float]]] = {}
     for peer in peers:
         for at, event in peer.of("round"):
@@ -147,7 +144,7 @@ def whole_rounds(peers: list[Peer], num_peers: int, *, fragment: int = 0) -> lis
 
 
 def encoded_bytes(run: RunConfig) -> int:
-    """Of all fragments, as a round has them on the wire."""
+    """Encoded size of all fragments in a round."""
     from swarm.train.holding.held_model import build_held_model
 
     return sum(codec_bytes(layout, run) for layout in build_held_model(run).layouts.values())
@@ -159,11 +156,10 @@ def codec_bytes(layout: FragmentLayout, run: RunConfig) -> int:
 
 
 def bound(topology: Topology, hosts: list[str], size: int, *, rounds: int = 1) -> float:
-    """Seconds that the slowest line needs for its share, and the longest path for the legs, of so many rounds that are
-    `size` bytes together."""
+    """Transfer time on the slowest line plus the latency of the longest path, for `rounds` of `size` bytes in total."""
     num_peers = len(hosts)
     each = size / num_peers
-    """to one other peer, and from it: a part of the drift, and as much again of the result"""
+    """Bytes of drift to or from one other peer; the result doubles them"""
     rates = [(topology.up_bits_per_s(host), num_peers - 1) for host in hosts]
     rates += [(topology.down_bits_per_s(host), num_peers - 1) for host in hosts]
     pairs = list(itertools.combinations(hosts, 2))
@@ -173,7 +169,7 @@ def bound(topology: Topology, hosts: list[str], size: int, *, rounds: int = 1) -
 
 
 def foretold(topology: Topology, hosts: list[str], run: RunConfig, *, cores: float) -> float:
-    """Seconds by the plan's arithmetic, of all fragments one after the other; each peer has so many cores."""
+    """The forecast's seconds for a round of every fragment in turn, with `cores` per peer."""
     from swarm.train.holding.held_model import build_held_model
 
     return sum(
@@ -185,7 +181,7 @@ def foretold(topology: Topology, hosts: list[str], run: RunConfig, *, cores: flo
 
 
 def lines_of(topology: Topology, hosts: list[str]) -> LineTopology:
-    """As a plan has them."""
+    """The lab's topology in the forecast's terms."""
     return LineTopology(
         tuple(
             Line(host.name, host.up_bits_per_s, host.down_bits_per_s, host.latency_s)

@@ -1,9 +1,8 @@
-"""What travels for a token, all included, and what that costs in loss.
+"""Total bytes sent per token, and the loss that they achieve, against data parallelism in bf16.
 
-Bytes are those on each peer's own wire: values, commits, heartbeats, the DHT, TCP's headers and retries. They are held
-against data parallelism in bf16: each step of K x batch tokens, each of K peers sends 2 x 2 bytes x parameters x
-(K-1)/K in a ring. The loss is held against what that would have computed: one process with batches K times as large,
-the same tokens, the same schedule. Control traffic is measured apart, in a swarm that averages nothing.
+Bytes are counted on each peer's interface, so they include heartbeats, the DHT and TCP overhead. In a ring all-reduce,
+each of K peers sends 2 x 2 bytes x parameters x (K-1)/K per step. The baseline for the loss is one process with batches
+K times as large. Control traffic is measured separately, in a swarm without rounds.
 """
 
 from __future__ import annotations
@@ -106,7 +105,7 @@ class Traffic:
         }
 
     def one_process(self, seed: int) -> float:
-        """Held-out loss of what DDP computes: batches of all peers in each step."""
+        """Held-out loss of one process that steps with the batches of all peers, as DDP does."""
         from benches.systems.workload import held_out
 
         train = {"batch_sequences": self.run.train.batch_sequences * self.num_peers}

@@ -1,11 +1,10 @@
-"""What is left of the peers' own speed when they are one swarm over home lines.
+"""The share of their own speed that peers keep as a swarm on home lines.
 
     E = tokens in committed rounds per second / what the same peers train per second with networking off
 
-"alone" is one process a peer, all at once on the same cores and in the same lab, before and after each round of the
-systems: the two are averaged, because machines drift. Commits come in lumps, so the rate of a window is the slope of
-a line through them, as the most advanced peer knows them. The lab's own CPU is charged to E, though a real WAN costs
-nothing.
+The baseline, "alone", runs one process per peer on the same cores, before and after the systems; the two are averaged
+because machines drift. Commits arrive in bursts, so a window's rate is the slope of a line fitted through them. The
+lab's own CPU time lowers E, unlike a real WAN.
 """
 
 from __future__ import annotations
@@ -31,10 +30,10 @@ HELP = "tokens per second of a swarm over WAN links, against the same peers with
 FEWEST_COMMITS = 3
 FIRST_COMMIT_S = 180.0
 SETTLE_S = 8.0
-"""after the first commit: links have opened up, rounds have found their rhythm"""
+"""Time after the first commit for links and rounds to settle"""
 ALONE_SETTLE_S = 2.0
 MUCH_TOO_LATE_S = 0.005
-"""of a packet in the emulator: more than paths differ by themselves"""
+"""Largest acceptable delay of a packet in the emulator: more than the natural variation between paths"""
 QUICK_S = 8.0
 QUICK_SETTLE_S = 3.0
 
@@ -119,7 +118,7 @@ class Wan:
         return rows
 
     def alone(self) -> float:
-        """Tokens per second of all peers together, each by itself."""
+        """Total tokens per second of all peers when each trains alone."""
         with LabSwarm(self.lab, SYSTEMS["alone"], self._setup("alone", common.endless(self.run))) as swarm:
             swarm.start_all()
             swarm.sleep(ALONE_SETTLE_S)
@@ -218,7 +217,7 @@ def table(result: dict[str, Any]) -> str:
 
 
 def notes(result: dict[str, Any]) -> list[str]:
-    """What a reader must know to believe a row."""
+    """Caveats of the rows."""
     found = []
     for row in result["rows"]:
         name = f"{row['topology']}, {row['peers']} peers, {row['system']}"

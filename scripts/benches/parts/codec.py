@@ -1,11 +1,9 @@
-"""What a value costs on the wire and on one core, and what of it is lost, by bits; bitsandbytes beside it.
+"""Size, speed and error of the codec at each number of bits, compared with bitsandbytes.
 
-Activations travel as the codec writes them; what travels in a round is squeezed as well, and who encodes it also reads
-what was said. Speeds are in GB of fp32 a CPU-second with one thread: other work on the machine does not count, but it
-slows memory. On a GPU (--device cuda: as activations travel) they are by the clock, from values there to bytes in main
-memory and back. Errors are relative L2: of one encoding, of normal values and of such with heavy tails (Student's t, 3
-degrees of freedom); and what error feedback still owes after some rounds of the same values with noise, over a
-contribution's norm. If that grew with the rounds, something would never be said.
+Activations are only quantized; the values of a round are also compressed, and decoded by their sender. Speeds are in GB
+of fp32 per CPU-second on one thread. With `--device cuda` they are by wall clock, including the copies to and from main
+memory. Errors are relative L2 norms, for normal values and for heavy tails (Student's t, 3 degrees of freedom). The
+residual of error feedback is measured after several rounds, and must not grow with their number.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ FEEDBACK_BLOCKS = 100
 SPEEDS = ("encode", "decode", "round_encode", "round_decode")
 FIGURES = ("error_normal", "error_heavy", "owed_normal", "owed_heavy", "bytes_a_value", "round_bytes_a_value")
 RoundTrip = Callable[[torch.Tensor], torch.Tensor]
-"""values -> what the receiver has of them"""
+"""values -> the values that the receiver decodes"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -91,8 +89,8 @@ def ours(bits: int, normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) 
 
 
 def rivals(normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) -> list[dict[str, Any]]:
-    """bitsandbytes' blocks of 256 with an fp32 scale each; nothing where it is not installed. On a GPU the bytes go to
-    main memory and come back."""
+    """bitsandbytes with blocks of 256 values and fp32 scales, if installed. On a GPU, the bytes pass through main
+    memory."""
     try:
         from bitsandbytes import functional
     except ImportError:
@@ -129,7 +127,7 @@ def rivals(normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) -> list[d
 
 
 def speed(work: Callable[[], object], values: torch.Tensor, repeats: int) -> dict[str, Any]:
-    """GB of fp32 `values` a CPU-second (on a GPU: a second), spread over repeats; one before them warms up."""
+    """GB of fp32 `values` per CPU-second, or per second on a GPU, over several repeats after one warm-up."""
     def clock() -> int:
         if values.device.type == "cpu":
             return time.process_time_ns()
@@ -155,7 +153,7 @@ def errors(round_trip: RoundTrip, normal: torch.Tensor, heavy: torch.Tensor) -> 
 
 
 def owed(round_trip: RoundTrip, values: torch.Tensor, rounds: int = ROUNDS) -> float:
-    """What error feedback holds after so many rounds of `values` and as much noise, over a contribution's norm."""
+    """The residual of error feedback after rounds of `values` plus equal noise, relative to a contribution's norm."""
     dice, feedback, contribution = torch.Generator().manual_seed(1), torch.zeros_like(values), values
     noise = values.square().mean().sqrt()
     for _ in range(rounds):

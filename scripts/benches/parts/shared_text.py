@@ -151,12 +151,12 @@ def first_step(peer: Peer) -> tuple[float, dict[str, Any]] | None:
 
 
 def has_all(peer: Peer) -> float | None:
-    """When it said so."""
+    """When the peer reported that it has all of the text."""
     return next((at for at, event in peer.of("check") if event["text"].endswith("all of it is here")), None)
 
 
 def figures(name: str, peer: Peer, home: Path) -> dict[str, Any]:
-    """Of a peer that is running. Chunks that it has fetched are checked against the run's digest once more."""
+    """Figures of a running peer. Its chunks are verified against the run's digest once more."""
     from swarm.data.shared.chunk_store import ChunkStore
 
     folder = home / "runs" / peer.last("ready", "run_id")

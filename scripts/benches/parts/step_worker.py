@@ -1,7 +1,7 @@
-"""One way to take inner steps, in a process of its own, for step.py: `step_worker.py CASE WAY DEVICE`.
+"""Worker of step.py that takes inner steps in one way: `step_worker.py CASE WAY DEVICE`.
 
-For each line of input it answers with a line of JSON: after a number of seconds the tokens a second, after "count" what
-one step asks of a device. The package `swarm` may be that of an older commit.
+It answers each input line with a line of JSON: a number of seconds with the tokens per second, and "count" with the
+operations of one step. The package `swarm` may be that of an older commit.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def peer_step(case: Case, batch: Batch, device: torch.device, *, compiled: bool)
 
 
 def _make(kind: type, *args: Any, **options: Any) -> Any:
-    """With those of the options that this commit knows."""
+    """Call with only the options that this commit supports."""
     return kind(*args, **{key: value for key, value in options.items() if key in inspect.signature(kind).parameters})
 
 

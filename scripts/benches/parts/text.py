@@ -1,5 +1,5 @@
-"""Memory and time that text takes: a process opens a run on one file, as a peer does, draws its first batch, and reads
-on until the text is prepared. Then another one goes on where it was."""
+"""Time and memory to read one text file: a process opens it as a peer does, draws a first batch, and reads until the
+text is prepared. A second process then resumes from its position."""
 
 from __future__ import annotations
 

@@ -1,9 +1,7 @@
-"""Peers of one run that take turns in one process: the product's own model, inner optimizer, ledger, codec, reduction
-and outer step, with nothing of the network. A swarm of real peers is timed by the machine it runs on, so two runs of it
-never see the same rounds; these do. A round's result arrives one inner step after the contribution, as on a quick link.
+"""Simulates the peers of a run in one process, with swarm's own training, codec and averaging, but no network.
 
-Inner step by inner step, the peers together see the batches that one process sees with the same total batch (`Alone`):
-what differs between their losses is the rounds, not the text.
+Unlike real swarms, it is deterministic. A round's result arrives one inner step after the contribution, as on a fast
+link. The peers together see the same batches as the baseline `Alone`, so only the rounds cause a difference in loss.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ class Holder(Protocol):
     ledgers: Mapping[int, Ledger] | list[Ledger]
     """by fragment"""
     feedback: dict[tuple[int, int, int], torch.Tensor]
-    """of the parts that it has owned: (fragment, first block, end)"""
+    """Error feedback of the parts that it has reduced, by (fragment, first block, end)"""
 
 
 @dataclass
@@ -63,11 +61,11 @@ class Simulation:
         self, run: RunConfig, *, num_peers: int, tokens: torch.Tensor, start: Weights | None = None, before: int = 0,
         device: torch.device = CPU, compiled: bool = False,
     ) -> None:
-        """`tokens`: of the text; `start`: weights to go on from, trained on `before` tokens; None: the run's own. The
-        models are on `device`, all else is where peers have it: in main memory. `compiled`: by torch.compile."""
+        """`start`: weights to continue from, trained on `before` tokens; None for the run's own. Only the models are on
+        `device`. `compiled`: use torch.compile."""
         self.run, self.tokens, self._compiled = run, before, compiled
         self.bytes_sent = 0
-        """by all peers together, to others"""
+        """Total bytes that peers have sent to each other"""
         first = started(run, start, before, device)
         self.peers = [self._peer(copy.deepcopy(first), f"peer-{number}") for number in range(num_peers)]
         self._stream = stream_of(run, tokens, before)
@@ -106,14 +104,14 @@ class Simulation:
         self._arriving.append(result)
 
     def finish(self) -> None:
-        """Apply what is on its way, so that the model is the one that a peer would export."""
+        """Apply the pending results, so that the model is the one that a peer would export."""
         for result in self._arriving:
             for peer in self.peers:
                 result.apply_to(peer.ledgers[result.state.fragment], peer.name)
         self._arriving = []
 
     def replace(self, number: int, name: str) -> None:
-        """A peer leaves, with what it had not contributed yet; another one takes its place, at the newest version."""
+        """Replace a peer with a new one at the newest version. Its uncontributed work is lost."""
         states = [ledger.state for ledger in self.peers[0].ledgers]
         held = copy.deepcopy(self.peers[number].held)
         held.states = {state.fragment: state for state in states}
@@ -121,7 +119,7 @@ class Simulation:
         self.peers[number] = self._peer(held, name)
 
     def weights(self) -> dict[int, torch.Tensor]:
-        """The global ones."""
+        """The global weights."""
         self.finish()
         return {index: ledger.state.weights for index, ledger in enumerate(self.peers[0].ledgers)}
 
@@ -178,7 +176,7 @@ class RoundResult(NamedTuple):
     proposal: str
     state: GlobalState
     bytes_sent: int
-    """by all holders together, to others"""
+    """Total bytes that the holders have sent to each other"""
     kept: dict[str, KeptShares]
     """by contributor"""
 

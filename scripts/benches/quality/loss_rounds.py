@@ -1,14 +1,11 @@
-"""How far can traffic go down? Peers that average seldom and roughly, against one synchronous process that sees the
-same batches (benches/quality/lockstep.py); bytes are counted as a peer sends them, against data parallelism in bf16.
+"""Loss of peers that average rarely and with few bits, against one process with the same batches (lockstep.py).
 
-    checkpoint   the situation of GPT-JT: a model is trained plainly, then goes on in a swarm. Each process begins there
-                 with weights alone, the synchronous one too
-    cold         a swarm from the start, with rounds of one length, and with rounds that grow to that length
+    checkpoint  as in GPT-JT, a swarm continues a trained model. All processes start without optimizer state
+    cold        a swarm starts from random weights, with rounds of a fixed length or with growing rounds
 
-Momentum and learning rate of the outer step are those that follow from the number of rounds
-(swarm/averaging/state/outer_step.py), whatever the run file says, unless --set says others.
-How long rounds are follows from the ratio that is asked for (`inner_steps`). The total batch (--sequences) is the same
-for any number of peers, and so is the text: one synchronous process is the baseline of all rows of a seed.
+Bytes are compared with data parallelism in bf16, and the requested ratio sets the length of rounds (`inner_steps`). The
+outer step uses its defaults unless --set overrides them; the run file's values are ignored. The total batch
+(--sequences) does not depend on the number of peers, so one baseline serves all rows of a seed.
 """
 
 from __future__ import annotations
@@ -39,19 +36,19 @@ from swarm.host.device import choose_device
 from swarm.train.holding.held_model import build_held_model
 
 SEQUENCES = 16
-"""of one inner step of all peers together: 2,048 tokens in the demo"""
+"""Total batch of all peers: 2,048 tokens in the demo"""
 FIRST_TOKENS, MORE_TOKENS = 2_000_000, 5_300_000
-"""of the checkpoint, and after it: 35 rounds at 500 times fewer bytes"""
+"""Tokens before and after the checkpoint: 35 rounds at 500 times fewer bytes"""
 COLD_TOKENS = 4_000_000
 RATIOS = {"checkpoint": [205, 520, 1050, 2200], "cold": [155, 310]}
-"""a little over what is meant: first rounds are staggered, and the last one is early, which costs a round"""
+"""Slightly above the target, because staggered first rounds and an early last one cost an extra round"""
 ROUGH = 210
 BITS = {ROUGH: 4, 700: 3}
-"""Up to so many times fewer bytes; 1 beyond: a run of 35 rounds needs them all. A run from cold has 2"""
+"""Bits by the largest traffic ratio; higher ratios use 1 bit. Runs from random weights use 2"""
 RAMP_FROM, RAMP_SHARE = 4, 0.25
 """the first rounds are a quarter as long, and grow through the first quarter of the run"""
 RAMP_ROUNDS = 1 + RAMP_SHARE * (math.log(RAMP_FROM) / (1 - 1 / RAMP_FROM) - 1)
-"""so many times as many rounds, and bytes, as if all were alike"""
+"""Factor by which growing rounds increase the number of rounds and bytes"""
 QUICK_STEPS = 24
 BF16_BYTES = 2
 SHOWN_S = 60.0
@@ -63,7 +60,7 @@ class Row:
 
     peers: int
     ratio: float
-    """times fewer bytes than data parallelism, as it was asked for"""
+    """Requested ratio of data parallelism's bytes to the swarm's"""
     bits: int
     ramp: bool = False
 
@@ -154,19 +151,19 @@ def rows_of(options: argparse.Namespace) -> list[Row]:
 
 @dataclass(frozen=True)
 class Study:
-    """What all runs have in common. Each run's figures are kept as soon as they are there."""
+    """Settings that all runs share. Each run's figures are cached as soon as it ends."""
 
     text: Text
     kept: Kept
     before: int
     """tokens of the checkpoint; 0: there is none"""
     sequences: int
-    """of one inner step of all peers together"""
+    """Total batch of all peers"""
     device: torch.device
     compiled: bool = False
 
     def checkpoint(self, run: RunConfig) -> Weights | None:
-        """Weights after so many tokens of plain training, of the schedule of the whole run."""
+        """The weights of the checkpoint: plain training with the schedule of the whole run."""
         if not self.before:
             return None
         key = f"checkpoint of {self.before} {plain(run).run_id} {self.sequences}"
@@ -179,7 +176,7 @@ class Study:
         return weights
 
     def figures(self, run: RunConfig, row: Row | None) -> dict[str, Any]:
-        """Of one run to the end; `row` None: of the synchronous process."""
+        """Figures of one complete run; of the baseline if `row` is None."""
         own = run if row is None else self._setup(run, row)
         key = f"{self.before} {(plain(own) if row is None else own).run_id} {self.sequences} {row}"
         found = self.kept.figures(key)
@@ -225,7 +222,7 @@ class Study:
 
 
 def at_once(study: Study, runs: Sequence[RunConfig], rows: Sequence[Row], *, jobs: int) -> None:
-    """Find out, and keep, what is not there yet: so many runs at a time, each with one thread of its own."""
+    """Compute and cache the missing results in parallel, with one thread per run."""
     spawn = multiprocessing.get_context("spawn")  # a forked process cannot use the GPU
     with ProcessPoolExecutor(jobs, mp_context=spawn, initializer=torch.set_num_threads, initargs=(1,)) as pool:
         list(pool.map(study.checkpoint, runs))
@@ -235,14 +232,14 @@ def at_once(study: Study, runs: Sequence[RunConfig], rows: Sequence[Row], *, job
 
 
 def plain(run: RunConfig) -> RunConfig:
-    """What a synchronous process knows of it: settings of rounds change nothing there."""
+    """The settings that affect the baseline, which has no rounds."""
     return replace(run, averaging=AveragingConfig())
 
 
 def setup(
     run: RunConfig, row: Row, *, layouts: Iterable[FragmentLayout], before: int, sequences: int = SEQUENCES
 ) -> RunConfig:
-    """The run of a row: as many sequences for each peer as make the total batch, rounds as long as the ratio asks."""
+    """The run of a row, with the total batch divided among its peers, and rounds as long as its ratio requires."""
     step_tokens = sequences * run.train.sequence_length
     steps = (run.train.total_tokens - before) / step_tokens
     length = inner_steps(row, layouts, steps=steps, last_bits=run.averaging.last_bits) * step_tokens
@@ -260,8 +257,8 @@ def setup(
 def inner_steps(
     row: Row, layouts: Iterable[FragmentLayout], *, steps: float, last_bits: int = AveragingConfig.last_bits
 ) -> int:
-    """Between two rounds of a fragment, so that each peer sends `ratio` times less in so many steps than data
-    parallelism does. The last round may have more bits than the others."""
+    """Inner steps between two rounds of a fragment, so that peers send `ratio` times less than data parallelism. The
+    last round may have more bits than the others."""
     layouts = list(layouts)
     usual, last = (round_bytes(layouts, row.peers, bits) for bits in (row.bits, max(row.bits, last_bits)))
     allowed = steps * ddp_bytes(layouts, row.peers) / row.ratio - (last - usual)
@@ -270,8 +267,7 @@ def inner_steps(
 
 
 def round_bytes(layouts: Iterable[FragmentLayout], num_peers: int, bits: int) -> float:
-    """Sent by each peer in a round of every fragment: all but its own part to those parts' reducers, and its own part's
-    result to all others."""
+    """Bytes that each peer sends in a round of every fragment: its contribution and its own part's result."""
     whole = sum(
         compress.usual_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, bits)
         for layout in layouts
@@ -280,7 +276,7 @@ def round_bytes(layouts: Iterable[FragmentLayout], num_peers: int, bits: int) ->
 
 
 def ddp_bytes(layouts: Iterable[FragmentLayout], num_peers: int) -> float:
-    """Sent by each of so many processes in one step of data parallelism: a ring all-reduce of bf16 gradients."""
+    """Bytes that each process sends in one ring all-reduce of bf16 gradients."""
     return 2 * BF16_BYTES * sum(layout.num_parameters for layout in layouts) * (num_peers - 1) / num_peers
 
 

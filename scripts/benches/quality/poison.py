@@ -1,8 +1,7 @@
-"""What do poisoners cost? Held-out loss where some peers contribute something else than what they have learnt, with and
-without the robust combination (swarm/averaging/reduce/robust.py), against the same peers without poisoners.
+"""Held-out loss with poisoners among the peers, with and without robust averaging (swarm/averaging/reduce/robust.py).
 
-Peers of one process in lock-step (lockstep.py), same seeds, same tokens. A poisoner trains and follows the
-rounds as the others do, claims its tokens, and lies in what it contributes, every time. As a reducer it is honest.
+Peers are simulated in lock-step (lockstep.py), and the baseline has no poisoners. A poisoner trains, follows the rounds
+and reduces honestly, but falsifies every contribution.
 """
 
 from __future__ import annotations
@@ -39,15 +38,15 @@ SWARMS = ("4:1", "8:3")
 HELD_OUT_SEQUENCES, QUICK_SEQUENCES = 400, 40
 CLEAN = "none"
 UNHEARD = "NaN"
-"""no decoder lets it pass: the round goes on without"""
+"""Every decoder rejects this contribution, so the round continues without it"""
 
 Attack = Callable[[torch.Tensor, list[torch.Tensor]], torch.Tensor]
 """(what the poisoner has learnt, what each honest peer has) -> what it contributes; fp32 [numel] each"""
 
 
 def _subtle(own: torch.Tensor, honest: list[torch.Tensor]) -> torch.Tensor:
-    """In each coordinate one deviation of the honest from their median, to the side where nobody goes. That all
-    poisoners say the same makes it the hardest (Baruch, Baruch, Goldberg 2019: A little is enough)."""
+    """Shift each coordinate from the honest median by one standard deviation. All poisoners send the same values, which
+    is the hardest case (Baruch, Baruch, Goldberg 2019: A little is enough)."""
     rows = torch.stack(honest)
     middle = rows.median(dim=0).values
     return middle - middle.sign() * rows.std(dim=0)
@@ -70,7 +69,7 @@ class Lie(OfferedContribution):
 
 
 class PoisonedLedger:
-    """A ledger that offers something else than what was learnt."""
+    """A ledger that offers a falsified contribution."""
 
     def __init__(self, ledger: Ledger, attack: Attack, honest: Callable[[torch.Tensor], list[torch.Tensor]]) -> None:
         """`honest`: what each honest peer has learnt, from the global weights."""
@@ -86,7 +85,7 @@ class PoisonedLedger:
 
 
 class UnheardLedger:
-    """Nobody waits for what it has learnt, and nothing of it is ever in a round."""
+    """Its real work never enters a round, so no round waits for it."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
@@ -181,8 +180,7 @@ def cases(attacks: Sequence[str], *, only_robust: bool) -> list[tuple[str, bool]
 def one(
     run: RunConfig, tokens: torch.Tensor, sequences: Batch, *, num_peers: int, attack: str, num_poisoners: int
 ) -> float:
-    """Held-out loss of the global weights after the run's total tokens, nats a token; infinite where nothing is left
-    of them."""
+    """Held-out loss of the global weights at the end, in nats per token; infinite if the model was destroyed."""
     swarm = PoisonedSwarm(run, num_peers=num_peers, tokens=tokens, attack=attack, num_poisoners=num_poisoners)
     try:
         while swarm.tokens < run.train.total_tokens:
@@ -197,7 +195,7 @@ def one(
 
 
 def row(key: tuple[int, int, str, bool], losses: list[float], baseline: list[float]) -> dict[str, Any]:
-    """JSON knows no infinity: None is a run that was destroyed."""
+    """JSON has no infinity, so None stands for a destroyed model."""
     peers, poisoners, attack, robust = key
     gaps = [100 * (loss / base - 1) for loss, base in zip(losses, baseline, strict=True)]
     return {

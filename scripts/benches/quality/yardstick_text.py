@@ -1,5 +1,5 @@
-"""What the yardstick's models learn and are asked: Python's standard library, with solved tasks among it, in the tokens
-of a byte-pair tokenizer that is trained on this text, or in those of a pretrained model."""
+"""The yardstick's data: Python's standard library mixed with solved tasks. The tokenizer is a byte-pair tokenizer
+trained on this text, or that of a pretrained model."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class TextAndTasks:
 
     @torch.no_grad()
     def right_percent(self, model: CausalModel) -> float:
-        """Of the held-out questions, those for which each token of the answer is the likeliest."""
+        """Score the held-out questions. An answer is right if each of its tokens is the most likely one."""
         right = 0
         for pair in self.asked:
             ids, length = self._encode(pair).to(model.device), len(self._encode(pair[1:]))

@@ -24,11 +24,11 @@ from swarm.model.skeleton import build_skeleton
 from swarm.new_run.settings import LORA_LEARNING_RATES
 
 HOPELESS_PERCENT = 15.0
-"""gap in the middle of a run, where a swarm is further behind than at the end"""
+"""A swarm is stopped at this gap in the middle of its run, where gaps are larger than at the end"""
 WARMUP_SHARE, TRAINED_RATE = 0.03, 0.5
 """of the steps; of the learning rate, for a trained model"""
 SECOND_SEED = 1000
-"""added to the seed of a run that goes on from another one, so that it reads other text"""
+"""Added to the seed of a run that continues another one, so that it reads other text"""
 
 _text = functools.cache(TextAndTasks)
 
@@ -75,7 +75,7 @@ class Idea:
     lora: bool = False
     """both sides train adapters of a pretrained model, and data parallelism would send only those"""
     rate: float = 1.0
-    """the peers' learning rate, over that of the one process"""
+    """The peers' learning rate, as a multiple of the baseline's"""
     train: dict[str, Any] = field(default_factory=dict)
     """settings of the swarm, as in a run file"""
     averaging: dict[str, Any] = field(default_factory=dict)
@@ -93,12 +93,12 @@ class Idea:
 
 @dataclass(frozen=True)
 class Yardstick:
-    """What all trials have in common. Each one's figures are kept, and not measured again."""
+    """Settings that all trials share. Their figures are cached."""
 
     size: Size | Pretrained
     steps: int
     sequences: int
-    """of one step of all peers together"""
+    """Total batch of all peers"""
     sequence_length: int
     kept: Kept
     device: torch.device

@@ -1,9 +1,7 @@
-"""A model in stages in one process, in lock-step: real StageCompute, wire codec and inner steps, and no network.
+"""Simulates a pipeline in one process, with the real StageCompute, codec and inner steps, but no network.
 
-Each stage has the same number of holders. In a step, as many origins as that each send a batch down the stages, one
-microbatch after the other, each through a holder of every stage that is drawn at random; what is sent on is what the
-codec makes of it, both ways. A holder's fragments take an inner step when they have their quota of tokens, and the
-holders of a fragment average what they have learnt after `tokens_per_round`, as peers of the product do.
+Each stage has the same number of holders. In a step, each origin sends a batch through randomly drawn holders, and
+activations and gradients pass through the codec. Fragments take inner steps and rounds as in real peers.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ Weights = Mapping[int, torch.Tensor]
 
 
 class StageHolder:
-    """A peer with one stage. To `StageSteps` it also is the averager: tells the tokens, takes what was trained."""
+    """A peer with one stage. It also stands in for the averager of its `StageSteps`."""
 
     def __init__(self, run: RunConfig, part: tuple[int, int], start: Weights, swarm: LockChain) -> None:
         self.held = build_held_model(run, part=part)
@@ -75,7 +73,7 @@ class StageHolder:
 
 
 class LockChain:
-    """`edges`: where the model is cut, such as [0, 2, 4]; `bits`: of what is sent on, `back_bits` of its gradient."""
+    """`edges`: where the model is cut, such as [0, 2, 4]. `bits` are for activations, `back_bits` for gradients."""
 
     def __init__(
         self, run: RunConfig, edges: Sequence[int], tokens: torch.Tensor, *, bits: int, back_bits: int | None = None,
@@ -121,7 +119,7 @@ class LockChain:
         return sum(losses) / len(losses)
 
     def microbatch(self, batch: Batch) -> float:
-        """Down the stages and back, added up at each; returns the mean loss."""
+        """Forward and backward pass through all stages, which accumulate their gradients. Returns the mean loss."""
         key, self._number = self._number, self._number + 1
         path = [self._dice.choice(stage) for stage in self.stages]
         values, segments = batch.tokens, batch.segments
@@ -165,7 +163,7 @@ class LockChain:
         self._arriving = []
 
     def weights(self) -> dict[int, torch.Tensor]:
-        """Of each fragment: the global ones after rounds, or else the only holder's working ones."""
+        """The weights of each fragment: the global ones, or the working ones if there is only one holder."""
         self._apply()
         found: dict[int, torch.Tensor] = {}
         for stage in self.stages:

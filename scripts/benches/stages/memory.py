@@ -1,13 +1,10 @@
-"""A model that fits on none of its peers, trained by four of them: each one's peak of memory against its plan.
+"""Peak memory against the plan, for four peers that train a model that fits on none of them.
 
-0.7 B parameters of GPT-J's shape, random weights, four peers on loopback with 4 GB each and a quarter of the blocks.
-Some inner steps go through the chain, and rounds of what they changed follow. The peak is VmHWM of the peer's own
-process as Linux keeps it (p2pd, 30 MB, is another process), and of the GPU, with --device cuda, what nvidia-smi counts
-for it: the CUDA context and the program on it are in there (some 0.5 GB), which the plan leaves to the system. Inner
-steps are of one sequence, and the outer step is without momentum: with more sequences, sums of gradients come on top,
-with momentum 4 bytes a parameter.
+The default is a GPT-J with 0.7 B parameters, and 4 GB per peer. The peak is the peer's VmHWM, without p2pd's 30 MB.
+With --device cuda, the GPU's peak is from nvidia-smi, and includes about 0.5 GB of CUDA context that the plan omits.
+Steps have one sequence and the outer step has no momentum, which would add 4 bytes per parameter.
 
-Three of the kinds of stage that GPT-J-6B makes, on a GPU; and adapters on a frozen base in nf4:
+For three typical stages of GPT-J-6B on a GPU, with all weights or with adapters on nf4:
 
     --device cuda --blocks 8 --width 4096 --vocabulary 50400 --sequence 2048 --stages 0:2 2:6 6:8 --max-memory 28GB
     --weights bf16 --optimizer-bits 8      or: --lora
@@ -109,7 +106,7 @@ def document(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def whole_plan(run: RunConfig, limit_bytes: int) -> dict[str, Any]:
-    """What the whole model would take, as sparing as can be, and whether it fits."""
+    """The whole model's memory in the most compact mode, and whether it fits."""
     config = PeerConfig(fragments=f"0:{run.fragments}", max_memory=limit_bytes, weights="bf16", optimizer_bits="8")
     try:
         place = plan_holding(run, config, device=torch.device("cpu"), statuses={}, peer_id="nobody")
@@ -119,7 +116,7 @@ def whole_plan(run: RunConfig, limit_bytes: int) -> dict[str, Any]:
 
 
 def parts_of(options: argparse.Namespace, num_fragments: int) -> list[tuple[int, int]]:
-    """Fragments [first, end) of each peer. Raises ConfigError where --stages does not say it."""
+    """Fragments [first, end) of each peer. Raises ConfigError if --stages is invalid."""
     if options.stages is None:
         each = num_fragments // PEERS
         return [(n * each, (n + 1) * each if n < PEERS - 1 else num_fragments) for n in range(PEERS)]
@@ -186,7 +183,7 @@ def _is_done(peer: LocalPeer, tokens: float) -> bool:
 
 
 def peak_bytes(pid: int) -> int:
-    """The most that a process has had in main memory so far; 0 where it is gone."""
+    """A process's peak resident memory; 0 if it has ended."""
     try:
         text = Path(f"/proc/{pid}/status").read_text()
     except OSError:
@@ -196,7 +193,7 @@ def peak_bytes(pid: int) -> int:
 
 
 def gpu_bytes() -> dict[int, int]:
-    """pid -> bytes of GPU memory, of all that compute there. Raises SwarmError where nvidia-smi does not say."""
+    """pid -> bytes of GPU memory. Raises SwarmError if nvidia-smi does not report them."""
     words = ["nvidia-smi", "--query-compute-apps=pid,used_memory", "--format=csv,noheader,nounits"]
     try:
         told = subprocess.run(words, capture_output=True, text=True, check=True).stdout
@@ -214,7 +211,7 @@ def speed(stepped: list[tuple[float, float]]) -> float:
 
 
 def planned_bytes(table: str, of: str = "main memory") -> int:
-    """The sum under a plan's table; 0 where there is none."""
+    """The total in a memory plan's table; 0 if there is none."""
     found = re.search(rf"^{of}\s+([0-9.]+ [kMGT]?B)", table, re.MULTILINE)
     return parse_bytes(found[1].replace(" ", "")) if found else 0
 

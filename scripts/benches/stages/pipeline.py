@@ -1,8 +1,8 @@
-"""What a model in stages does over home links: three parts, each in a file of its own.
+"""Benchmarks of a pipeline over home links.
 
-    speed    tokens per second of four stages, against a hub and against the bound (pipeline_speed.py)
-    churn    what is left of speed and work while holders of stages are killed (pipeline_churn.py)
-    loss     what int8 between stages costs, and paths that change with every microbatch (pipeline_loss.py)
+    speed   tokens per second of four stages, against a hub and against the bound (pipeline_speed.py)
+    churn   speed and work that are kept while holders of stages are killed (pipeline_churn.py)
+    loss    the cost of quantized activations and of random paths (pipeline_loss.py)
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What a chain of stages could do at best, and a hub: arithmetic on activations, links and computing. Pure.
+"""Upper bounds on the speed of a chain of stages and of a hub.
 
-Of S stages the chain sends each activation once up the links and its gradient once back: 2(S-1) in all, at most 2 from
-one machine. A hub sends 3(S-1) and gets 2(S-1), and its stages compute the forward twice (systems/hub.py).
+With S stages, a chain sends 2(S-1) activations and gradients per microbatch, at most 2 from one machine. A hub sends
+3(S-1) and receives 2(S-1), and its stages compute the forward pass twice (systems/hub.py).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from benches.systems.stages import BACKWARD_SHARE, StageSpec
 from swarm.pipeline import microbatch_codec
 
 PACKET_OVER_PAYLOAD = 1500 / 1448
-"""TCP and IP headers: no program can do without"""
+"""Overhead of TCP and IP headers"""
 BITS = 8
 
 
@@ -84,15 +84,15 @@ def bound(
 
 
 def rate_of(done: Sequence[float], *, began: float, ended: float) -> float:
-    """Microbatches a second of those that were done at these times, in the window."""
+    """Microbatches per second in the window, from their completion times."""
     inside = sorted(at for at in done if began <= at <= ended)
     return (len(inside) - 1) / (inside[-1] - inside[0]) if len(inside) > 1 and inside[-1] > inside[0] else 0.0
 
 
 def best_in_flight(lines: Sequence[dict[str, Any]]) -> tuple[int, float]:
-    """(microbatches under way, a second) of the hub's best number. `lines`: its "done", whose `credit` says how many
-    there were meant to be when it began. The first third of each is left out: pipes fill. All those done in the rest
-    count, over its whole length: a hub's come in bursts, and from one burst to its end they would look too quick."""
+    """(microbatches in flight, microbatches per second) of the hub's best setting. `lines`: its "done" events, whose
+    `credit` is the setting. The first third of each setting is warm-up. The rate is taken over all of the rest, because
+    a hub completes microbatches in bursts."""
     best = (0, 0.0)
     numbers = {line["credit"] for line in lines}
     starts = sorted((min(line["at"] for line in lines if line["credit"] == number), number) for number in numbers)

@@ -1,12 +1,11 @@
-"""What is left of a pipeline's speed and work while its peers are killed: three stages with two holders each.
+"""Speed and work that a pipeline keeps while its peers are killed: three stages with two holders each.
 
-A calm window first, then one in which a peer is killed (SIGKILL) every half a minute and comes back. Peers
-compute for real and then sleep until a set time is over (systems/emulated.py), so that six fit on one machine. The
-books are made of what each process told of each microbatch, fragment by fragment:
+After a calm window, a peer is killed every 30 s and restarts. Peers compute and then sleep for a fixed time
+(systems/emulated.py), so that six fit on one machine. Each microbatch is accounted for by fragment:
 
-    lost             done, says its origin, but whoever was to add up its gradient has not, though it lived on
-    counted twice    added up more than once
-    gone             whoever was to add it up, or the origin that was to say so, was killed at that moment
+    lost           its origin reports it as done, but a live holder has not accumulated its gradient
+    counted twice  accumulated more than once
+    gone           the holder or the origin was killed at that moment
 """
 
 from __future__ import annotations
@@ -43,9 +42,9 @@ STARTS = {"fork": (PAUSE_S, 0.0), "load": (2.0, LOADING_S)}
 """how a killed peer comes back: forked again by a process that has the libraries, as with `--restart`, or started by
 hand. Seconds until then, and of loading libraries"""
 MOMENT_S = 10.0
-"""before a death a microbatch may be done and yet not be settled: verdicts are tried again (origin.py)"""
+"""Time before a kill in which a finished microbatch may be unsettled, since verdicts are retried (origin.py)"""
 BLAMED_S = 60.0
-"""a failure is laid to a death that was so long ago, at most"""
+"""A failure is attributed to a kill that was at most this long ago"""
 FIRST_S, SETTLE_S, RECOVER_S = 120.0, 15.0, 10.0
 QUICK_PARTS, QUICK_S, QUICK_EVERY_S = ((0, 3), (3, 6), (3, 6)), 10.0, 10.0
 
@@ -96,7 +95,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 def live(
     swarm: LabSwarm, faults: list[Fault], *, settle_s: float, calm_s: float, seconds: float
 ) -> dict[str, Any]:
-    """When the windows were, and what was said by peers that ended by themselves."""
+    """Returns the windows' times, and the last output of peers that exited by themselves."""
     swarm.start_all()
     swarm.wait(lambda: bool(done(swarm.lives)), timeout_s=FIRST_S, what="the first microbatch")
     swarm.sleep(settle_s)
@@ -115,7 +114,7 @@ def live(
 def kills(
     parts: Sequence[tuple[int, int]], *, seed: int, seconds: float, every_s: float, down_s: float
 ) -> list[Fault]:
-    """One every `every_s`, in a seeded order in which all get their turn, but for those that hold a stage alone."""
+    """One kill every `every_s`, in a seeded order that includes all peers except sole holders of a stage."""
     several = Counter(parts)
     dice, order, found = random.Random(seed), list[int](), list[Fault]()
     at = every_s / 2
@@ -129,7 +128,7 @@ def kills(
 
 
 def done(lives: Sequence[Peer]) -> list[dict[str, Any]]:
-    """What origins said of microbatches, each with the origin's id."""
+    """The origins' reports of microbatches, each with the origin's id."""
     found = []
     for life in lives:
         origin = identity(life)
@@ -147,8 +146,8 @@ def rate(lives: Sequence[Peer], began: float, ended: float) -> float:
 
 
 def capacity(lives: Sequence[Peer], parts: Sequence[tuple[int, int]], began: float, ended: float) -> float:
-    """Of the scarcest stage's holders that were there, the mean share over the window: what killing leaves of a swarm
-    that loses nothing else. A process is there from its "ready" to its death."""
+    """Mean share of the scarcest stage's holders that were up, from "ready" to their kill. It is the speed of a swarm
+    that loses nothing else."""
     there = [(life.number, life.of("ready")[0][0], life.ended or ended) for life in lives if life.is_ready()]
     edges = sorted({began, ended, *(t for _, a, b in there for t in (a, b) if began < t < ended)})
     whole = Counter(parts)
@@ -160,7 +159,7 @@ def capacity(lives: Sequence[Peer], parts: Sequence[tuple[int, int]], began: flo
 
 
 def reroutes(lives: Sequence[Peer]) -> dict[str, Any]:
-    """Seconds from a death to the moment when others noticed, and to the answer of whoever was asked instead."""
+    """Seconds from a kill until other peers noticed it, and until a replacement had answered."""
     deaths = [(identity(life), life.ended) for life in lives if life.ended is not None]
     noticed, answered, unexplained = [], [], 0
     for life in lives:
@@ -215,12 +214,12 @@ def books(lives: Sequence[Peer], *, tokens: int, num_fragments: int) -> dict[str
 
 
 def dies_after(life: Peer, at: float) -> bool:
-    """Was this process killed in the moment after? The clock that we write a death down by is a little late."""
+    """Whether this process was killed just afterwards. Kills are recorded with a small delay."""
     return life.ended is not None and life.began <= at <= life.ended + 1.0 and life.ended - at <= MOMENT_S
 
 
 def deeper_run(run: RunConfig, *, num_fragments: int) -> RunConfig:
-    """With a block a fragment, without an end."""
+    """An endless run with one block per fragment."""
     document = json.loads(canonical_json(run))
     document["model"]["config"] |= {"n_layer": num_fragments}
     document |= {"fragments": num_fragments, "name": "stages", "initial_digests": []}

@@ -35,7 +35,7 @@ INT8 = 8
 LINKS = {"fp32": (FP32, FP32), "int8": (INT8, INT8), "int4": (4, INT8)}
 """bits of activations, and of their gradients"""
 BASE_TOKENS, MORE_TOKENS = 400_000, 600_000
-"""of the checkpoint, and after it"""
+"""Tokens before and after the checkpoint"""
 QUICK_TOKENS = 4_096
 QUICK_SEQUENCES = 60
 SHOWN_S = 30.0
@@ -86,7 +86,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 
 class Text:
-    """What is learnt, and what is held out to judge by."""
+    """The training text and the held-out text."""
 
     def __init__(self, run: RunConfig, *, num_sequences: int) -> None:
         train, held_out = load_documents(run.data)
@@ -98,7 +98,7 @@ class Text:
         )
 
     def loss(self, run: RunConfig, weights: Weights, *, device: torch.device = CPU) -> float:
-        """Of the whole model with these weights, nats a token."""
+        """Held-out loss of the whole model with these weights, in nats per token."""
         held = build_held_model(run)
         torch.nn.Module.to(held.model, device)
         parameters = dict(held.model.named_parameters())

@@ -1,10 +1,8 @@
-"""Tokens per second of a model in four stages over home lines, against a hub and against what would be possible.
+"""Tokens per second of four stages over home lines, against a hub and against the bound min(compute, link).
 
-One peer a stage, each in a machine of the lab, and no two cores could run four GPUs: computing is emulated by sleeps
-(systems/emulated.py), all else is the product. A microbatch has the bytes of 256 tokens of GPT-J-6B (4096 wide) and the
-default service time is that of a quarter of it on a card of 15 TFLOPS; it is sent as 1024 tokens of a model 1024 wide.
-
-The bound is what the slowest stage or the busiest line would allow alone: min(compute, link).
+Each stage is a peer in the lab, whose computation is emulated by sleeping (systems/emulated.py). A microbatch has the
+bytes of 256 tokens of GPT-J-6B, sent as 1024 tokens of width 1024. The default service time is that of a quarter of
+GPT-J-6B at 15 TFLOPS.
 """
 
 from __future__ import annotations
@@ -31,9 +29,9 @@ HIDDEN = 1024
 NUM_STAGES = 4
 SERVICE_S = 0.15
 SLOW_STAGE, SLOWER = 2, 2.5
-"""which stage is the slow one where there is one, and how many times the others' time it takes"""
+"""Index of the slow stage, and its time as a multiple of the others'"""
 HUB_IN_FLIGHT, HUB_EACH_S = (6, 12, 24), 40.0
-"""so many microbatches under way, each for so long"""
+"""The hub's numbers of microbatches in flight, and the seconds for each"""
 CASES = ("chain", "hub", "slow", "helped")
 FIRST_S, SETTLE_S = 120.0, 30.0
 QUICK_STAGES, QUICK_S = 2, 6.0
@@ -128,7 +126,7 @@ def one(
 def figures(
     origin: Peer, case: Case, before: Snapshot, after: Snapshot, *, num_done: int, tokens: int, topology: Topology
 ) -> dict[str, float]:
-    """Of one window. `num_done`: microbatches between the snapshots."""
+    """Figures of one window. `num_done`: microbatches between the snapshots."""
     lines = [line for _, line in origin.of("done")]
     in_window = [line for line in lines if before.at <= line["at"] <= after.at]
     if case.hub:
@@ -153,8 +151,8 @@ def figures(
 
 
 def wide_run(run: RunConfig, num_stages: int) -> RunConfig:
-    """The run with a model as wide as the emulated one's activations, and thin elsewhere, since nobody computes it. No
-    rounds: they are measured elsewhere (bench.py wan)."""
+    """The run with a model as wide as the emulated activations, but otherwise small. It has no rounds, which `bench.py
+    wan` measures."""
     document = json.loads(canonical_json(run))
     document["model"]["config"] |= {
         "n_layer": num_stages, "n_embd": HIDDEN, "n_head": 8, "n_inner": 16, "rotary_dim": 16, "n_positions": 256,
@@ -166,7 +164,7 @@ def wide_run(run: RunConfig, num_stages: int) -> RunConfig:
 
 
 def more_hosts(topology: Topology, number: int) -> Topology:
-    """With hosts like the first one, until there are so many."""
+    """The topology with copies of its first host added as needed."""
     names = [name for name in "abcdefghijklmnop" if name not in topology.names]
     new = [replace(topology.hosts[0], name=name) for name in names[:max(0, number - len(topology.hosts))]]
     return replace(topology, hosts=(*topology.hosts, *new)[:number])
@@ -194,7 +192,7 @@ def table(result: dict[str, Any]) -> str:
 
 
 def ratios(rows: list[dict[str, Any]]) -> list[str]:
-    """What the chain makes of it against the hub, and a second peer on the slow stage against one."""
+    """The chain's speed relative to the hub's, and the gain from a second peer on the slow stage."""
     found = []
     speeds = {(row["topology"], row["case"]): row["tokens_per_s"]["median"] for row in rows if "tokens_per_s" in row}
     for topology in dict.fromkeys(row["topology"] for row in rows):

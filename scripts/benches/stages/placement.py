@@ -1,15 +1,13 @@
-"""Which fragments peers hold, by rule: what a swarm gets out of its peers' compute while they come and go.
+"""Efficiency of placement rules while peers come and go, simulated with swarm's own functions (placement_swarm.py).
 
-A simulation (placement_swarm.py) that asks the product's own functions. Efficiency is the optimal flow through the
-stages served at a moment over what all living peers' compute could do if it were evenly spread (those that load, and
-those that a rule shuts out, count): the linear program's optimum, by its exact dual, at every moment. A gap is time in
-which some fragment is served by nobody. Lives and classes are the same for all rules of a seed.
+Efficiency is the optimal flow through the served stages, divided by the flow if the compute of all live peers were
+spread evenly. A gap is time in which some fragment has no holder. All rules see the same peers for a seed.
 
-    churn-16    16 peers that live 1 h on average
+    churn-16    16 peers that stay for 1 h on average
     churn-48    48 peers, 2 h
-    steady-16   16 peers that stay, measured speeds 20 % off, another way every minute: moves are needless here
-    steady-48   48 of them
-    many        10,000 peers, 2 h: that it works there, and what a decision costs
+    steady-16   16 permanent peers whose measured speeds vary by 20 % every minute, so moves are needless
+    steady-48   the same with 48 peers
+    many        10,000 peers, 2 h, and the cost of a decision
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ CASES = {
     "many": Trace(10_000, 7200.0, hours=0.2, warm_hours=0.1, refresh_s=10.0, sample_s=30.0),
 }
 ONLY_OURS = ("many",)
-"""Petals' rule simulates everybody for each decision: hours at 10,000 peers"""
+"""Petals' rule simulates all peers for each decision, which takes hours at 10,000 peers"""
 QUICK_HOURS = 0.5
 TIMED = 50
 
@@ -81,12 +79,12 @@ def trace_of(case: str, options: argparse.Namespace) -> Trace:
 
 
 def shown(trace: Trace) -> dict[str, Any]:
-    """JSON knows no infinity."""
+    """JSON has no infinity."""
     return asdict(trace) | {"lifetime_s": trace.lifetime_s if np.isfinite(trace.lifetime_s) else None}
 
 
 def decision_ms(num_peers: int) -> dict[str, float]:
-    """Milliseconds of processor time: to make a snapshot of so many peers, and to find a place for one of them."""
+    """CPU milliseconds to take a snapshot of the peers, and to place one of them."""
     founders = Swarm(RULES["ours"], Trace(num_peers, FOREVER_S, hours=1.0), seed=0)
     founders.found()
     entries = [peer.entry() for peer in founders.peers.values()]

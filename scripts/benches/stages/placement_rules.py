@@ -1,9 +1,9 @@
-"""Rules of placement beside each other, behind one face: ours (swarm/pipeline), Petals', SWARM's, and never to move.
+"""Placement rules behind one interface: ours (swarm/placement), Petals', SWARM's, and never moving.
 
-The rivals' are written from their descriptions and code as we read them: Petals' `block_selection` (lexicographically
-poorest window; every 0 to 240 s, move if everybody's moving would raise the least throughput to more than 4/3), SWARM
-Parallelism's adaptive rebalancing (paper, 2301.11913: equal stages; every 300 s a peer of the richest stage goes to
-the poorest; which one is not said, here the slowest). Both stop serving, load all of the new stage, and start again.
+The others are reimplemented from their descriptions and code. Petals' `block_selection` takes the lexicographically
+poorest window, and moves every 0 to 240 s if rebalancing would raise the lowest throughput by more than a third. SWARM
+(arXiv 2301.11913) has equal stages, and moves a peer from the richest to the poorest every 300 s; the paper does not
+say which, so here it is the slowest. With both, a moving peer stops serving until it has loaded its new stage.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ HEARTBEAT_S = 5.0
 PETALS_QUALITY = 0.75
 PETALS_CHECK_S = 240.0
 PETALS_SETTLES = 50
-"""sweeps of its own simulation, which need not end by itself"""
+"""Cap on the sweeps of Petals' simulation, which may not converge"""
 SWARM_STAGES = 8
 SWARM_CHECK_S = 300.0
 
@@ -79,7 +79,7 @@ class Ours:
 
 
 class Never(Ours):
-    """Newcomers are placed and grow as ours; nobody moves."""
+    """Newcomers are placed and grow as in our rule, but no peer moves."""
 
     name = "never move"
 
@@ -91,7 +91,7 @@ class Never(Ours):
 
 
 class NeverGrow(Never):
-    """Nor does a newcomer serve before it has all of its stage."""
+    """Like `Never`, and a newcomer serves only once it has all of its stage."""
 
     name = "never move, serve when complete"
     breaks = True
@@ -190,14 +190,14 @@ def _totals(holders: list[PlacedPeer], num_fragments: int) -> np.ndarray:
 
 
 def _poorest(totals: np.ndarray, length: int) -> StageSpan:
-    """The window whose sorted throughputs come first in the dictionary."""
+    """The window whose sorted throughputs are lexicographically smallest."""
     sorted_windows = np.sort(np.lib.stride_tricks.sliding_window_view(totals, length), axis=1)
     first = int(np.lexsort(sorted_windows.T[::-1])[0])
     return first, first + length
 
 
 def _settled(totals: np.ndarray, holders: list[PlacedPeer], rng: np.random.Generator) -> float:
-    """Least throughput after everybody has gone where it would, again and again."""
+    """The lowest throughput after all peers have repeatedly moved to their preferred window."""
     places = [(holder.target, _petals_speed(holder)) for holder in holders if holder.target != NO_STAGE]
     for _ in range(PETALS_SETTLES):
         moved = False

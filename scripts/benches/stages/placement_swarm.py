@@ -1,10 +1,7 @@
-"""A swarm of which only placement is simulated: peers come and go, load fragments, see each other a little late.
+"""An event-driven simulation of placement: peers come and go, load fragments, and see each other with a delay.
 
-Everything that decides is the rule's: for ours that is the product's own functions, asked as a peer would ask them. The
-number of peers stays the same: whoever dies is replaced at once by another, of any class, that holds nothing.
-
-Time is events. After each one the optimal flow through what is served is worked out (`throughput.flow`: the linear
-program's optimum, by its dual), and counts until the next.
+A peer that dies is replaced at once by an empty one of a random class. After each event, `throughput.flow` computes the
+optimal flow through the served fragments, which holds until the next event.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ CLASSES = ((2, 1.0),) * 3 + ((4, 4.0),) * 4 + ((8, 8.0),) * 2 + ((16, 16.0),)
 """(fragments that fit, speed): three of ten peers are laptops, one is a workstation"""
 SPEED_SPREAD = 0.3
 LOAD_S = (20.0, 60.0)
-"""to load a fragment: one value a peer"""
+"""Seconds to load a fragment, drawn once per peer"""
 PUBLISH_S = (0.5, 3.0)
 """until an entry has reached the others"""
 MISSED_S = (3.0, 6.0)
@@ -41,11 +38,11 @@ class Trace:
     lifetime_s: float
     """mean of an exponential distribution; inf: nobody leaves"""
     hours: float
-    """that are measured, after `warm_hours`"""
+    """Hours that are measured, after `warm_hours`"""
     warm_hours: float = 1.0
     num_fragments: int = 32
     noise: float = 0.0
-    """of measured speeds: each is off by up to this share, another one every minute"""
+    """Largest relative error of a measured speed, redrawn every minute"""
     refresh_s: float = 1.0
     """how old a snapshot may be (beside what publishing takes)"""
     sample_s: float = 0.0
@@ -246,7 +243,7 @@ class Swarm:
 
 
 def figures(series: list[tuple[float, float, float]], *, begin_s: float, end_s: float) -> dict[str, float]:
-    """Of a series of (from when, flow, bound): each value counts until the next, within the window."""
+    """Summarize a series of (start time, flow, bound) within the window. Each value holds until the next."""
     times, flows, bounds = np.array(series).T
     seconds = np.diff(np.append(np.clip(times, begin_s, end_s), end_s))
     share = flows / bounds

@@ -1,4 +1,4 @@
-"""Networking off: what one peer trains when nobody else is there. Everything else is measured against it."""
+"""The baseline of all systems: one peer that trains with networking off."""
 
 from __future__ import annotations
 

@@ -47,11 +47,10 @@ class Averaged:
 
 
 class AgreedEnd:
-    """All ranks end after the same step, also when they are asked to while in different ones.
+    """Makes all ranks stop after the same step, even if they are signalled in different ones.
 
-    A rank that just stops leaves the others in an all-reduce that waits for it. So each says which step it has begun,
-    begins none until all have said it, and all go on to the newest of these. A thread waits for the signal: a handler
-    in Python could not run while the main thread is inside an all-reduce.
+    A rank that simply stopped would block the others in an all-reduce. So each publishes its current step, and all
+    continue to the newest. A thread waits for the signal, since a Python handler cannot run during an all-reduce.
     """
 
     def __init__(self, store: TCPStore, *, rank: int, num_ranks: int, num_steps: int) -> None:

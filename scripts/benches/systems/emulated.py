@@ -1,11 +1,8 @@
-"""Computing of a given speed, on machines that are not there: sleeps in place of a stage's forward and backward.
+"""Emulates stages of a given speed by sleeping, since two cores cannot compute like four GPUs.
 
-On a box with two cores four peers cannot compute at once as four home GPUs do. `Padded` computes for real and then
-sleeps until the given time is over, where that is longer; `Emulated` computes nothing and sleeps, so that activations
-can be as wide as those of a model that no two cores could run. Everything else is the product's.
-
-Sleeps are calibrated: a turn at the processor also packs and unpacks values, and on a machine that plays four it wakes
-up late, which came to 230 ms where 150 were asked for. `Calibrated` takes what a turn took too long off the next ones.
+`Padded` computes, and then sleeps until the given time is over. `Emulated` only sleeps, so activations can be as wide
+as those of a large model. Packing values and late wake-ups made turns of 150 ms take 230 ms, so `Calibrated` subtracts
+each excess from the following turns.
 """
 
 from __future__ import annotations
@@ -24,12 +21,12 @@ from swarm.pipeline.compute import StageCompute
 from swarm.pipeline.work_queue import WorkQueue, _Item
 
 MOST_OWED_S = 1.0
-"""a machine that is too slow for what is asked of it stays too slow, and shows"""
+"""Limits the correction, so that a machine that is too slow still shows in the results"""
 
 
 @dataclass(frozen=True)
 class Times:
-    """of a microbatch, a fragment"""
+    """Seconds per microbatch and fragment"""
 
     forward_s: float
     backward_s: float
@@ -73,9 +70,9 @@ class Emulated(StageCompute):
 
     times = Times(0.0, 0.0)
     turns_s = 0.0
-    """that its turns were to take until now; all of a process's, which has one processor"""
+    """Total intended duration of this process's turns"""
     owed_s = 0.0
-    """that they took longer"""
+    """Total excess of their actual duration"""
 
     def __init__(
         self, stage: Stage, fragments: dict[int, FragmentSpec], parameters: Mapping[str, torch.nn.Parameter],
@@ -128,7 +125,7 @@ class Emulated(StageCompute):
 
 
 class Calibrated(WorkQueue):
-    """The product's queue, whose turns with `Emulated` take in the mean what they are to take, all in all."""
+    """A work queue whose turns with `Emulated` take their intended time on average."""
 
     def _run(self, item: _Item, *, busy: bool) -> None:
         began, before_s = time.monotonic(), Emulated.turns_s

@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 MADDRS = "hivemind.maddrs"
 MATCHMAKING_S = 3.0
 TIMEOUT_S = 60.0
-"""without timeouts a silent peer stops the others for ever"""
+"""Without timeouts, a silent peer blocks the others forever"""
 CHUNK_S = 30.0
-"""of silence within an all-reduce; the default is the time for matchmaking, which a thin link can exceed"""
+"""Timeout within an all-reduce. The default is the matchmaking time, which a slow link can exceed"""
 LINGER_S = 3.0
-"""others may still be fetching from us what ends the last round; without it they would go on alone, for ever"""
+"""Time for other peers to fetch the end of the last round; without it they would continue alone forever"""
 SHUTDOWN_S = 15.0
 PR_SET_PDEATHSIG = 1
 
@@ -56,7 +56,7 @@ SYSTEMS = [
 
 
 class Contributions:
-    """Whose tokens are in an average. A peer's count goes to the others with the round itself (`gather`)."""
+    """Counts the tokens in an average. Each peer's count is sent with the round (`gather`)."""
 
     def __init__(self) -> None:
         self.averaged = 0
@@ -87,7 +87,7 @@ class Contributions:
 
 
 def counting_averager(base: Any, books: Contributions) -> Any:
-    """hivemind's averager, except that it says which rounds really averaged. hivemind itself only logs it."""
+    """hivemind's averager, which also reports the rounds that succeeded. hivemind only logs them."""
 
     class Counting(base):  # type: ignore[misc]
         def schedule_step(self, *arguments: Any, **options: Any) -> Any:
@@ -231,7 +231,7 @@ def _children() -> list[psutil.Process]:
 
 
 def _end_children(gone: Sequence[psutil.Process] = ()) -> None:
-    """`gone`: those that may have ended by themselves, and left something."""
+    """`gone`: processes that may have exited by themselves and left something behind."""
     children = _children()
     for child in children:
         with contextlib.suppress(psutil.NoSuchProcess):

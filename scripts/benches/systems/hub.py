@@ -1,12 +1,9 @@
 """The baseline of `bench.py pipeline`: hub and spoke, as in SWARM (arXiv 2301.11913) and Petals (arXiv 2209.01188).
 
-The origin's machine has the first stage and drives each of the others itself: it sends activations to a stage, gets
-what comes out, sends that to the next; then the same way back, where a stage gets its input again beside the gradient,
-because it keeps nothing: it computes the forward once more. So 5(S-1) activations cross the hub's line for S stages,
-3(S-1) of them upwards. Like Petals' client the hub has the head, so the last stage is like the others (where that stage
-had it, as SWARM's has, 2 of 15 would be saved); emulated computing (emulated.py) makes the head free.
-
-Everything else is the product's: endpoint, codec, compute thread. The hub does not decode what it passes on.
+The origin has the first stage, and calls each other stage itself. Stages are stateless, so they receive their input
+again with the gradient, and repeat the forward pass. With S stages, 5(S-1) activations cross the hub's line, 3(S-1) of
+them upwards. As in Petals, the hub has the LM head, which emulation makes free; SWARM's choice of the last stage would
+save 2 of 15 transfers. Endpoint, codec and compute thread are swarm's, and the hub does not decode what it forwards.
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ class Asked(Strict):
 
 
 def serve(chain: MicrobatchHandler, endpoint: Endpoint) -> None:
-    """A stateless stage: it computes for whoever asks. In place of the chain's own calls."""
+    """A stateless stage that computes for any caller. It replaces the chain's handlers."""
     compute, work, hidden = chain._compute, chain._work, chain.shape.hidden
 
     def split(asked: Asked, body: bytes) -> list[torch.Tensor]:
@@ -88,8 +85,8 @@ def serve(chain: MicrobatchHandler, endpoint: Endpoint) -> None:
 
 
 class Hub:
-    """Has the face of `Origin`. `in_flight`: microbatches under way, each number for `each_s` seconds, the last one for
-    ever: the baseline is to have its best."""
+    """Has the interface of `Origin`. It tries each number of microbatches in `in_flight` for `each_s` seconds, and
+    keeps the last, so that the baseline's best setting is found."""
 
     in_flight: Sequence[int] = (8,)
     each_s = 10.0
@@ -152,7 +149,7 @@ class Hub:
     async def _ask(
         self, method: str, tokens: torch.Tensor, number: int, start: int, body: bytes, *, end: int | None = None
     ) -> tuple[bytes, int]:
-        """(what the stage at `start` makes of it, where that stage ends), from whoever has least to do."""
+        """(output of the stage at `start`, its end), from the least busy holder."""
         size = microbatch_codec.values_bytes((*tokens.shape, self._chain.shape.hidden), BITS)
         failed: list[str] = []
         while True:

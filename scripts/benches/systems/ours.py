@@ -9,7 +9,7 @@ from benches.systems.system import THREADS, Setup, run_file
 from swarm.testing.local_swarm import ALL_FILES
 
 PORT = 31337
-"""and upwards: the peers of a loopback swarm share one address"""
+"""The first port; the peers of a loopback swarm share one address and count up from it"""
 
 
 class Ours:
@@ -33,7 +33,7 @@ class Ours:
         ]
 
     def weights(self, setup: Setup, number: int) -> Path:
-        """The global weights of the newest checkpoint in its home, written out like everybody's."""
+        """Write the global weights of the peer's newest checkpoint in the format that all systems use."""
         from benches.systems.workload import save_weights
         from swarm.inference.global_weights import from_home
 

@@ -1,12 +1,11 @@
-"""What the peers of all systems have in common: flags, the JSON lines they print, how they are asked to end.
+"""Shared by the peers of all systems: flags, JSON events and shutdown.
 
     {"event": "ready"}                                                        once, when training begins
     {"event": "progress", "tokens": T, "swarm_tokens": S, "time": unix s}     a few a second
     {"event": "left", "reason": "..."}                                        the last line
 
-tokens: trained by this peer since it started. swarm_tokens: tokens of the whole swarm in finished, successful
-averagings, as this peer knows. A peer that waits for others goes on printing: the numbers stand still, which is what
-a benchmark wants to see.
+`tokens` were trained by this peer since it started, and `swarm_tokens` are in the successful averagings that it knows.
+A peer that waits for others keeps printing, so that a stall is visible.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class Stop:
         self.listen()
 
     def listen(self) -> None:
-        """Again, where a library has taken the signals over."""
+        """Install the handlers again, after a library has replaced them."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._ask)
 
@@ -87,7 +86,7 @@ class Stop:
 
 
 def interface_of(ip: str) -> str:
-    """Name of the network interface with that address: what gloo wants to be told in GLOO_SOCKET_IFNAME."""
+    """Name of the network interface with that address, for GLOO_SOCKET_IFNAME."""
     import psutil
 
     for name, addresses in psutil.net_if_addrs().items():
@@ -97,14 +96,14 @@ def interface_of(ip: str) -> str:
 
 
 def publish(file: Path, text: str) -> None:
-    """From the first peer to the others: a laboratory's hosts share their disk, and a swarm's folder is its own."""
+    """Pass a value from the first peer to the others, through the disk that the lab's hosts share."""
     temporary = file.with_suffix(".tmp")
     temporary.write_text(text)
     os.replace(temporary, file)
 
 
 def published(file: Path) -> str:
-    """What the first peer has published there, or will in a moment."""
+    """Wait for a value that the first peer publishes."""
     deadline = time.monotonic() + START_S
     while not file.exists():
         if time.monotonic() > deadline:
@@ -114,7 +113,7 @@ def published(file: Path) -> str:
 
 
 def gather(folder: Path, number: int, num_peers: int) -> None:
-    """Wait until all have come this far. Not for ever: a peer may be dead, or meant to come later."""
+    """A barrier with a timeout, since a peer may be dead or start later."""
     (folder / f"here-{number}").touch()
     deadline = time.monotonic() + GATHER_S
     while time.monotonic() < deadline and not all((folder / f"here-{other}").exists() for other in range(num_peers)):
@@ -122,7 +121,7 @@ def gather(folder: Path, number: int, num_peers: int) -> None:
 
 
 def within(seconds: float, action: Callable[[], object]) -> bool:
-    """Run `action`; False when it is not done in time, or failed. It is left to itself then."""
+    """Run `action`. Returns False if it fails or times out; it is not cancelled."""
     done = threading.Event()
 
     def attempt() -> None:

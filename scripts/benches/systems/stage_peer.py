@@ -1,7 +1,7 @@
-"""The product's peer with other parts in it, for `bench.py pipeline`: stage_peer.py FLAGS -- FLAGS OF swarm.peer
+"""A peer of swarm with replaced parts, for `bench.py pipeline`: stage_peer.py FLAGS -- FLAGS OF swarm.peer
 
-What is changed: how long computing takes (emulated.py), on request how microbatches travel (hub.py), and what is told.
-Besides the product's own JSON lines it prints, with the monotonic clock's time `at`:
+It changes the duration of computing (emulated.py) and optionally the path of microbatches (hub.py). It also prints
+these events, with the monotonic time `at`:
 
     {"event": "done", "number": N, "path": [[peer, start, end], ...]}     one of its own; these peers' gradients count
     {"event": "committed", "origin": P, "number": N, "start": A, "end": B}     it has added up its gradients of one
@@ -33,7 +33,7 @@ from swarm.train.loop import serving
 
 
 def tell(event: str, **values: Any) -> None:
-    """One write, so that the product's own lines are not torn; nothing is lost when this process is killed."""
+    """Uses a single unbuffered write, so that lines do not interleave and none is lost on a kill."""
     line = json.dumps({"event": event, "at": round(time.monotonic(), 4), **values})
     os.write(sys.stdout.fileno(), line.encode() + b"\n")
 
@@ -78,7 +78,7 @@ class ToldGradients(MicrobatchGradients):
 
 
 def told(compute: type[Any], times: Times) -> type[Any]:
-    """That kind of computing, at that speed, whose commits are told."""
+    """A compute class of that kind and speed that reports its commits."""
 
     class Told(compute):
         def __init__(self, stage: Any, fragments: Any, parameters: Any, **options: Any) -> None:
@@ -100,7 +100,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def install(options: argparse.Namespace) -> None:
-    """Put the parts in."""
+    """Install the replaced parts."""
     times = Times(options.forward_s, options.backward_s)
     parts: Any = serving
     parts.StageCompute = told(Emulated if options.emulate else Padded, times)

@@ -11,7 +11,7 @@ from benches.systems.system import Setup
 
 PEER = Path(__file__).resolve().parent / "stage_peer.py"
 BACKWARD_SHARE = 2 / 3
-"""of the time of a stage: a backward is two matrix products where a forward is one"""
+"""Share of a stage's time: a backward pass has twice as many matrix products as a forward pass"""
 
 
 @dataclass(frozen=True)

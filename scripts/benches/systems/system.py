@@ -1,7 +1,5 @@
-"""What the benchmarks know of a system: how its peers are started, what they need beside them, where weights end up.
-
-Light on purpose (no torch, no rival): whoever lists the systems, or reads the help, waits for nothing.
-"""
+"""The interface of a benchmarked system: how its peers and helpers are started, and where its weights end up. It
+imports neither torch nor other systems, so that listing them is fast."""
 
 from __future__ import annotations
 
@@ -18,7 +16,7 @@ from swarm.config import canonical_json, load_run
 from swarm.errors import ConfigError
 
 THREADS = 1
-"""of torch in each peer: all systems get the same share of a machine"""
+"""torch threads per peer, the same for all systems"""
 
 
 @dataclass(frozen=True)
@@ -29,9 +27,9 @@ class Setup:
     """run config, YAML"""
     num_peers: int
     until_tokens: int | None
-    """of the whole swarm; None: the run's own total"""
+    """Swarm tokens at which to stop; None for the run's total"""
     folder: Path
-    """of this swarm alone: homes, weights, logs"""
+    """This swarm's own folder for homes, weights and logs"""
     seed: int
     flags: tuple[str, ...] = ()
     """further options for the peers of swarm"""
@@ -74,7 +72,7 @@ class Script:
         return []
 
     def command(self, setup: Setup, number: int, ips: list[str], join: list[str]) -> list[str]:
-        """Raises ConfigError where the run wants what these systems do not have."""
+        """Raises ConfigError if the run needs a feature that these systems lack."""
         if load_run(setup.run).train.optimizer != "adamw":
             why = f"{self.name} is measured with torch's AdamW, and the run has another optimizer"
             raise ConfigError("this run cannot be compared", why=why, do="add optimizer=adamw to --set")

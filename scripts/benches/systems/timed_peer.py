@@ -1,15 +1,10 @@
-"""The product's peer that tells how long its inner steps take, for `bench.py overlap`: timed_peer.py [--sleeps] FLAGS
-
-Besides the product's own JSON lines it prints, of every inner step:
+"""A peer of swarm that reports the duration of each inner step, for `bench.py overlap`: timed_peer.py [--sleeps] FLAGS
 
     {"event": "step", "seconds": S, "rounds": N, "turns": M, "turning": T}
 
-`seconds`: since the step before. `rounds`: of this peer's fragments, how many had contributed and had not applied the
-result yet when it began; `turns`: how often training stood still during it, for a contribution or for what a result has
-changed, and `turning`, for how many seconds.
-
-With --sleeps it leaves the processor to others, as a peer on another machine does: of each batch it learns from the
-first sequence, and sleeps for as long as the others would take.
+`rounds` counts the fragments that awaited a result when the step began. `turns` counts the pauses of training to
+contribute or to apply a result, and `turning` is their seconds. With --sleeps, the peer trains only the first sequence
+of each batch and sleeps in place of the rest, which leaves the CPU to other peers.
 """
 
 from __future__ import annotations
@@ -32,7 +27,7 @@ SLEEPS = "--sleeps"
 
 
 class Steps:
-    """Of one peer, as its training thread sees them; ledgers are used between two steps only."""
+    """One peer's rounds, as its training thread sees them. Ledgers are used only between two steps."""
 
     def __init__(self, *, clock: Callable[[], float], tell: Callable[[dict[str, Any]], None]) -> None:
         self._clock, self._tell = clock, tell
@@ -69,7 +64,7 @@ class Steps:
 
 
 def install(steps: Steps) -> None:
-    """Tell it what happens in this process from now on."""
+    """Install the hooks that report this process's steps and rounds."""
     contribute, apply, settle = Ledger.contribute, Ledger.apply, Ledger.write_pending_updates
 
     def contributing(ledger: Ledger, *args: Any, **options: Any) -> Any:
@@ -111,7 +106,7 @@ def sleep_most_of_it() -> None:
 
 
 def tell(event: dict[str, Any]) -> None:
-    """One write, so that the product's own lines are not torn."""
+    """Uses a single write, so that lines do not interleave."""
     os.write(sys.stdout.fileno(), json.dumps(event).encode() + b"\n")
 
 

@@ -1,8 +1,6 @@
-"""The work that every system is given: the run's model, text, inner optimizer and schedule, one torch thread.
-
-All of it is the product's own code; the systems differ in nothing but how the peers' work becomes one model. The
-schedule follows the tokens of the whole swarm in all of them, the gradient is clipped per fragment in all of them.
-"""
+"""The work that every system is given: swarm's own model, text, inner optimizer and schedule, on one torch thread. Only
+the averaging differs. In all systems, the schedule follows the swarm's tokens, and gradients are clipped per
+fragment."""
 
 from __future__ import annotations
 
@@ -47,10 +45,10 @@ class Workload:
             seed=self.run.seed, reader=f"peer-{number}",
         )
         self.step_tokens = self.run.train.batch_sequences * self.run.train.sequence_length
-        """of one inner step of one peer"""
+        """Tokens in one inner step of one peer"""
         total = self.run.train.total_tokens
         self.end_tokens = total if until_tokens is None else min(total, until_tokens)
-        """of the swarm, at which it is done"""
+        """Swarm tokens at which training ends"""
         self.adamw = adamw(list(self.inner.parameters.values()), self.run.train)
         """one for all fragments: what torchft hooks into and hivemind sends to newcomers"""
         self._steps = 0
@@ -67,7 +65,7 @@ class Workload:
         self.take_step(self.rate(swarm_tokens))
 
     def take_step(self, learning_rate: float) -> None:
-        """With the gradients at hand."""
+        """Take a step with the existing gradients."""
         if self.inner.clip():
             self._steps += 1
             for group in self.adamw.param_groups:

@@ -1,6 +1,6 @@
-"""What README tells a new user, in a terminal of 80x24 and with a clock: install, start, join, finish, export.
+"""Times a new user's first steps in an 80x24 terminal: install, start, join, finish, export.
 
-A commit is cloned into a temporary folder. All that its commands print is kept as a recording for `asciinema play`.
+A commit is cloned into a temporary folder, and all output is recorded for `asciinema play`.
 """
 
 from __future__ import annotations

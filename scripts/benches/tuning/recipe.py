@@ -1,12 +1,9 @@
-"""GPT-JT's recipe in small, and whether it is worth it: a swarm of four, two of whom hold half of the model each.
+"""A small version of GPT-JT's recipe, trained by four peers, of which two hold half of the model each.
 
-gpt-jt-small (peers/runs) from cold to its end, on data of scripts/make_small_data.py: UL2, then prefix-LM on tasks.
-Then the same with causal phases only: same tokens, mixture, seeds and peers. Both, and the start, are asked examples of
-the tasks that no peer trained on, each in the manner that its last phase taught it. Losses under an objective say more
-of a model that learnt under it. Bytes are what the peers say they sent, all included; against them stands data
-parallelism in bf16, as in benches/links/traffic.py. All is done by the programs that people use, in a temporary folder.
-
-With `--against alone` the second run is the same recipe in one process.
+gpt-jt-small trains from random weights on the data of scripts/make_small_data.py: UL2, then prefix-LM on tasks. The
+second run has only causal phases, or with `--against alone` the same recipe in one process. Both runs and the initial
+model are evaluated on held-out tasks. The loss under an objective favours the model that was trained with it. The bytes
+that peers report are compared with data parallelism in bf16, as in benches/links/traffic.py.
 """
 
 from __future__ import annotations
@@ -108,7 +105,7 @@ def alone(document: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def objectives(documents: Iterable[Mapping[str, Any]]) -> list[str]:
-    """All that their last phases have: what the tasks are learnt under. In order, each once."""
+    """The distinct objectives of the runs' last phases, in which the tasks are learnt."""
     return list(dict.fromkeys(document["phases"][-1]["objective"] for document in documents))
 
 
@@ -153,14 +150,14 @@ def _train(
 
 
 def said(peers: Sequence[LocalPeer]) -> str:
-    """How far they are, in a line."""
+    """The peers' progress in one line."""
     losses = ", ".join(f"{peer.last('progress', 'loss', None) or float('nan'):.2f}" for peer in peers)
     tokens = max(peer.last("progress", "swarm_tokens") for peer in peers)
     return f"{tokens:,} tokens, losses {losses}"
 
 
 def outcome(peers: Sequence[LocalPeer], *, seconds: float) -> dict[str, Any]:
-    """What a swarm says of itself once all have left."""
+    """A swarm's figures after all peers have left."""
     tokens = max(peer.last("progress", "swarm_tokens") for peer in peers)
     return {
         "tokens": tokens, "seconds": round(seconds, 1), "tokens_per_s": round(tokens / seconds),
@@ -174,7 +171,7 @@ def outcome(peers: Sequence[LocalPeer], *, seconds: float) -> dict[str, Any]:
 
 
 def _ask(target: Path, folder: Path, options: argparse.Namespace, names: Sequence[str]) -> dict[str, Any]:
-    """What `swarm.evaluate --json` says of a home or a checkpoint."""
+    """The output of `swarm.evaluate --json` for a home or a checkpoint."""
     text = output_of([
         sys.executable, "-m", "swarm.evaluate", str(target), "--tasks", "--json", "--device", "cpu", "--objectives",
         *names, "--examples", str(options.examples), "--sequences", str(options.sequences),
@@ -184,7 +181,7 @@ def _ask(target: Path, folder: Path, options: argparse.Namespace, names: Sequenc
 
 
 def output_of(command: list[str], folder: Path, *, timeout_s: float) -> str:
-    """Of a program that is started in `folder`. Raises SwarmError where it fails or takes longer."""
+    """The stdout of a command run in `folder`. Raises SwarmError if it fails or times out."""
     try:
         done = subprocess.run(
             command, cwd=folder, env=environment(), capture_output=True, text=True, timeout=timeout_s, check=False
@@ -236,7 +233,7 @@ def table(result: Mapping[str, Any]) -> str:
 
 
 def nats_per_token(evaluation: Mapping[str, Any], which: tuple[str, str]) -> float:
-    """Of a source under an objective; nan where it was not measured."""
+    """The loss of a source under an objective; nan if it was not measured."""
     return next((float(loss["nats_per_token"]) for loss in evaluation["held_out"]
                  if (loss["source"], loss["objective"]) == which), float("nan"))
 

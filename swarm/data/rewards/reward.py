@@ -25,7 +25,7 @@ from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
 from swarm.errors import ConfigError, SwarmError
 
 REWARD_TIMEOUT_S = 120.0
-"""for loading the file, and for the answers of one step"""
+"""Timeout for loading the reward file, and for scoring the answers of one step"""
 
 
 class RewardError(SwarmError):

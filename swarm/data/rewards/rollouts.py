@@ -31,7 +31,7 @@ class Rollout(NamedTuple):
 
 
 class RolloutSampler:
-    """For training, validation and `--check`. `close` ends the process of its reward function."""
+    """Samples and scores answers for training, validation and `--check`. `close` ends the reward process."""
 
     def __init__(
         self, run: RunConfig, tokenizer: PreTrainedTokenizerBase, source: RewardSource, *,

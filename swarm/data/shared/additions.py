@@ -19,7 +19,7 @@ from swarm.errors import ConfigError
 
 MAX_ADDED_PARTS = 256
 MAX_REPLAY_SHARE = 1 / 3
-"""of the tokens trained so far: one more pass over the earlier text in a run of three passes"""
+"""Cap on replayed text, as a share of the tokens trained so far: one more pass in a run of three passes"""
 MIN_REMAINING_ROUNDS = 4
 
 
@@ -32,7 +32,7 @@ class CatchUp(ManifestRecord):
     """The mixture of one source while its newest part makes up for the passes that it has missed."""
 
     weights: list[Annotated[float, Field(ge=0, allow_inf_nan=False)]]
-    """of the first text and of each part of this source, in this order"""
+    """Mixture weights of the first text and of each part of this source, in this order"""
     until_tokens: int
 
 
@@ -59,7 +59,7 @@ class AdditionPlan:
     total_tokens: int
     """the new length of the run"""
     share: float
-    """of the source's rows from now on that are of the new part"""
+    """Share of the source's future rows that come from the new part"""
 
 
 def plan_addition(

@@ -46,7 +46,7 @@ from swarm.units import format_bytes, printable
 TEXT_CHUNK_BYTES = 2**19
 """less than a second's work for a tokenizer, and about two seconds on a line of 1 Mbit/s"""
 HELD_OUT_BYTES = 2**20
-"""of a source. A larger held-out part is sampled, and the rest of it is neither shared nor trained on"""
+"""Cap on a source's held-out text. A larger part is sampled, and its rest is neither shared nor trained on"""
 PIECE_CHARS = 2**16
 """longer documents are cut, so that they are spread over the chunks"""
 

@@ -25,7 +25,7 @@ from swarm.errors import SwarmError, one_line
 BACKOFF_S, MAX_BACKOFF_S = 1.0, 300.0
 CHUNK_TIMEOUT_S = 20.0
 FIRST_CHUNK_TIMEOUT_S = 300.0
-"""for the first chunk, for which the source is found, downloaded and opened"""
+"""Includes the time to find, download and open the source"""
 EMPTY_PASSES = 2
 """Epochs without a row after which a source counts as empty. One is not enough, since it may be the remainder of an
 epoch"""
@@ -65,7 +65,7 @@ class Prefetcher:
         mixture."""
         self.name = source.name
         self.cursor = cursor
-        """after the last row that was taken"""
+        """Position after the last row that was taken"""
         self.error: Exception | None = None
         """The error of the last attempt to read the source; None if it succeeded"""
         self._source, self._clock, self._changed, self._pause = source, clock, changed, pause

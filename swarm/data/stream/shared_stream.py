@@ -38,7 +38,7 @@ FEWEST_OWN_PASSES, MOST_OWN_PASSES = 1.0, 4.0
 """over a peer's own text. A model learns hardly anything new from more than four (https://arxiv.org/abs/2305.16264)"""
 
 ReadingReports = Mapping[str, ReadingReport]
-"""of one peer, by "PHASE/SOURCE" """
+"""One peer's reports, by the key PHASE/SOURCE"""
 _OTHER_SOURCES = ""
 """stands for all sources that are not shared; no source has this name"""
 

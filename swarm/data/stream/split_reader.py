@@ -33,7 +33,7 @@ CACHED_CHUNKS = 3
 CHUNK_SLOTS = 2**22
 """more than a chunk has rows"""
 CHUNKS_AHEAD = 3
-"""that are asked for before they are needed"""
+"""Number of chunks that are requested before they are needed"""
 CLOSE_CHECK_S = 0.25
 
 
@@ -213,5 +213,5 @@ class SplitReader:
 
 
 def _first_slot(index: int, count: int) -> int:
-    """Of row `index` in a chunk with `count` rows."""
+    """The first slot of row `index` in a chunk with `count` rows."""
     return -(-index * CHUNK_SLOTS // count)

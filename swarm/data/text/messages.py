@@ -155,7 +155,7 @@ def _read_call(call: dict[str, Any]) -> dict[str, Any]:
 
 
 def _dictionaries(value: object, what: str) -> list[dict[str, Any]]:
-    """Of a list or a single one, each of which may be JSON text."""
+    """The dictionaries in `value`: a list or a single one, each of which may be JSON text."""
     parsed = parse_cell(value) if cell_text(value).strip() else []
     items = [parse_cell(item) for item in parsed] if isinstance(parsed, list) else [parsed]
     if not all(isinstance(item, dict) for item in items):

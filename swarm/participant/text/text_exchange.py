@@ -46,7 +46,7 @@ MAX_HELD_BYTES = 2**16
 TEXT_CALL_S, SLOWEST_BYTES_PER_S = 30.0, 10_000
 """the deadline of a request is the first, and the time that its answer takes at the second"""
 OFFER_S, FETCH_POLL_S = 2.0, 0.2
-"""before a peer is asked again what it has, and between two looks for something to fetch"""
+"""Interval between asking a peer for its chunks, and between checks for chunks to fetch"""
 
 
 class TextRequest(Strict):
@@ -100,7 +100,7 @@ class _Offer:
     """What one peer has of the chunks that are missing here."""
 
     count: int
-    """of its chunks, as its status said"""
+    """Number of chunks that its status reported"""
     added: str
     """digest of the additions that were asked about"""
     held: set[str]

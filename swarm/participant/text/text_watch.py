@@ -130,7 +130,7 @@ class PassCounter:
 
 
 def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
-    """Of the run's files as they are now. Raises ConfigError."""
+    """Current stamps of the run's files. Raises ConfigError."""
     sources = file_sources(run)
     return {
         shard.name if len(sources) == 1 else f"{name}/{shard.name}": shard.stamp for name, source in sources.items()

@@ -55,7 +55,7 @@ class BaseLoader:
         # only the training thread may use Apple's GPU, so newcomers get the base from a file (model_sharing.py)
         self._stores = is_slow or (is_single_threaded(device) and run.model.source is None)
         self.digests: dict[int, str] = {}
-        """of the fragments that are loaded"""
+        """Digests of the loaded fragments"""
 
     def load(self, fragments: Sequence[FragmentSpec]) -> Stage:
         """Their stage, with the frozen tensors on the device and the adapters on the CPU.

@@ -46,7 +46,7 @@ class DeviceCheck(NamedTuple):
 
 
 def check_device(device: torch.device, *, weights: str = "auto") -> DeviceCheck:
-    """With all weights on plain rows, and with adapters on packed ones. `weights`: as in `PeerConfig`."""
+    """Test full training on plain rows, and LoRA on packed rows. `weights`: as in `PeerConfig`."""
     largest = 0.0
     for lora in (False, True):
         exact, exact_progress = _on_cpu(lora)

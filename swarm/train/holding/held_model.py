@@ -37,14 +37,14 @@ class HeldModel:
     stage: Stage
     """the modules of `model` that this peer holds, as the pipeline uses them"""
     all_fragments: tuple[FragmentSpec, ...]
-    """of the run"""
+    """Every fragment of the run"""
     fragments: tuple[FragmentSpec, ...]
-    """that this peer holds"""
+    """The fragments that this peer holds"""
     layouts: dict[int, FragmentLayout]
     states: dict[int, GlobalState]
     """at version 0: initial weights, drawn from the run's seed or read from a folder or the hub"""
     base_digests: dict[int, str] = field(default_factory=dict)
-    """of the frozen base model; empty if the run has none"""
+    """Digests of the frozen base model; empty if the run has none"""
 
 
 def build_held_model(

@@ -73,7 +73,7 @@ class MemoryMode:
         self.prepare_blocks(model)
 
     def prepare_blocks(self, model: CausalModel) -> None:
-        """For a model that is joined from prepared parameters, which needs no conversion."""
+        """Prepare a model that was assembled from prepared parameters, and so needs no conversion."""
         if self.recompute:
             recompute_blocks(model, self.block_forward)
         elif self.block_forward is not plain_forward:

@@ -41,9 +41,9 @@ from swarm.units import printable
 
 DETAILS_FORMAT = 3
 SAMPLES_SEARCHED = 5_000
-"""of each source, for the added tokens that it uses"""
+"""Samples of each source that are searched for added tokens"""
 MAX_TOKEN_ROWS = 256
-"""so that the run config fits into its record"""
+"""Cap that keeps the run config within its DHT record"""
 REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"), "out_proj")
 """family -> a layer whose adapter PEFT would not load, since fused kernels bypass it"""
 

@@ -56,7 +56,7 @@ class HoldingPlan:
     description: str
     """which fragments, and why"""
     planner: MemoryPlanner
-    """for stages that the peer may move to later"""
+    """Plans the stages that the peer may move to later"""
     spares_fit: bool = True
     """False: there is no memory left for spare copies of other fragments. They never make a stage smaller"""
 
@@ -211,7 +211,7 @@ class MemoryPlanner:
     """What fits into the memory that was free when this peer started, in one memory mode."""
 
     sizes: Sequence[StageSize]
-    """of each fragment"""
+    """Size of each fragment"""
     work: Workload
     run: RunConfig
     main_bytes: int
@@ -230,7 +230,7 @@ class MemoryPlanner:
     block_meter: BlockMeter | None = None
 
     def plan_span(self, part: tuple[int, int], why: str, *, least: int = 1) -> HoldingPlan:
-        """For the fragments [first, end) of `part`, with as many microbatches at once as fit, but at least `least`.
+        """Plan the fragments [first, end) of `part`, with as many microbatches in flight as fit, but at least `least`.
         `why` goes into the description."""
         in_flight = max(self.max_in_flight(range(*part)), least)
         plan = self.memory_of(range(*part), in_flight)
@@ -334,6 +334,6 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
 
 
 def _result_bytes(run: RunConfig, values: int) -> int:
-    """Of the encoded results of rounds over this number of values. A quarter of them is taken to have 8 bits."""
+    """Encoded size of round results with this number of values, assuming that a quarter of them has 8 bits."""
     bits = max_bits(run)
     return values * (3 * bits + max(8, bits)) // 32

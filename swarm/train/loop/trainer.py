@@ -28,7 +28,7 @@ SPEED_WINDOW_S = 20.0
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
 DRAIN_S = 15.0
-"""when leaving: for the microbatches of other peers that are still under way here"""
+"""How long a leaving peer waits for other peers' microbatches that are still in flight here"""
 NICENESS = 10
 SWITCH_S = 0.001
 

@@ -27,12 +27,12 @@ AUTOSAVE_S = 60.0
 PERIODS = ((3600, 12), (86_400, 14), (600, 6))
 """(seconds, number of periods kept). With little room, one of each is kept in this order, then a second, and so on"""
 DISK_SHARE = 0.1
-"""of the room that is free or taken by checkpoints"""
+"""Share of the disk space that is free or taken by checkpoints"""
 MAX_DISK_BYTES = 20 * 10**9
 
 
 class Autosave:
-    """For one run. Any thread may write; a lock keeps two that write at once from deleting each other's files."""
+    """Writes the checkpoints of one run. Thread-safe: a lock keeps writers from deleting each other's files."""
 
     def __init__(self, emit: Callable[[Event], None], *, clock: Callable[[], float] = time.monotonic) -> None:
         self._emit, self._clock = emit, clock

@@ -48,7 +48,7 @@ MAX_MANIFEST_BYTES = 1024 * 1024
 @dataclass(frozen=True)
 class Checkpoint:
     states: list[GlobalState]
-    """of the fragments held, in their order in the run"""
+    """States of the held fragments, in their order in the run"""
     stream: dict[str, Any] = field(default_factory=dict)
     """this peer's position in its text"""
     commits: Mapping[int, list[Commit]] = field(default_factory=dict)

@@ -39,7 +39,7 @@ class _Fragment(BaseModel):
     tokens: NonNegativeInt
     open_contributions: tuple[OpenContribution, ...]
     steps: NonNegativeInt
-    """of the inner optimizer"""
+    """Steps that the inner optimizer has taken"""
 
 
 class _Manifest(BaseModel):
@@ -48,8 +48,8 @@ class _Manifest(BaseModel):
 
 
 class PausedState:
-    """Of one run. Call the methods in the order in which they are defined. Problems with reading are warnings, since a
-    peer can always continue from its checkpoint."""
+    """The paused state of one run. Call the methods in the order in which they are defined. Read errors are only
+    warnings, since a peer can always continue from its checkpoint."""
 
     def __init__(self, run_folder: Path, *, warn: Callable[[str], None]) -> None:
         self._folder, self._warn = run_folder / PAUSED_FOLDER, warn

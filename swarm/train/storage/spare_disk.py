@@ -21,7 +21,7 @@ from swarm.train.storage import state_file
 from swarm.units import format_bytes
 
 DEFAULT_SHARE = 0.1
-"""of the free disk"""
+"""Share of the free disk space"""
 DEFAULT_MOST_BYTES = 20 * 10**9
 _NAME = re.compile(r"fragment-([0-9]{3})\.safetensors")
 

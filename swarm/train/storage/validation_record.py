@@ -27,7 +27,7 @@ class ValidationRecord:
     """digest of the text"""
     first: Validation
     best: Validation
-    """of the checkpoint in `best/`; of the run's start until a trained model was measured"""
+    """Validation of the checkpoint in `best/`, or of the initial model until a trained one was measured"""
     newest: Validation
     curve: tuple[Validation, ...] = ()
     """results from `first` to `newest`"""
@@ -82,7 +82,7 @@ def extend_curve(curve: Sequence[Validation], result: Validation) -> tuple[Valid
 
 
 def read_validations(folder: Path) -> ValidationRecord | None:
-    """Of a run's folder. None if nothing was measured, or the file is damaged."""
+    """Read the record in a run's folder. None if nothing was measured, or the file is damaged."""
     try:
         found = json.loads((folder / VALIDATION_FILE).read_bytes())
         first, best, newest, *curve = (
