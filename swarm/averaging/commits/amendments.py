@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
 from swarm.averaging.commits.messages import RoundProposal
+from swarm.averaging.state.contributor_history import with_votes_of
 from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
@@ -74,11 +75,17 @@ class KnownAmendments:
         return held
 
 
-def amended_state(state: GlobalState, amendment: Amendment, earlier: GlobalState | None) -> GlobalState:
-    """`state`, which a round with this amendment has made, with the amendment in force. `earlier`: the state to which
-    it rolls back. Version, tokens and contributors go on, so that the result outranks what it replaces."""
+def amended_state(
+    state: GlobalState, amendment: Amendment, *, base: GlobalState, earlier: GlobalState | None
+) -> GlobalState:
+    """Put an amendment into force in `state`, which the round with that amendment has made from `base`.
+
+    `earlier` is the state to which it rolls back. Version and tokens continue, so that the result outranks what it
+    replaces. The contributors of `base` keep their votes: the round of a rollback may have a single token, which would
+    otherwise make its opener negligible."""
     course = state.course.with_changes(amendment.changes, version=state.version, tokens=state.tokens)
     if earlier is None:
         return replace(state, course=course)
     course = course.model_copy(update={"result_size": earlier.course.result_size})
-    return replace(state, weights=earlier.weights, buffers=earlier.buffers, course=course)
+    history = with_votes_of(base.contributor_history, state.contributor_history)
+    return replace(state, weights=earlier.weights, buffers=earlier.buffers, contributor_history=history, course=course)

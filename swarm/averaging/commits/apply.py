@@ -318,7 +318,7 @@ class Applier:
         if (roster := commit.roster_after(run, state.course.roster)) is not new.course.roster:
             new = replace(new, course=new.course.model_copy(update={"roster": roster}))
         if commit.opening.amendment is not None:
-            new = amended_state(new, commit.opening.amendment, earlier)
+            new = amended_state(new, commit.opening.amendment, base=state, earlier=earlier)
         new.digest  # noqa: B018 - hash here, in a worker thread
         return new
 

@@ -76,6 +76,15 @@ def updated_history(history: ContributorHistory, version: int, contributions: Ma
     return tuple(sorted(newest, key=lambda entry: entry.peer_id))
 
 
+def with_votes_of(before: ContributorHistory, after: ContributorHistory) -> ContributorHistory:
+    """`after`, the history that follows `before`, changed so that its commit neither ages nor reduces any vote."""
+    earlier = {entry.peer_id: entry for entry in before}
+    return tuple(
+        replace(entry, version=max(entry.version, old.version + 1), tokens=max(entry.tokens, old.tokens))
+        if (old := earlier.get(entry.peer_id)) else entry for entry in after
+    )
+
+
 def recent_contributors(history: ContributorHistory, version: int) -> dict[str, int]:
     """The peers that take part at this version, with the tokens of their last contributions."""
     return {entry.peer_id: entry.tokens for entry in history if entry.version > version - PRESENT_VERSIONS}
