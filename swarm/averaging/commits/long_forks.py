@@ -18,8 +18,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass, replace
 
+from swarm.averaging.commits import history
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.state import standing
+from swarm.averaging.state import contributor_history, standing
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
@@ -61,12 +62,15 @@ def trained_with(run: RunConfig, state: GlobalState, commits: Sequence[Commit], 
 
 
 def idle_keys(run: RunConfig, state: GlobalState, commits: Sequence[Commit], peers: Set[str]) -> set[str]:
-    """Those of `peers` that have lately trained next to nothing, in this peer's history and in the other one."""
+    """Those of `peers` that have lately trained next to nothing, in this peer's history and in the other one. Both
+    histories are read equally far back, or the two sides would count each other differently."""
     if not rules_of(run).requires_standing:
         return set()
-    tokens = _used_tokens(commits)
+    versions = min(contributor_history.KEPT_VERSIONS, history.KEPT_COMMITS)
+    tokens = _used_tokens(commits[-versions:])
     for entry in state.contributor_history:
-        tokens[entry.peer_id] = max(entry.tokens, tokens.get(entry.peer_id, 0))
+        if entry.version > state.version - versions:
+            tokens[entry.peer_id] = max(entry.tokens, tokens.get(entry.peer_id, 0))
     return {peer_id for peer_id in peers - standing.substantial(run, tokens) if not run.trusts(peer_id)}
 
 
