@@ -348,17 +348,17 @@ def test_where_many_are_each_is_told_less_often_and_may_be_silent_for_longer():
         loop.time = lambda: now[0]  # no timer is set in here
         directory = directory_alone()
         few, many = peer_table.FEW, 3 * peer_table.FEW
-        for count, slowness in ((few, 1), (many, 3), (20 * peer_table.FEW, peer_table.MAX_SLOWNESS)):
+        for count, heartbeat_s, alive_s in ((few, 1.5, 4.5), (many, 8.3, 13.5), (20 * few, 12.0, 18.0)):
             for n in range(count):
                 directory._hear(
                     key_of(f"heard {n}"), heartbeat(maddrs=["/ip4/127.0.0.1/tcp/1"])
                 )
             heard_at = now[0]
-            for seconds, due in ((directories.HEARTBEAT_S, True), (peer_table.ALIVE_S, False)):
-                now[0] = heard_at + seconds * slowness - 0.1
+            for seconds, due in ((heartbeat_s, True), (alive_s, False)):
+                now[0] = heard_at + seconds - 0.1
                 assert len(directory.alive()) == count
                 assert not due or directory._due() == []
-                now[0] = heard_at + seconds * slowness + 0.1
+                now[0] = heard_at + seconds + 0.1
                 assert len(directory._due() if due else directory.alive()) == (count if due else 0)
         del loop.time
 

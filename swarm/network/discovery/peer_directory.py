@@ -15,6 +15,7 @@ import contextlib
 import hashlib
 import json
 import logging
+import math
 import random
 from collections.abc import Callable, Collection, Container, Iterable
 from itertools import count
@@ -58,6 +59,12 @@ GOSSIP_DRAWS = 4
 """peers that are examined for each address in a heartbeat"""
 
 log = logging.getLogger(__name__)
+
+
+def heartbeat_interval_s(slowness: float) -> float:
+    """The time between two heartbeats to one peer. What is left of the time limit is a margin for delays. That margin
+    need not grow as fast as the limit, so a large swarm sends half as many heartbeats within it."""
+    return ALIVE_S * slowness - (ALIVE_S - HEARTBEAT_S) * math.sqrt(slowness)
 
 
 class PeerDirectory(PeerTable):
@@ -312,7 +319,7 @@ class PeerDirectory(PeerTable):
     def _due(self) -> list[str]:
         """The peers that should be sent a heartbeat now."""
         now, alive = asyncio.get_running_loop().time(), self.alive()
-        heartbeat_s = HEARTBEAT_S * self._slowness()
+        heartbeat_s = heartbeat_interval_s(self._slowness())
 
         def pause_s(peer_id: str, known: KnownPeer) -> float:
             """Longer for a silent peer, or a swarm that is overloaded would send more heartbeats and never recover."""

@@ -11,14 +11,14 @@ from typing import Any, Protocol
 from swarm.averaging.seats.notices import RosterWatch
 from swarm.errors import NetworkError, PeerGone
 from swarm.host.retention import FULL_RETENTION
-from swarm.network.discovery.peer_directory import HEARTBEAT_S
+from swarm.network.discovery.peer_directory import HEARTBEAT_S, heartbeat_interval_s
 from swarm.network.discovery.peer_table import ALIVE_S, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.testing.faults.endpoint import Answer
 from swarm.testing.faults.peer import Disk, Environment, Peer
 
-BEAT_S, SILENT_S = HEARTBEAT_S * MAX_SLOWNESS, ALIVE_S * MAX_SLOWNESS
+BEAT_S, SILENT_S = heartbeat_interval_s(MAX_SLOWNESS), ALIVE_S * MAX_SLOWNESS
 """as in a real swarm of 64 peers or more"""
 HEARTBEAT_BYTES = 200
 """assumed, since statuses are not encoded here"""
