@@ -20,7 +20,7 @@ from transformers import AutoModelForCausalLM
 
 from benches import options as common
 from benches import table as tables
-from benches.post_training.tasks import ArtistTask, SolutionTask
+from benches.post_training.tasks import ArtistTask, SlotTask, SolutionTask
 from benches.post_training.trainers import SwarmTrainers, train_with_trl
 from benches.tuning.clocked_swarm import ClockedSwarm, PeerPlan
 from benches.tuning.speed_up import LINE
@@ -38,8 +38,11 @@ from swarm.train.holding.held_model import build_held_model, load_states
 NAME = "post-training"
 HELP = "GRPO and DPO on public data: held-out scores of swarms, of shuffled rewards and of TRL"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TASKS = {"grpo": ArtistTask, "dpo": SolutionTask}
-SYSTEMS = {"grpo": ["untrained", "1", "4", "shuffled", "trl"], "dpo": ["untrained", "3", "trl"]}
+TASKS = {"grpo": ArtistTask, "grpo-slots": SlotTask, "dpo": SolutionTask}
+SYSTEMS = {
+    "grpo": ["untrained", "1", "4", "shuffled", "trl"], "grpo-slots": ["untrained", "1", "4"],
+    "dpo": ["untrained", "3", "trl"],
+}
 STEP_S = 3.0
 """on the simulated clock: about what a step of either task takes on one core"""
 GAIN_POINTS = 15.0

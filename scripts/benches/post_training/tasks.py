@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 import re
 import statistics
@@ -93,6 +94,30 @@ class ArtistTask(_Task):
                 for (text, has_ended), row in answers
             ),
         }
+
+
+class SlotTask(ArtistTask):
+    """Name one of twelve kinds of value in a request of any intent of Snips. No value is in two rows."""
+
+    EXAMPLE = (said("user", "Play jazz by Nina Simone\nWhich genre?"), said("assistant", "jazz"))
+    SLOTS = {
+        "artist": "artist", "playlist": "playlist", "track": "song", "album": "album", "city": "city",
+        "country": "country", "timeRange": "time", "restaurant_name": "restaurant", "served_dish": "dish",
+        "object_name": "title", "movie_name": "movie", "location_name": "cinema",
+    }
+
+    def __init__(self, data: Path, train: int, test: int) -> None:
+        by_slot: dict[str, dict[str, dict[str, Any]]] = {name: {} for name in self.SLOTS.values()}
+        for file in sorted(task_folder(data, "snips").glob("train_*_full.json")):
+            (requests,) = json.loads(file.read_text("utf-8", errors="replace")).values()
+            for parts in (request["data"] for request in requests):
+                text = "".join(part["text"] for part in parts).strip()
+                for name, value in ((self.SLOTS.get(part.get("entity")), part["text"].strip()) for part in parts):
+                    if name is not None and not any(value.casefold() in rows for rows in by_slot.values()):
+                        prompt = [*self.EXAMPLE, said("user", f"{text}\nWhich {name}?")]
+                        by_slot[name][value.casefold()] = {"prompt": prompt, "answer": value}
+        each = math.ceil((train + test) / len(by_slot))
+        _Task.__init__(self, [row for rows in by_slot.values() for row in [*rows.values()][:each]], train, test)
 
 
 class SolutionTask(_Task):
