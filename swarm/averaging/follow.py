@@ -106,14 +106,15 @@ class Follower:
         return self._pursuits.get(fragment) or self._pursuits.setdefault(fragment, _Pursuit())
 
     def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
-        """Whether this tip is not in the history that led to this peer's version, and was not refused just now."""
-        state = fragment.ledger.state
-        if fragment.applier.voters.decides_by_tokens():
+        """Whether this peer may have to move to this tip, and has not refused it just now."""
+        state, voters, history = fragment.ledger.state, fragment.applier.voters, fragment.applier.history
+        if voters.decides_by_tokens():
             return tip.digest != state.digest and tip.tokens >= state.tokens
         is_refused = asyncio.get_running_loop().time() < self._pursuit(fragment).refused_until.get(
             (peer_id, tip.digest), 0.0
         )
-        return not is_refused and not fragment.applier.history.includes(tip.version, tip.digest)
+        is_own = history.includes(tip.version, tip.digest)
+        return not is_refused and (not is_own or voters.is_outvoted_at(history, state, tip))
 
     async def _follow(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
         try:
@@ -123,7 +124,8 @@ class Follower:
             is_far = bool(fragment.applier.voters.newest_committee) and (
                 tip.version - fragment.ledger.state.version > STATE_ROUNDS
             )
-            if (is_far or not await self._catch_up(fragment, peer_id)) and not await self._jump(fragment, peer_id):
+            needs_state = is_far or fragment.applier.history.includes(tip.version, tip.digest)
+            if (needs_state or not await self._catch_up(fragment, peer_id)) and not await self._jump(fragment, peer_id):
                 self._refuse(fragment, peer_id, tip)
         except (NetworkError, StateError) as error:
             log.info("fragment %d: cannot follow %s yet: %s", fragment.index, peer_id[-6:], error)

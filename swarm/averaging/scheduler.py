@@ -24,6 +24,7 @@ from swarm.averaging.progress import HolderProgress
 from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy, scaling
+from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.download import LEASE_S
 from swarm.errors import NetworkError, StateError
 from swarm.network.wire.records import Status
@@ -172,6 +173,8 @@ class RoundScheduler:
             if spare is not None and spare.tokens > fragment.ledger.state.tokens and not self._standby.is_dormant():
                 self._follower.on_tip(fragment, peer_id, spare)  # its newest holders are gone
             return
+        if tip.version == fragment.ledger.state.version == 0 and self._me in self._context.trusted:
+            self._context.colleagues.expect(peer_id)
         now = asyncio.get_running_loop().time()
         progress.on_status(
             peer_id, version=tip.version, digest=tip.digest, pending=status.pending[fragment.index],
@@ -233,13 +236,27 @@ class RoundScheduler:
         if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
             return False
         if state.course.roster is None:
-            return True
+            return not self._waits_for_earlier_roster(fragment, statuses, now)
         is_over = state.course.changes.is_stopped or state.tokens >= fragment.applier.run.train.total_tokens
         if now - self._schedule(fragment).last_commit_at < fragment.rounds.rest_s() and not is_over:
             return False
         if self._follows_roster(fragment, statuses):
             return self._me in state.course.roster.committee
         return self._standby.duty == "training"
+
+    def _waits_for_earlier_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
+        """Whether an earlier fragment is about to draw its first roster. This one should seat the same peers, since a
+        peer trains all of its fragments or none."""
+        run, index = self._context.run, fragment.index
+        if len(statuses) < run.averaging.seats or not rules_of(run).has_seats:
+            return False
+        if now - self._schedule(fragment).last_commit_at >= 2 * run.averaging.max_round_s:
+            return False
+        return any(
+            other.index < index and other.ledger.state.course.roster is None
+            and (self.is_in_round(other) or self._schedule(other).due_since is not None)
+            for other in self._fragments.values()
+        )
 
     def _is_due(self, fragment: FragmentAverager, holders: list[str], now: float) -> int | None:
         """Returns None if no round is due, and otherwise the minimum number of tokens for the round. A round with fewer

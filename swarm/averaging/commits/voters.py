@@ -15,6 +15,10 @@ the committee.
 Two histories meet after a network partition. If the fork is short, the side with more signers among the last
 contributors before it wins; only a tie is decided by tokens, and then by the lower digest. For longer forks see
 long_forks.py.
+
+A peer that does not yet see all live peers can make a commit that they refuse. Their next commit normally turns this
+into a short fork. If they have stopped training there is none, so the peer returns to their version and offers its
+tokens again.
 """
 
 from __future__ import annotations
@@ -37,6 +41,8 @@ ABSTAIN_S = 30.0
 ASLEEP_S = 3.0
 """a peer that did nothing for this long was asleep, or stopped"""
 KEPT_CONFIRMED = 8
+REFUSAL_S = 10.0
+"""voters that stay at an earlier version for this long have refused the commits since"""
 
 
 def weigh(weights: Mapping[str, float], peers: Iterable[str]) -> float:
@@ -62,6 +68,8 @@ class Voters:
         """of a newer version than this peer has, as a notice tells (averaging/seats/notices.py)"""
         self._confirmed: deque[str] = deque(maxlen=KEPT_CONFIRMED)
         """digests at which most of the newest committee has stood. They move on while such a state is downloaded"""
+        self._outvoted: tuple[str, str, float] = "", "", 0.0
+        """(digest of this peer's state, digest of an earlier one, since when most voters have stood there)"""
 
     def poll(self, now: float) -> None:
         """Called several times a second while this peer takes part and is awake."""
@@ -147,7 +155,7 @@ class Voters:
         if self.is_newcomer or state.digest == tip.digest or self.decides_by_tokens():
             return outranks(tip.tokens, tip.digest, state)
         if own.includes(tip.version, tip.digest):
-            return False  # this peer has advanced since it asked; peers that lag behind are not another history
+            return self.is_outvoted_at(own, state, tip)  # peers that only lag behind are not another history
         there = set(self._standing_at({tip.digest}))
         if 2 * len(there.intersection(self.newest_committee)) > len(self.newest_committee):
             self._confirmed.append(tip.digest)
@@ -176,6 +184,26 @@ class Voters:
         return _rank(weights, Candidate(theirs, tip.tokens, tip.digest)) > _rank(
             weights, Candidate(ours, state.tokens, state.digest)
         )
+
+    def is_outvoted_at(self, own: CommitHistory, state: GlobalState, tip: Tip) -> bool:
+        """Whether most voters have ended their training at `tip`, a recent earlier version of this peer's history.
+        Signers of the commits since count for these commits, because they may still be fetching the results."""
+        if not 0 < state.version - tip.version <= long_forks.SHORT_FORK_VERSIONS:
+            return False
+        there = {
+            peer_id for peer_id, status in self._standing_at({tip.digest}).items()
+            if status.leaving and self._fragment not in status.abstains
+        }
+        commits = own.since(tip.version, limit=long_forks.SHORT_FORK_VERSIONS)
+        if not there or len(commits) < state.version - tip.version:
+            return False
+        ours = self.standing_at({state.digest}).union({self._me}, *(commit.signers for commit in commits))
+        weights = self._weights(own.contributors_at(tip.version))
+        if weigh(weights, there - ours) <= weigh(weights, ours):
+            return False
+        if self._outvoted[:2] != (state.digest, tip.digest):
+            self._outvoted = state.digest, tip.digest, self._looked_at
+        return self._looked_at - self._outvoted[2] >= REFUSAL_S
 
     def _follows_from_start(self, state: GlobalState, there: Collection[str]) -> bool:
         """This peer has no commit yet, and cannot trace the other history back to the run's start."""

@@ -234,14 +234,16 @@ class Books:
         self.say(peer, (
             f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits"
         ))
+        apart = sorted(ours, key=lambda commit: commit.opening.version)[1:]  # both sides may be in the first one
         if (
             rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS
-            and new.tokens < left.tokens and len(self._workers(theirs)) <= len(self._workers(ours))
+            and new.tokens < left.tokens and len(self._workers(theirs)) <= len(self._workers(apart))
         ):
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which no more have worked on")
-        if ours and not theirs:
+        if ours and not theirs and (peer.training or len(ours) > SHORT_FORK_VERSIONS):  # see `Voters.is_outvoted_at`
             raise Broken(f"{name} goes back from version {left.version} to {new.version} of the same history")
-        if self._workers(ours) and theirs and not self._workers(theirs):
+        is_backed = any(commit.signers - self.liars for commit in theirs)  # by honest members that had no tokens
+        if self._workers(ours) and theirs and not self._workers(theirs) and not is_backed:
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
         if abandoned and not any(abandoned & digests for digests in peer.disk.left):
             raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")

@@ -8,7 +8,8 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
-from swarm.averaging.commits import long_forks
+from swarm.averaging.commits import apply, long_forks
+from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.colleagues import Colleagues
 from swarm.averaging.commits.voters import Voters
 from swarm.averaging.round.member import Member
@@ -28,6 +29,10 @@ def _expects_all_to_reduce(member: Member, proposal: Any) -> str | None:
         return _distrusts(member, proposal)
 
 
+def _counts_the_rollback_as_a_vote(state: Any, amendment: Any, **states: Any) -> Any:
+    return replace(amended_state(state, amendment, **states), contributor_history=state.contributor_history)
+
+
 REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "no-rollback": lambda: mock.patch.object(Voters, "_prefers_after_long_fork", _follows_the_founder),
     "one-history": lambda: mock.patch.object(long_forks, "yields", return_value=False),
@@ -41,6 +46,9 @@ REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "negligible-keys": lambda: mock.patch.object(standing, "negligible", lambda tokens, tokens_per_round: set()),
     "idle-keys": lambda: mock.patch.object(long_forks, "idle_keys", lambda *arguments: set()),
     "colleagues": lambda: mock.patch.object(Colleagues, "add", lambda colleagues, peers: None),
+    "first-round": lambda: mock.patch.object(Colleagues, "expect", lambda colleagues, peer_id: None),
+    "refused-commit": lambda: mock.patch.object(Voters, "is_outvoted_at", lambda *arguments: False),
+    "rollback-votes": lambda: mock.patch.object(apply, "amended_state", _counts_the_rollback_as_a_vote),
     "kept-shares": lambda: mock.patch.object(
         Ledger, "adopt", lambda ledger, state, kept=None, **options: _adopt(ledger, state, **options)
     ),

@@ -12,7 +12,7 @@ import torch
 
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
-from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, Candidate, Voters
+from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.standing import vote_weights
@@ -195,3 +195,21 @@ def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
     assert not here.prefers_history(own, state(me=100, ann=100, bob=100), before, Reconciliation(common=4))
     own.saw(4, "c" * 64)
     assert here.prefers_history(own, state(me=100, ann=100, bob=100), before, Reconciliation(common=3)), "a real fork"
+
+
+@pytest.mark.parametrize(("signers", "said", "goes_back"), [
+    ({ME}, {"leaving": True}, True), ({ME}, {}, False), ({ME}, {"leaving": True, "abstains": [0]}, False),
+    ({ME, ANN}, {"leaving": True}, False),
+])
+def test_a_peer_goes_back_only_if_most_have_ended_their_training_without_its_commit(signers, said, goes_back) -> None:
+    behind = Tip(version=4, digest=THERE, tokens=900)
+    here = voters(dict.fromkeys((ANN, BOB), status().model_copy(update={"heads": [behind], **said})))
+    own: Any = SimpleNamespace(
+        since=lambda version, limit: [SimpleNamespace(signers=signers)],
+        contributors_at=lambda version: dict.fromkeys((ME, ANN, BOB), 100),
+    )
+    for now in range(int(REFUSAL_S)):
+        here.poll(now)
+        assert not here.is_outvoted_at(own, state(me=100), behind), "they may be about to apply it"
+    here.poll(REFUSAL_S)
+    assert here.is_outvoted_at(own, state(me=100), behind) is goes_back
