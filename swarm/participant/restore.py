@@ -111,7 +111,7 @@ def restore_state(
         origin = f"downloaded {downloaded} fragment{'' if downloaded == 1 else 's'} from others"
     else:
         own = "this peer's checkpoint" if states else "a spare copy of this peer's"
-        origin = f"from {own}" if states or spare else "the run's start"
+        origin = f"from {own}" if states or spare else "nothing is trained yet"
     held.states.clear()
     one = " (no second peer could confirm it)" if averager.synchroniser.attested_by_one else ""
     tokens = min(state.tokens for state in averager.states())

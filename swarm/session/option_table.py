@@ -51,7 +51,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "expected_peers": ("N", "has no effect on new runs: training adapts to the number of peers"),
     },
     "this machine": {
-        "home": ("DIR", "the only folder this program writes to: identity, checkpoints, addresses"),
+        "home": ("DIR", "folder for this peer's identity, checkpoints and known addresses"),
         "name": ("TEXT", "name shown to other peers; it is remembered (default: two words made from the peer id)"),
         "role": ("ROLE", "trainer, or rendezvous: connects other peers, trains nothing, and needs no run"),
         "device": ("DEVICE", "auto, cpu, cuda, cuda:N, mps, or all: one peer for each GPU"),

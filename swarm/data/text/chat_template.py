@@ -27,7 +27,7 @@ PLAIN = (
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
 """The template for tokenizers that have none."""
-NO_TEMPLATE = "the tokenizer has no chat template: chats are written with User: and Assistant:, also by the export"
+NO_TEMPLATE = "no chat template: training and exports use User: and Assistant:"
 TURNS_AT_ONCE = 32
 """Finding an answer takes two renderings of all that precedes it, so longer chats are rendered in blocks."""
 _MARK = "\ufdd1"

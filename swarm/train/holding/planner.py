@@ -79,7 +79,7 @@ class HoldingPlan:
     @property
     def memory_summary(self) -> str:
         needed, most = self.needed.summary, self.memory_plan.summary
-        return f"needs {needed}" + ("" if most == needed else f", up to {most} if other peers ask for it")
+        return f"needs {needed}" + ("" if most == needed else f", up to {most} while it serves other peers")
 
     def computed_by(self, forward: BlockForward) -> HoldingPlan:
         mode = replace(self.planner.memory_mode, block_forward=forward)
