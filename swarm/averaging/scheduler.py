@@ -74,6 +74,8 @@ class RoundScheduler:
         while True:
             self._standby.tick(loop.time())
             statuses = self._context.directory.alive()
+            if self._me in self._context.trusted and not any(f.ledger.state.version for f in self._fragments.values()):
+                self._context.colleagues.expect(statuses)
             for fragment in list(self._fragments.values()):
                 try:
                     fragment.applier.voters.poll(loop.time())
@@ -173,8 +175,6 @@ class RoundScheduler:
             if spare is not None and spare.tokens > fragment.ledger.state.tokens and not self._standby.is_dormant():
                 self._follower.on_tip(fragment, peer_id, spare)  # its newest holders are gone
             return
-        if tip.version == fragment.ledger.state.version == 0 and self._me in self._context.trusted:
-            self._context.colleagues.expect(peer_id)
         now = asyncio.get_running_loop().time()
         progress.on_status(
             peer_id, version=tip.version, digest=tip.digest, pending=status.pending[fragment.index],

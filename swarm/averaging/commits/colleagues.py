@@ -40,10 +40,11 @@ class Colleagues:
         if is_new:
             self.on_new()
 
-    def expect(self, peer_id: str) -> None:
-        """Note a peer that waits for the run's first round."""
-        if not self._peers and peer_id not in self._expected and len(self._expected) < MAX_COLLEAGUES:
-            self._expected[peer_id] = None
+    def expect(self, peers: Iterable[str]) -> None:
+        """Note peers that are present before the run's first round."""
+        expected = dict.fromkeys([*self._expected, *peers])
+        if not self._peers and len(self._expected) < len(expected) <= MAX_COLLEAGUES:
+            self._expected = expected
             self.on_new()
 
     def on_commit(self, run: RunConfig, state: GlobalState) -> None:

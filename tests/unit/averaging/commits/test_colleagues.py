@@ -13,11 +13,11 @@ RUN = RunConfig(name="colleagues", model=ModelConfig(config={"model_type": "gptj
 def test_peers_that_have_not_trained_are_saved_only_during_the_first_rounds():
     colleagues, saved = Colleagues(), []
     colleagues.on_new = lambda: saved.append(colleagues.to_save())
-    colleagues.expect("friend")
-    colleagues.expect("idle")
+    colleagues.expect(["friend"])
+    colleagues.expect(["idle"])
     assert saved[-1] == ["friend", "idle"] and not list(colleagues)
     for version in range(1, PRESENT_VERSIONS + 2):
         assert saved[-1] == ["friend", "idle"]
         colleagues.on_commit(RUN, GlobalState(0, version, 100, torch.zeros(1), (), (Entry("friend", version, 9, 9),)))
-        colleagues.expect("late")
+        colleagues.expect(["late"])
     assert saved[-1] == list(colleagues) == ["friend"]
