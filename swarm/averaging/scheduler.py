@@ -199,8 +199,9 @@ class RoundScheduler:
         return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
-        if fragment.ledger.state.course.roster is not None and self.is_in_round(fragment):
-            # if this round fails the turns begin again, or all seats whose turn has passed would open at once
+        crowd_factor = policy.crowd_factor(len(statuses) + 1)
+        if (crowd_factor > 1 or fragment.ledger.state.course.roster is not None) and self.is_in_round(fragment):
+            # if this round fails the turns begin again, or all peers whose turn has passed would open at once
             self._schedule(fragment).due_since = None
         busy = self.is_in_round(fragment) or self._follower.is_switching_history(fragment)
         busy = busy or not self._context.has_room_for(fragment.index)
@@ -221,7 +222,7 @@ class RoundScheduler:
         if self._me not in leaders or self._waits_for_downloads(fragment, now - schedule.due_since):
             return
         order = self._turns(fragment, leaders)
-        patience_s = max(MIN_PATIENCE_S, 3 * schedule.usual_round_s(1.0))
+        patience_s = max(MIN_PATIENCE_S * crowd_factor, 3 * schedule.usual_round_s(1.0))
         if now - schedule.due_since >= order.index(self._me) * patience_s and now >= schedule.retry_at:
             schedule.is_opening = True
             directory, unlinked = self._context.directory, self._context.unlinked

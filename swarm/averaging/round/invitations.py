@@ -16,6 +16,7 @@ from typing import Any
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import BUSY_REASON, Invitation, RoundProposal, Subgroup, member_message
 from swarm.averaging.round.deadlines import MIN_REPLY_S, RoundDeadlines
+from swarm.averaging.state import policy
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused
 from swarm.network.wire import records
 from swarm.network.wire.background_tasks import cancel_and_wait
@@ -81,7 +82,7 @@ class Invitations:
         invitation = Invitation(opening=proposal, contacts=contacts).model_dump()
         tasks = {
             asyncio.ensure_future(
-                take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, push_s=proposal.push_s)
+                take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, proposal)
             ): member for member, peer_id in enumerate(proposal.members)
         }
         try:
@@ -101,11 +102,12 @@ class Invitations:
         finally:
             await cancel_and_wait(tasks)
 
-    async def _ask(self, peer_id: str, invitation: dict[str, Any], *, push_s: float) -> dict[str, Any]:
-        """Raises PeerGone where the peer does not answer in time."""
-        silence_s, longest_s = self._deadlines.max_silence_s(push_s), self._deadlines.longest_s(push_s)
-        if self._is_stranger(peer_id):
-            silence_s = MIN_REPLY_S
+    async def _ask(self, peer_id: str, invitation: dict[str, Any], proposal: RoundProposal) -> dict[str, Any]:
+        """Raises PeerGone if the peer does not answer in time."""
+        silence_s = MIN_REPLY_S * policy.crowd_factor(len(proposal.members))
+        if not self._is_stranger(peer_id):
+            silence_s = max(silence_s, self._deadlines.max_silence_s(proposal.push_s))
+        longest_s = max(silence_s, self._deadlines.longest_s(proposal.push_s))
         asking = asyncio.ensure_future(self._context.ask(peer_id, "open", invitation, deadline_s=2 * longest_s))
         try:
             await asyncio.wait([asking], timeout=silence_s)

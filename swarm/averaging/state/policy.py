@@ -24,6 +24,8 @@ exchanges messages with every reducer. With 64 peers that all reduced a tiny fra
 took 10 s on one machine that simulates them all; with 1,000 messages it takes 2 s"""
 MAX_MEMBERS = 64
 """of one round: every member sends to every reducer, and the commit names all of them"""
+FEW_MEMBERS, MAX_CROWD_FACTOR = 16, 4.0
+"""see `crowd_factor`"""
 MAX_SUBGROUP_PEERS = 7
 """peers whose average one member contributes to a crowded round, itself included (averaging/round/subgroup.py). The
 commit names all of them, and must still fit into one message"""
@@ -207,6 +209,12 @@ def counted(
         peer_id: min(float(count), math.inf if peer_id in trusted else cap) * warm.get(peer_id, 1.0)
         for peer_id, count in sorted(tokens.items())
     }
+
+
+def crowd_factor(num_peers: int) -> float:
+    """The factor on the shortest timeouts of a round among this many peers. An invitation names all members and goes to
+    each of them, so in a full round the opener sends about a megabyte before the last one can answer."""
+    return min(max(1.0, num_peers / FEW_MEMBERS), MAX_CROWD_FACTOR)
 
 
 def deadline_s(recent_s: Sequence[float], *, bytes_each: int, floor_s: float = 3.0) -> float:
