@@ -32,6 +32,8 @@ HELP = "64 real peers on this machine, several to a process: all meet, and round
 
 QUICK_PEERS, QUICK_SECONDS = 8, 10.0
 UP_S, SETTLE_S, STOP_S, LOOK_S = 600.0, 300.0, 60.0, 0.2
+SLOW_AFTER_S = 3.0
+"""time for all processes to hear of it, so that their clocks stay equal"""
 FORKED = get_context("forkserver")
 FORKED.set_forkserver_preload(LOADED)  # nobody has to import anything again
 
@@ -50,6 +52,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--seats", type=int, default=MAX_SEATS, metavar="N", help=f"of such a run ({MAX_SEATS})")
     parser.add_argument("--versions", type=int, metavar="N", help="end learning at this version, before --seconds")
+    parser.add_argument(
+        "--slow-clocks", type=float, default=1.0, metavar="FACTOR",
+        help="once all have met, the peers' clocks run this many times slower; --round-s is on their clocks (1)",
+    )
 
 
 class Process:
@@ -139,6 +145,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         _wait(swarm, lambda: _least_known(swarm) == count - 1, UP_S, "everybody to meet everybody")
         met, (used_s, _) = time.monotonic(), _usage(swarm)
         for process in swarm:
+            if options.slow_clocks > 1:
+                process.tell({"factor": options.slow_clocks, "since": met + SLOW_AFTER_S})
             process.tell("learn")
         sent = sum(peer["bytes_sent"] for peer in _newest(swarm))
         print(f"everybody has met everybody after {met - began:.0f} s", flush=True)
@@ -154,13 +162,14 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         used_later_s, memory = _usage(swarm)
         sent = sum(peer["bytes_sent"] for peer in _newest(swarm)) - sent
         swarm[-1].tell("count")  # now, because peers that leave are not counted
-        _wait(swarm, lambda: swarm[-1].count is not None, STOP_S, "the count", must=False)
+        _wait(swarm, lambda: swarm[-1].count is not None, STOP_S * options.slow_clocks, "the count", must=False)
         print(f"the DHT counts {swarm[-1].count}", flush=True)
         for process in swarm:
             process.tell("settle")
         settled = _wait(swarm, lambda: _is_settled(_newest(swarm)), SETTLE_S, "the last rounds", must=False)
         return {
             "dht_count": swarm[-1].count, "peers": count, "processes": num_processes, "met_s": met - began,
+            "slow_clocks": options.slow_clocks,
             "learnt_s": learnt_s, "settled": settled,
             "bytes_sent_per_peer_s": sent / count / learnt_s, "cores": (used_later_s - used_s) / learnt_s,
             "memory_bytes": memory, "least_known": least_known,

@@ -10,7 +10,6 @@ import hashlib
 import random
 import tempfile
 import threading
-import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from multiprocessing.connection import Connection
@@ -19,6 +18,7 @@ from typing import Any
 
 import torch
 
+from benches.scale.slow_clocks import real_monotonic, slow_clocks
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state import policy
@@ -127,7 +127,7 @@ class ManyPeer:
 
     def _hear(self, event: Event) -> None:
         if isinstance(event, Round):
-            self.rounds.append(asdict(event) | {"at": time.monotonic()})
+            self.rounds.append(asdict(event) | {"at": real_monotonic()})
 
     def _status(self) -> Status:
         averager = getattr(self, "averager", None)
@@ -146,7 +146,7 @@ class ManyPeer:
         return {
             "number": self.number, "known": len(self.network.directory.alive()), "version": state.version,
             "digest": state.digest, "tokens": state.tokens, "pending": self.averager.pending()[0],
-            "trained": self.trained, "rounds": rounds, "at": time.monotonic(),
+            "trained": self.trained, "rounds": rounds, "at": real_monotonic(),
             "bytes_sent": self.network.endpoint.bytes_sent, "duty": self.averager.standby.duty,
         }
 
@@ -194,7 +194,8 @@ def started(number: int, run: RunConfig, folder: Path, every_s: float, initial_p
 
 def serve(task: Task, end: Connection) -> None:
     """The life of a process. `end`: gives addresses to join through (none: this process has the first peer), is told
-    those of its own first peer and, once a second, of all its peers; gives "learn", "settle", "count", "stop"."""
+    those of its own first peer and, once a second, of all its peers; gives "learn", "settle", "count", "stop", or
+    the arguments of `slow_clocks`."""
     torch.set_num_threads(1)
     policy.MAX_MEMBERS = task.places
     run, peers = run_of(task), []
@@ -214,6 +215,9 @@ def serve(task: Task, end: Connection) -> None:
                 word = end.recv()
                 if word == "stop":
                     break
+                if isinstance(word, dict):
+                    slow_clocks(**word)
+                    continue
                 if word == "count":
                     count = peers[0].network.run(peers[0].network.dht.count_peers(run.run_id))
                     keys = ("peers", "error", "look_ups") if count is not None else ()
