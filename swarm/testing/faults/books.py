@@ -388,7 +388,7 @@ class Books:
             step = self.steps.get(digest)
             for process, tokens in (step.own if step is not None else {}).items():
                 [peer] = [peer for peer in self.peers if peer.process.name == process]
-                if tokens > peer.trained_in[fragment]:
+                if peer.is_honest and tokens > peer.trained_in[fragment]:
                     raise Broken(f"I2: {tokens} tokens of {process} count, of {peer.trained_in[fragment]} trained")
         for peer in holders:
             self.check(peer, fragment, weights=True)
