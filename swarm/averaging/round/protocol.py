@@ -27,6 +27,8 @@ from swarm.averaging.round.member import Member
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.round.part_checks import PartChecker
 from swarm.averaging.round.reducer import ContributorTokens
+from swarm.averaging.state import standing
+from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 
 MEASURED_ROUNDS = 5
 
@@ -41,6 +43,7 @@ class FragmentRounds:
         )
         self.opener = Opener(context, applier, self.member)
         self._checker = PartChecker(context, applier, self.member.reducer.trust)
+        self._context = context
         self._me, self._min_round_s = context.keypair.peer_id, context.run.averaging.min_round_s
         self._recent_s: deque[float] = deque(maxlen=MEASURED_ROUNDS)
 
@@ -57,6 +60,11 @@ class FragmentRounds:
         self, proposal: RoundProposal, part: int, contributors: ContributorTokens, result: PartResult
     ) -> None:
         self.opener.result_collector.on_result(proposal, part, contributors, result)
+        if proposal.version <= PRESENT_VERSIONS and proposal.reducer_of(proposal.parts[part]) == self._me:
+            # this peer has seen their work, and may miss the commit that would make them its first colleagues
+            kept = result.kept or [100] * len(contributors)
+            used = {proposal.members[m]: tokens for (m, tokens), share in zip(contributors, kept, strict=True) if share}
+            self._context.colleagues.add(sorted(standing.substantial(self._context.run, used)))
 
     def on_coming(self, proposal_id: object, peer_id: str) -> None:
         """Handle `coming`: a member of this peer's proposal will take part, but needs more time."""
