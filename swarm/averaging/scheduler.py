@@ -74,8 +74,6 @@ class RoundScheduler:
         while True:
             self._standby.tick(loop.time())
             statuses = self._context.directory.alive()
-            if self._me in self._context.trusted and not any(f.ledger.state.version for f in self._fragments.values()):
-                self._context.colleagues.expect(statuses)
             for fragment in list(self._fragments.values()):
                 try:
                     fragment.applier.voters.poll(loop.time())

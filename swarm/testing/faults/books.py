@@ -109,6 +109,8 @@ class Books:
     """(process, fragment) -> its tokens that stayed behind in a history, after a fork longer than it remembers"""
     discarded_at: dict[tuple[str, int], int] = field(default_factory=dict)
     """(process, fragment) -> the version at which it last discarded its drift"""
+    accompanied: set[str] = field(default_factory=set)
+    """peers that have applied a commit with the work of another honest peer"""
     liars: set[str] = field(default_factory=set)
     is_exact: bool = False
     """see `Schedule.is_exact`"""
@@ -282,6 +284,8 @@ class Books:
             f"{len(commit.contributions)}, base {commit.opening.base[:6]} -> {state.digest[:6]}, "
             f"pending {applier.ledger.pending_tokens}"
         ))
+        if commit.used - self.liars - {peer.id}:
+            self.accompanied.add(peer.id)
         if state.version <= self.discarded_at.get((peer.account, applier.fragment), -1) + 1:
             self._write_off(peer, applier.ledger)  # the commit may have a contribution from before the discard
         self._check_kept(peer, commit)

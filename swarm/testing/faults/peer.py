@@ -154,7 +154,7 @@ class Peer(Endpoint):
         )
         self.averager = Averager(context, layouts, states, self.parameters)
         context.colleagues.add(self.disk.colleagues)
-        context.colleagues.on_new = lambda: setattr(self.disk, "colleagues", context.colleagues.to_save())
+        context.colleagues.on_new = lambda: setattr(self.disk, "colleagues", list(context.colleagues))
         self.averager.remember(self.disk.commits)
         self.averager.synchroniser.departures.keep = self.disk.keep_left_history
         if self.disk.paused is not None:

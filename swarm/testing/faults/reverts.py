@@ -46,7 +46,6 @@ REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "negligible-keys": lambda: mock.patch.object(standing, "negligible", lambda tokens, tokens_per_round: set()),
     "idle-keys": lambda: mock.patch.object(long_forks, "idle_keys", lambda *arguments: set()),
     "colleagues": lambda: mock.patch.object(Colleagues, "add", lambda colleagues, peers: None),
-    "first-round": lambda: mock.patch.object(Colleagues, "expect", lambda colleagues, peers: None),
     "refused-commit": lambda: mock.patch.object(Voters, "is_outvoted_at", lambda *arguments: False),
     "rollback-votes": lambda: mock.patch.object(apply, "amended_state", _counts_the_rollback_as_a_vote),
     "kept-shares": lambda: mock.patch.object(

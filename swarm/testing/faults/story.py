@@ -290,11 +290,14 @@ class Story:
         return all(state.course.changes == wanted for state in peer.averager.states())
 
     def introduce(self) -> None:
-        """Give a peer that knows no living peer an address, as a friend would."""
+        """Give a peer that knows no living peer an address, as a friend would. A starter that has never trained with
+        the others takes them for strangers, so its user joins through one of them, as its warning advises."""
         for peer in self.alive():
             others = self.reachable(peer)
             if others and not peer.disk.known & set(others):
                 peer.disk.known.add(others[0])
+            if self.schedule.late and peer.disk.trusted == {peer.id} and peer.id not in self.books.accompanied:
+                peer.disk.trusted = peer.averager.context.trusted = peer.disk.trusted.union(others[:1])
 
     def reachable(self, peer: Peer) -> list[str]:
         return [

@@ -29,5 +29,5 @@ async def save_colleagues_forever(folder: Path, colleagues: Colleagues) -> None:
         await has_grown.wait()
         has_grown.clear()
         with contextlib.suppress(HomeError):  # a full disk is reported with the next checkpoint
-            await asyncio.to_thread(atomic_write, folder / COLLEAGUE_FILE, "\n".join(colleagues.to_save()).encode())
+            await asyncio.to_thread(atomic_write, folder / COLLEAGUE_FILE, "\n".join(colleagues).encode())
         await asyncio.sleep(WRITE_PAUSE_S)
