@@ -247,12 +247,14 @@ class Books:
         is_backed = any(commit.signers - self.liars for commit in theirs)  # by honest members that had no tokens
         if self._workers(ours) and theirs and not self._workers(theirs) and not is_backed:
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
-        if abandoned and not any(abandoned & digests for digests in peer.disk.left):
-            raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")
         mine = [self.offers[share.opening, peer.id] for commit in ours if (share := commit.contributions.get(peer.id))]
         # of a contribution that was used in part, that part of its quantised values returns to the drift
         peer.has_estimated_drift |= any(offer.held_back is not None for offer in mine)
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
+        # beyond the commits that peers remember, such a fork looks like having fallen behind
+        is_invisible = len(theirs) >= remembered and not mine and Counter(left.credit) <= Counter(new.credit)
+        if abandoned and not is_invisible and not any(abandoned & digests for digests in peer.disk.left):
+            raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")
         for commit in theirs[:remembered]:
             self._check_kept(peer, commit)
         is_forgotten = max(len(ours), len(theirs)) >= remembered or len(mine) > (ledger._absorbed.maxlen or 0)
