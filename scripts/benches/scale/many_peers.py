@@ -10,6 +10,7 @@ import hashlib
 import random
 import tempfile
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from multiprocessing.connection import Connection
@@ -71,7 +72,8 @@ class ManyPeer:
 
     def __init__(self, number: int, run: RunConfig, folder: Path, *, every_s: float) -> None:
         self.number, self._run, self._folder, self._every_s = number, run, folder, every_s
-        self.network = Network(Keypair(hashlib.sha256(f"many {run.seed} {number}".encode()).digest()))
+        keypair = Keypair(hashlib.sha256(f"many {run.seed} {number}".encode()).digest())
+        self.network = Network(keypair, clock=lambda: time.time())  # `slow_clocks` replaces that function later
         self.trained = 0
         self.rounds: list[dict[str, Any]] = []
         self._learning: asyncio.Task[None] | None = None

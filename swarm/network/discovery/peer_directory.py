@@ -342,11 +342,11 @@ class PeerDirectory(PeerTable):
 
     async def _refresh_forever(self) -> None:
         for number in count():
+            pause_s = DHT_TTL_S / PUBLISHED_A_TTL * self._slowness()  # as for the record's TTL: the swarm may grow
             with contextlib.suppress(Exception):  # the DHT is only a hint, and the next attempt comes soon
                 await self._publish()
                 if number % READ_EVERY == 0 or not self.alive() or self.is_crowded():
                     await self.refresh()
-            pause_s = DHT_TTL_S / PUBLISHED_A_TTL * self._slowness()
             await asyncio.sleep(pause_s * self._rng.uniform(0.85, 1.05))
 
     async def _publish(self) -> None:
