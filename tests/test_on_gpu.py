@@ -17,6 +17,7 @@ pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable(
     pytest.param("cuda", "slow or not slow", marks=pytest.mark.slow),
     pytest.param("mps", "slow or not slow", marks=pytest.mark.slow),
 ])
+@pytest.mark.ci
 def test_on_the_stand_in(kind, marks):
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", marks, "tests/gpu"],

@@ -33,3 +33,15 @@ def test_swarms_are_trained_and_scored(tmp_path, objective, systems):
     _, *trained = (row["curve"][-1] for row in json.loads((tmp_path / "out.json").read_text())["result"])
     assert len(trained) == 2 and all(end["steps"] > 1 for end in trained)
     assert [end["right"] for end in trained] == ([100, 100] if objective == "dpo" else [0, 0])
+
+
+def test_no_value_of_a_slot_is_both_trained_on_and_scored(tmp_path):
+    (tmp_path / "snips").mkdir()
+    requests = [
+        {"data": [{"text": f"Name{n}", "entity": slot}, {"text": " at "}, {"text": "spotify", "entity": "service"}]}
+        for slot in ("artist", "city") for n in range(6)
+    ]
+    (tmp_path / "snips" / "train_PlayMusic_full.json").write_text(json.dumps({"PlayMusic": requests}))
+    task = post_training.SlotTask(tmp_path, 100, 2)
+    assert sorted(row["answer"] for row in task.train + task.test) == [f"Name{n}" for n in range(6)]
+    assert task.test[0]["prompt"][-1]["content"] == f"{task.test[0]['answer']} at spotify\nWhich artist?"

@@ -107,6 +107,7 @@ def run_id(events: list[dict[str, Any]]) -> str:
 
 
 @pytest.mark.parametrize("who", ["joined", slow("started")])
+@pytest.mark.ci
 def test_a_released_peer_and_one_of_today_make_the_same_rounds(who, request):
     meeting = request.getfixturevalue(who)
     released, today = rounds(meeting.released_events), rounds(meeting.events)

@@ -33,6 +33,7 @@ def start(folder, **options):
     return swarm.start(folder / "model", ROWS, lora=True, home=folder / "me", **LOCAL, **options)
 
 
+@pytest.mark.ci
 def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
     before = handlers()
     with start(tmp_path, epochs=1, report_to="tensorboard") as peer:

@@ -114,6 +114,7 @@ def sync_run(folder: Path, stages: list[str], **changes: object) -> Path:
 
 
 @pytest.mark.parametrize("peers", [2, slow(3)])
+@pytest.mark.ci
 def test_a_sync_swarm_equals_one_process(tmp_path: Path, peers: int) -> None:
     whole = ["auto"] * peers
     losses, run, tips = train_together(tmp_path, sync_run(tmp_path, whole), whole)

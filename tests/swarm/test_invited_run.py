@@ -42,6 +42,7 @@ def printed(capsys, command, *arguments):
     return capsys.readouterr().out
 
 
+@pytest.mark.ci
 def test_invite_join_remove(make, owner, tmp_path, capsys, monkeypatch):
     line = printed(capsys, invite, "--home", owner.home.path)
     config = parse_peer_config(shlex.split(line)[3:], {})

@@ -63,6 +63,7 @@ def test_a_joiner_asks_its_initial_peers_whatever_strangers_have_written(nets):
     assert find(joiner, deadline_s=0.1) == find(joiner, RUN.run_id, deadline_s=0.1) == RUN
 
 
+@pytest.mark.ci
 def test_a_joiner_learns_whom_its_initial_peers_trusted(nets):
     founder, ids = "12D3KooW" + "a" * 44, []
     for trusted in ([founder], [founder, "no peer's id"], [founder] * 17, "x"):
@@ -269,6 +270,7 @@ def test_three_peers_that_start_at_the_same_moment_are_one_swarm(nets):
         until(lambda network=network: set(alive(network)) == everybody - {network.peer_id}, "one swarm")
 
 
+@pytest.mark.ci
 def test_the_first_peer_may_go_and_a_newcomer_joins_through_another(nets):
     first, second, third = nets.swarm("first", "second", "third")
     until(lambda: all(len(alive(network)) == 2 for network in (first, second, third)))

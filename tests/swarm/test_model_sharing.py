@@ -34,6 +34,7 @@ def start(make, folder, *, base="nf4", format=2):
 
 
 @pytest.mark.parametrize("base", ["nf4", "fp32"])
+@pytest.mark.ci
 def test_a_friend_needs_no_copy_of_the_model_and_passes_it_on(make, folder, base):
     first = start(make, folder, base=base)
     run, ids = first.participant.run, torch.arange(20)[None]

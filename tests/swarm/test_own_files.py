@@ -27,6 +27,7 @@ def hear(event: str, arguments: tuple[Any, ...]) -> None:
         opened.extend(name for name in FILES if str(arguments[0]).endswith(name))
 
 
+@pytest.mark.ci
 def test_a_run_from_elsewhere_reads_only_the_folder_that_its_newcomer_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,6 +74,7 @@ def texts(peer: InProcessPeer, kind: str, word: str = "") -> list[str]:
     return [e.text for e in peer.events if e.kind == kind and word in (e.text, getattr(e, "name", ""), "")]  # type: ignore[attr-defined]
 
 
+@pytest.mark.ci
 def test_a_peer_comes_back_alone_and_to_the_others(tmp_path: Path) -> None:
     with peers_in_process() as make:
         first, second = start_swarm(make, tmp_path, 2)

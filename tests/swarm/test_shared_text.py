@@ -56,6 +56,7 @@ def train(peer, tokens=1):
     wait_until(lambda: peer.participant.trainer.tokens >= tokens, timeout_s=WAIT_S, what="training")
 
 
+@pytest.mark.ci
 def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make, tmp_path, monkeypatch):
     monkeypatch.setattr(shared_text, "EARLY_TEXT_BYTES", 0)
     first = start(make, tmp_path)

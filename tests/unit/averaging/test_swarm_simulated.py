@@ -328,6 +328,7 @@ def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, key
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.ci
 def test_two_peers_that_cannot_reach_each_other_contribute_through_the_others(make_run, layout, keys, seed):
     async def story():
         world = make_world(make_run, layout, keys, 4, seed=seed)

@@ -132,6 +132,7 @@ def tokens_of(mixture: Mixture) -> dict[str, int]:
     return dict(phase["tokens"])
 
 
+@pytest.mark.ci
 def test_a_source_that_is_out_of_order_is_made_up_for_when_it_is_back(hub: SmallHub) -> None:
     for name in ("good", "bad"):
         write_rows(hub.add("datasets", f"some/{name}") / "train.parquet", [{"text": WORDS * 9}] * 200)

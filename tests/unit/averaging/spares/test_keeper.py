@@ -156,6 +156,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
 
 
 @pytest.mark.parametrize("seed", seeds(6, always=1))
+@pytest.mark.ci
 def test_when_the_only_holder_dies_the_next_one_goes_on_from_the_newest_copy(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path, seed: int
 ) -> None:

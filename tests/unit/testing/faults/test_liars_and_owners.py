@@ -56,6 +56,12 @@ def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
         assert outcome_of(draw_long(seed, liar=seed % 3 == 2)).problem
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("seed", [137, 173, 224, 332, 415, 651, 970, 1001])
+def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
+    assert not outcome_of(draw_long(seed, liar=seed % 3 == 2)).problem
+
+
 def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an_adaptive_run() -> None:
     faults = Cut(14.0, (0,), 15.0), Amend(18.0, "rollback")
     outcome = outcome_of(newest(*faults, has_owner=True, adaptive=True, ends_with_stop=True))

@@ -234,6 +234,7 @@ def train() -> Callable[..., list[float]]:
 @pytest.mark.parametrize(("bits", "halved", "steps"), [
     (8, True, 60), slow(8, True, 150), slow(8, False, 150), slow(32, True, 150),
 ])
+@pytest.mark.ci
 def test_a_model_learns_as_well_with_fewer_bits(
     train: Callable[..., list[float]], bits: int, halved: bool, steps: int, optimizer: str
 ) -> None:
