@@ -253,7 +253,8 @@ class Books:
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
         # beyond the commits that peers remember, such a fork looks like having fallen behind
         is_invisible = len(theirs) >= remembered and not mine and Counter(left.credit) <= Counter(new.credit)
-        if abandoned and not is_invisible and not any(abandoned & digests for digests in peer.disk.left):
+        has_training = any(commit.tokens > 1 for commit in ours)  # the one token of a rollback is made up
+        if has_training and not is_invisible and not any(abandoned & digests for digests in peer.disk.left):
             raise Broken(f"{name} leaves {len(ours)} commits, and does not keep them on its disk")
         for commit in theirs[:remembered]:
             self._check_kept(peer, commit)
@@ -364,6 +365,7 @@ class Books:
         """What was learnt = what commits have said of it + what the next contribution would say."""
         held = peer.averager._fragments[fragment]
         wanted = held.work.pseudo_gradient(held.ledger.state.weights)
+        quantised = torch.zeros_like(wanted)  # what reducers hold back is quantised again in the next round
         if held.ledger._feedback is not None:
             wanted += held.ledger._feedback.read()
         for proposal_id in step.proposals.get(peer.account, ()) if step is not None else ():
@@ -371,13 +373,14 @@ class Books:
             contribution = offer.contribution
             if offer.held_back is not None:
                 wanted -= offer.held_back
+                quantised += offer.held_back.abs()
             if isinstance(contribution, SentContribution):
                 wanted += contribution.decode_sent()
             else:
                 wanted += contribution.all_values()
         learnt = peer.learns[fragment] * peer.steps[fragment]
         off = float((wanted - learnt).abs().max())
-        if off > CLOSE + FEEDBACK_ERROR * float(learnt.max()):
+        if off > CLOSE + FEEDBACK_ERROR * float((learnt + quantised).max()):
             raise Broken(
                 f"I2: {peer.process.name} has learnt {float(learnt[0]):.3f} of the first weight; its commits and its "
                 f"drift have {float(wanted[0]):.3f}, and are off by up to {off:.3f} elsewhere"
