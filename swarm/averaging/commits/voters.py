@@ -211,7 +211,8 @@ class Voters:
         here = [peer_id for peer_id, s in self._standing_at({state.digest}).items() if self._fragment not in s.abstains]
         if not weights:
             return len(there) > len(here) + 1
-        return weigh(weights, there) > weigh(weights, here if self.abstains() else [*here, self._me])
+        # this peer's own vote does not make a tie: it could then neither follow nor get a majority for a commit
+        return weigh(weights, there) > weigh(weights, here)
 
     def _prefers_after_long_fork(
         self, own: CommitHistory, state: GlobalState, tip: Tip, found: Reconciliation

@@ -44,7 +44,7 @@ def test_it_fails_without_its_safeguard(name: str) -> None:
 FINDING_SEEDS = {
     "one-history": 0, "left-history": 0, "no-rollback": 1, "few-reducers": 1, "negligible-keys": 5, "idle-keys": 5,
     "result-size": 8, "used-tokens": 8, "committee": 15, "kept-shares": 21, "colleagues": 30,
-    "refused-commit": 137, "rollback-votes": 224,
+    "refused-commit": 173, "rollback-votes": 224,
 }
 
 
@@ -57,7 +57,7 @@ def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("seed", [137, 173, 224, 332, 415, 651, 970, 1001])
+@pytest.mark.parametrize("seed", [137, 173, 224, 332, 415, 651, 970, 1001, 2053])
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
     assert not outcome_of(draw_long(seed, liar=seed % 3 == 2)).problem
 
