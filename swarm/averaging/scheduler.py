@@ -197,7 +197,7 @@ class RoundScheduler:
         return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
-        crowd_factor = policy.crowd_factor(len(statuses) + 1)
+        crowd_factor = policy.crowd_factor(len(fragment.ledger.state.contributor_history) or len(statuses) + 1)
         if (crowd_factor > 1 or fragment.ledger.state.course.roster is not None) and self.is_in_round(fragment):
             # if this round fails the turns begin again, or all peers whose turn has passed would open at once
             self._schedule(fragment).due_since = None

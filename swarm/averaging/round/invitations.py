@@ -80,9 +80,12 @@ class Invitations:
         reducers = {proposal.reducer_of(part) for part in proposal.parts}
         contacts = self._context.directory.contacts(proposal.members, max_maddrs=MADDRS_PER_MEMBER)
         invitation = Invitation(opening=proposal, contacts=contacts).model_dump()
+        # idle keys must not lengthen the wait, but before the first commit all members are strangers
+        known = sum(proposal.version == 1 or not self._is_stranger(peer_id) for peer_id in proposal.members)
+        least_s = MIN_REPLY_S * policy.crowd_factor(known)
         tasks = {
             asyncio.ensure_future(
-                take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, proposal)
+                take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, proposal.push_s, least_s)
             ): member for member, peer_id in enumerate(proposal.members)
         }
         try:
@@ -102,12 +105,10 @@ class Invitations:
         finally:
             await cancel_and_wait(tasks)
 
-    async def _ask(self, peer_id: str, invitation: dict[str, Any], proposal: RoundProposal) -> dict[str, Any]:
-        """Raises PeerGone if the peer does not answer in time."""
-        silence_s = MIN_REPLY_S * policy.crowd_factor(len(proposal.members))
-        if not self._is_stranger(peer_id):
-            silence_s = max(silence_s, self._deadlines.max_silence_s(proposal.push_s))
-        longest_s = max(silence_s, self._deadlines.longest_s(proposal.push_s))
+    async def _ask(self, peer_id: str, invitation: dict[str, Any], push_s: float, least_s: float) -> dict[str, Any]:
+        """Raises PeerGone if the peer does not answer in time. A stranger gets `least_s`."""
+        silence_s = least_s if self._is_stranger(peer_id) else max(least_s, self._deadlines.max_silence_s(push_s))
+        longest_s = max(silence_s, self._deadlines.longest_s(push_s))
         asking = asyncio.ensure_future(self._context.ask(peer_id, "open", invitation, deadline_s=2 * longest_s))
         try:
             await asyncio.wait([asking], timeout=silence_s)
