@@ -57,6 +57,26 @@ def test_who_began_alone_and_its_new_friends_share_one_dht(nets):
         assert network.run(network.dht.entries(name)) == {other.peer_id: "here"}
 
 
+def test_a_dht_whose_calls_have_all_timed_out_gives_no_count_and_recovers(nets, monkeypatch):
+    monkeypatch.setattr(directories, "DHT_TTL_S", 2.0)
+    a, b = nets.start("a"), nets.start("b")
+    for network, name in ((a, "a"), (b, "b")):
+        start_directory(network, name=name)
+    meet(a, b)
+
+    def counted():
+        return getattr(a.run(a.dht.count_peers(RUN.run_id)), "peers", None)
+
+    until(lambda: counted() == 2, "both records")
+    with monkeypatch.context() as overload:
+        for network in (a, b):
+            overload.setattr(network.dht._node.protocol, "wait_timeout", 1e-6)
+            overload.setattr(network.dht._node.blacklist, "base_time", 3600.0)
+        until(lambda: not a.dht.knows(b.peer_id) and not b.dht.knows(a.peer_id), "empty routing tables")
+        assert counted() is None and b.peer_id in alive(a)
+    until(lambda: counted() == 2, "one DHT again")
+
+
 async def _maddrs(network, peer_id):
     return network.directory.maddrs(peer_id)
 

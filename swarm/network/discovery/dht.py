@@ -150,14 +150,16 @@ class Dht:
         return cls(node, keypair, clock, initial_peers=answered, membership=membership)
 
     def knows(self, peer_id: str) -> bool:
-        """Whether that peer is in the routing table."""
-        return PeerID.from_base58(peer_id) in self._node.protocol.routing_table
+        """Whether that peer is in the routing table, and is not skipped for having failed."""
+        peer = PeerID.from_base58(peer_id)
+        return peer in self._node.protocol.routing_table and peer not in self._node.blacklist
 
     async def add_to_routing_table(self, peer_id: str) -> None:
         """Add a linked peer to this routing table, and this peer to its. A failure changes nothing."""
         try:
-            ping = self._node.protocol.call_ping(PeerID.from_base58(peer_id), validate=False, strict=False)
-            await asyncio.wait_for(ping, CALL_S)
+            peer = PeerID.from_base58(peer_id)
+            if await asyncio.wait_for(self._node.protocol.call_ping(peer, validate=False, strict=False), CALL_S):
+                self._node.blacklist.register_success(peer)  # a ban doubles with each failure, and outlasts an outage
         except Exception as error:
             log.debug("the DHT cannot reach %s: %s", peer_id, error)
 
@@ -192,7 +194,7 @@ class Dht:
             log.debug("the DHT did not find %s: %s", key, error)
             return None
         if found is None or not isinstance(found.value, dict):
-            return {}
+            return {} if self._has_neighbours() else None  # hivemind returns the same if nobody has answered
         key_bytes = DHTID.generate(source=key).to_bytes()
         entries = {}
         for peer_id, entry in found.value.items():
@@ -204,6 +206,10 @@ class Dht:
                 if payload is not None:
                     entries[peer_id] = payload
         return entries
+
+    def _has_neighbours(self) -> bool:
+        """Whether a node of the routing table has answered its last call."""
+        return any(peer not in self._node.blacklist for peer in self._node.protocol.routing_table.peer_id_to_uid)
 
     def record_tree(self, key: str, *, depth_hint: Callable[[], int]) -> RecordTree:
         """This peer's view of the tree of records under `key`; the same object each time."""

@@ -50,6 +50,8 @@ traffic of an idle swarm"""
 READ_EVERY = 2
 """The others' statuses are read from the DHT after this many stores of the own one. More often, after each, while this
 peer hears from none directly, or in a large swarm"""
+MAX_DHT_PINGS = 3
+"""living peers that are added to the DHT's routing table before each store"""
 MAX_HEARTBEATS = 32
 """peers that are sent a heartbeat at once, drawn at random each time"""
 MAX_CHOSEN, MAX_CHOSEN_HOLDERS = 16, 12
@@ -343,11 +345,20 @@ class PeerDirectory(PeerTable):
     async def _refresh_forever(self) -> None:
         for number in count():
             pause_s = DHT_TTL_S / PUBLISHED_A_TTL * self._slowness()  # as for the record's TTL: the swarm may grow
+            next_at = self._loop.time() + pause_s * self._rng.uniform(0.85, 1.05)  # slow look-ups must not delay it
             with contextlib.suppress(Exception):  # the DHT is only a hint, and the next attempt comes soon
+                await self._repair_routing_table()
                 await self._publish()
                 if number % READ_EVERY == 0 or not self.alive() or self.is_crowded():
                     await self.refresh()
-            await asyncio.sleep(pause_s * self._rng.uniform(0.85, 1.05))
+            await asyncio.sleep(max(next_at - self._loop.time(), pause_s / 4))
+
+    async def _repair_routing_table(self) -> None:
+        """hivemind drops a node at its first timeout and never asks it again. After an overload or an outage this peer
+        would otherwise stay alone in a DHT of its own, although its links still work."""
+        lost = [peer_id for peer_id in self.alive() if self._known[peer_id].is_direct and not self._dht.knows(peer_id)]
+        drawn = self._rng.sample(lost, min(len(lost), MAX_DHT_PINGS))
+        await asyncio.gather(*(self._dht.add_to_routing_table(peer_id) for peer_id in drawn))
 
     async def _publish(self) -> None:
         mine = self._my_status()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +18,7 @@ from swarm.network.discovery.peer_table import FEW, MAX_SLOWNESS
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through
 from swarm.network.wire.records import Status, Tip
+from swarm.testing.faults.loop import play
 
 RUN = "run-0123456789ab"
 
@@ -138,6 +141,32 @@ def test_a_peer_that_others_name_is_out_of_reach_where_neither_can_dial_the_othe
         assert not directory.is_out_of_reach(one), "they have found a way"
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize(("look_up_s", "crowd"), [(0.0, 0), (15.0, 0), (1.0, 8 * FEW)])
+def test_the_dht_record_is_renewed_in_time_when_look_ups_are_slow_and_while_the_swarm_grows(look_up_s, crowd) -> None:
+    async def story(loop) -> None:
+        endpoint: Any = Endpoint()
+        stores = []
+
+        async def publish(text, *, ttl_s):
+            began = loop.time()
+            await asyncio.sleep(look_up_s)
+            stores.append((loop.time(), began + ttl_s))
+
+        async def refresh():
+            await asyncio.sleep(look_up_s)
+            for number in range(crowd):
+                directory._hear(f"{number:040}", Heartbeat(status=status().model_dump()))
+
+        endpoint.peer_records = lambda run_id: SimpleNamespace(publish=publish, depth=0)
+        directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))
+        directory.refresh = refresh
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(directory._refresh_forever(), 1000)
+        assert len(stores) > 5 and all(stored < expires for (_, expires), (stored, _) in itertools.pairwise(stores))
+
+    play(story, random.Random(0))
 
 
 def test_with_kept_peers_heartbeats_go_to_those_and_a_few_others() -> None:
