@@ -140,6 +140,25 @@ def test_all_fragments_seat_the_same_peers():
     play_seats(story, 20, seats=6, values=(640, 640, 640))
 
 
+def test_a_small_fragment_waits_for_the_first_roster_of_a_large_one():
+    async def story(swarm):
+        while swarm.roster(1) is None:
+            await swarm.advance(1)
+        assert set(swarm.roster(1).committee) == set(swarm.roster(0).committee)
+
+    play_seats(story, 14, values=(64_000, 640), seed=1, uplink_bytes_per_s=50_000)
+
+
+def test_the_first_round_of_a_crowd_on_thin_lines_needs_one_opener():
+    async def story(loop):
+        swarm = LargeSwarm(loop, 40, seats=32, founders=40, uplink_bytes_per_s=14_000)
+        await swarm.advance(1)
+        assert len(swarm.proposals[0, 1]) == 1
+
+    BROKEN.clear()
+    play(story, random.Random(0))
+
+
 STAGES = {
     "disjoint": ((0,), (1,), (2,)),
     "overlapping": ((0, 1), (1, 2)),
