@@ -207,6 +207,8 @@ class Books:
         discard, trained, fragment = ledger.discard_drift, ledger.trained, ledger.state.fragment
 
         def noted_discard() -> None:
+            if peer.process.dead:  # its account is that of the saved drift, which its successor resumes
+                return discard()
             rollback = peer.averager.changes().rollback_number
             if not rollback:
                 raise Broken(f"I2: {peer.process.name} discards its drift without a rollback")
@@ -216,7 +218,7 @@ class Books:
             self._write_off(peer, ledger)
 
         def noted_tokens(tokens: int, gradients: Any = None) -> None:
-            peer.trained_in[fragment] += tokens == 1  # the opener of a rollback makes up one token
+            peer.trained_in[fragment] += tokens == 1 and not peer.process.dead  # a rollback's opener makes one up
             trained(tokens, gradients)
 
         ledger.discard_drift, ledger.trained = noted_discard, noted_tokens  # type: ignore[method-assign]
