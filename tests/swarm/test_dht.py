@@ -32,6 +32,14 @@ def test_records_are_found_by_others_under_their_signers(nets):
     assert one.run(one.dht.entries("nothing here")) == {}
 
 
+def test_a_record_that_has_expired_by_the_readers_clock_hides_no_other(nets):
+    a = nets.start("a")
+    b = nets.start("b", initial_peers=a.maddrs)
+    assert a.run(a.dht.publish("key", "brief", ttl_s=100)) and b.run(b.dht.publish("key", "lasting", ttl_s=500))
+    ahead = nets.start("c", initial_peers=a.maddrs, observe=True, clock=lambda: time.time() + 200)
+    assert ahead.run(ahead.dht.entries("key")) == {b.peer_id: "lasting"}
+
+
 def test_a_renewal_replaces_and_an_observer_only_reads(nets):
     ahead_s = 0
     one = nets.start("one", clock=lambda: time.time() + ahead_s)

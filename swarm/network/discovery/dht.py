@@ -34,7 +34,7 @@ from hivemind.utils.serializer import MSGPackSerializer
 
 from swarm.errors import BadMessage, NetworkError
 from swarm.network.access.membership import Membership
-from swarm.network.discovery.dht_access import CallTickets, leave_out_strangers
+from swarm.network.discovery.dht_access import CallTickets, leave_out_lapsed_records
 from swarm.network.discovery.peer_count import PeerCount, count_records
 from swarm.network.discovery.record_tree import RecordTree
 from swarm.network.transport.daemon import Daemon
@@ -91,14 +91,17 @@ class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
             admit=self._membership.admit,
         ) is not None
 
-    def is_of_member(self, peer_id: object, data: bytes) -> bool:
-        """Whether a record's signer takes part in the run. True for a malformed record, which `validate` rejects."""
+    def has_lapsed(self, peer_id: object, data: bytes, expires: object) -> bool:
+        """Whether a record has expired, or its signer takes no part in the run. False for a malformed record, which
+        `validate` rejects."""
+        if isinstance(expires, float) and expires <= self._clock():
+            return True
         value = _plain(data, bytes)
         try:
             ticket = frames.parse_json(value or b"").get("ticket", "")
         except BadMessage:
-            return True
-        return not isinstance(peer_id, str) or not self._membership.admit(peer_id, ticket)
+            return False
+        return isinstance(peer_id, str) and bool(self._membership.admit(peer_id, ticket))
 
 
 def _plain(data: bytes, kind: type) -> Any:
@@ -135,7 +138,7 @@ class Dht:
         Raises NetworkError if the daemon does not answer.
         """
         _bound_hivemind()
-        leave_out_strangers()
+        leave_out_lapsed_records()
         try:
             node = await asyncio.wait_for(DHTNode.create(
                 p2p=daemon.p2p, initial_peers=initial_peers, client_mode=observe,

@@ -58,13 +58,14 @@ def _signed_bytes(time: float) -> bytes:
     return b"swarm dht call\0" + time.hex().encode()
 
 
-def leave_out_strangers() -> None:
-    """One record of a removed peer would make hivemind refuse all others under the same key."""
+def leave_out_lapsed_records() -> None:
+    """hivemind refuses all records under a key if one is invalid. An honest peer sends such a record if it has not
+    heard of a removal yet, or if its clock is behind the receiver's."""
 
     def validate(protocol: Any, key: bytes, dictionary: Any) -> bool:
         with dictionary.freeze():
-            for subkey, (value, _) in list(dictionary.items()):
-                if not protocol.record_validator.is_of_member(subkey, value):
+            for subkey, (value, expires) in list(dictionary.items()):
+                if protocol.record_validator.has_lapsed(subkey, value, expires):
                     del dictionary[subkey]
         return bool(_validate_dictionary(protocol, key, dictionary))
 
