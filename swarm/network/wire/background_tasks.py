@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Collection
+from collections.abc import Awaitable, Collection, Coroutine
 from typing import Any
 
 from swarm.errors import NetworkError
@@ -24,9 +24,14 @@ class BackgroundTasks:
             with contextlib.suppress(NetworkError, asyncio.CancelledError):
                 await awaitable
 
+        def forget(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if isinstance(awaitable, Coroutine):
+                awaitable.close()  # if the task was cancelled before it began, Python would warn at the exit
+
         task = asyncio.ensure_future(run())
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(forget)
 
     async def stop(self) -> None:
         await cancel_and_wait(self._tasks)
