@@ -1,5 +1,9 @@
 """`bench.py many` in small: real peers, several to a process, all meet and lose nobody. 64 of them: by command."""
 
+import subprocess
+import sys
+from pathlib import Path
+
 import bench
 import pytest
 from benches.scale import many
@@ -16,6 +20,17 @@ def test_peers_beyond_the_seats_stand_by(options):
     assert found["settled"] and found["heads"] == found["truths_of_a_version"] == 1
     assert found["dormant"] == 2 and found["lost_tokens"] == 0 and found["contributors"]["min"] <= 3
     assert (found["dht_count"]["peers"], found["dht_count"]["error"]) == (7, 0)
+
+
+def test_records_expire_by_the_slowed_clock():
+    script = """
+import time
+from benches.scale.slow_clocks import slow_clocks
+from hivemind.dht.storage import DHTLocalStorage
+slow_clocks(10, since=time.monotonic() - 1000)
+assert DHTLocalStorage().store("key", b"value", time.time() + 60)
+"""
+    subprocess.run([sys.executable, "-c", script], check=True, cwd=Path(bench.__file__).parent)
 
 
 @pytest.mark.parametrize("places", [64, 3])

@@ -11,6 +11,9 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
+from hivemind.dht import node, protocol
+from hivemind.utils import timed_storage
+
 real_monotonic = time.monotonic
 
 
@@ -25,3 +28,5 @@ def slow_clocks(factor: float, *, since: float) -> None:
     real_select = selectors.DefaultSelector.select
     mock.patch.object(selectors.DefaultSelector, "select", select).start()
     mock.patch.multiple(time, time=slowed(time.time), monotonic=slowed(time.monotonic)).start()
+    for module in (timed_storage, protocol, node):  # hivemind keeps its own reference to `time.time`
+        mock.patch.object(module, "get_dht_time", time.time).start()
