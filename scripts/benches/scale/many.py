@@ -32,8 +32,6 @@ HELP = "64 real peers on this machine, several to a process: all meet, and round
 
 QUICK_PEERS, QUICK_SECONDS = 8, 10.0
 UP_S, SETTLE_S, STOP_S, LOOK_S = 600.0, 300.0, 60.0, 0.2
-SLOW_AFTER_S = 3.0
-"""time for all processes to hear of it, so that their clocks stay equal"""
 FORKED = get_context("forkserver")
 FORKED.set_forkserver_preload(LOADED)  # nobody has to import anything again
 
@@ -54,7 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--versions", type=int, metavar="N", help="end learning at this version, before --seconds")
     parser.add_argument(
         "--slow-clocks", type=float, default=1.0, metavar="FACTOR",
-        help="once all have met, the peers' clocks run this many times slower; --round-s is on their clocks (1)",
+        help="the peers' clocks run this many times slower; --round-s is on their clocks (1)",
     )
 
 
@@ -135,7 +133,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             first = sum(shares[:number])
             task = Task(
                 first, share, options.seed, every_s, tokens, options.bits, options.places, options.demo_fragments,
-                options.seats, options.round_s,
+                options.seats, options.round_s, options.slow_clocks, began,
             )
             swarm.append(Process(serve, task))
         for process in swarm:  # one after the other, or a small machine has no time for any of them
@@ -145,8 +143,6 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         _wait(swarm, lambda: _least_known(swarm) == count - 1, UP_S, "everybody to meet everybody")
         met, (used_s, _) = time.monotonic(), _usage(swarm)
         for process in swarm:
-            if options.slow_clocks > 1:
-                process.tell({"factor": options.slow_clocks, "since": met + SLOW_AFTER_S})
             process.tell("learn")
         sent = sum(peer["bytes_sent"] for peer in _newest(swarm))
         print(f"everybody has met everybody after {met - began:.0f} s", flush=True)

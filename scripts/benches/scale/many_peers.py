@@ -73,7 +73,7 @@ class ManyPeer:
     def __init__(self, number: int, run: RunConfig, folder: Path, *, every_s: float) -> None:
         self.number, self._run, self._folder, self._every_s = number, run, folder, every_s
         keypair = Keypair(hashlib.sha256(f"many {run.seed} {number}".encode()).digest())
-        self.network = Network(keypair, clock=lambda: time.time())  # `slow_clocks` replaces that function later
+        self.network = Network(keypair, clock=time.time)  # `slow_clocks` may have replaced that function
         self.trained = 0
         self.rounds: list[dict[str, Any]] = []
         self._learning: asyncio.Task[None] | None = None
@@ -178,6 +178,9 @@ class Task:
     """0: one tiny fragment in format 1; otherwise this many of the demo's size, in the newest format"""
     seats: int
     round_s: float
+    slow_factor: float
+    slow_since: float
+    """see `slow_clocks`"""
 
 
 def started(number: int, run: RunConfig, folder: Path, every_s: float, initial_peers: Sequence[str]) -> ManyPeer:
@@ -196,8 +199,9 @@ def started(number: int, run: RunConfig, folder: Path, every_s: float, initial_p
 
 def serve(task: Task, end: Connection) -> None:
     """The life of a process. `end`: gives addresses to join through (none: this process has the first peer), is told
-    those of its own first peer and, once a second, of all its peers; gives "learn", "settle", "count", "stop", or
-    the arguments of `slow_clocks`."""
+    those of its own first peer and, once a second, of all its peers; gives "learn", "settle", "count" or "stop"."""
+    if task.slow_factor > 1:
+        slow_clocks(task.slow_factor, since=task.slow_since)
     torch.set_num_threads(1)
     policy.MAX_MEMBERS = task.places
     run, peers = run_of(task), []
@@ -217,9 +221,6 @@ def serve(task: Task, end: Connection) -> None:
                 word = end.recv()
                 if word == "stop":
                     break
-                if isinstance(word, dict):
-                    slow_clocks(**word)
-                    continue
                 if word == "count":
                     count = peers[0].network.run(peers[0].network.dht.count_peers(run.run_id))
                     keys = ("peers", "error", "look_ups") if count is not None else ()

@@ -18,12 +18,12 @@ real_monotonic = time.monotonic
 
 
 def slow_clocks(factor: float, *, since: float) -> None:
-    """For the rest of the process. `since` is a time of `time.monotonic`, which all processes of a machine share."""
+    """For the rest of the process. `since` is a past time of `time.monotonic`, which all processes of a machine share."""
     def slowed(clock: Callable[[], float]) -> Callable[[], float]:
-        return lambda: clock() - max(0.0, real_monotonic() - since) * (1 - 1 / factor)
+        return lambda: clock() - (real_monotonic() - since) * (1 - 1 / factor)
 
     def select(selector: Any, timeout: float | None = None) -> Any:
-        return real_select(selector, timeout * factor if timeout and real_monotonic() > since else timeout)
+        return real_select(selector, timeout and timeout * factor)
 
     real_select = selectors.DefaultSelector.select
     mock.patch.object(selectors.DefaultSelector, "select", select).start()
