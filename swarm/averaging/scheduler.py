@@ -309,7 +309,8 @@ class RoundScheduler:
         )
 
     def _select_members(self, fragment: FragmentAverager, holders: list[str]) -> list[str]:
-        """All holders if the round has room. Otherwise the voters, further recent contributors, and some others."""
+        """All holders if the round has room. Otherwise the voters, further recent contributors, and some others. The
+        opener takes one of the places for recent contributors."""
         version, most = fragment.ledger.state.version + 1, policy.MAX_MEMBERS - 1
         voters: list[str] = []
         if (roster := fragment.ledger.state.course.roster) is not None:
@@ -322,7 +323,7 @@ class RoundScheduler:
         first = [p for p in holders if self._schedule(fragment).progress.any_leaving([p])]
         chosen = voters + policy.select_members(
             known, first=first, fragment=fragment.index, version=version,
-            most=max(0, max(min(policy.known_places(), most), most - len(others)) - len(voters)),
+            most=max(0, max(policy.known_places() - 1, most - len(others)) - len(voters)),
         )
         return chosen + policy.select_members(
             others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)

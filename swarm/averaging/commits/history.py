@@ -7,7 +7,7 @@ import asyncio
 import hashlib
 import json
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +16,7 @@ from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.contributor_history import PRESENT_VERSIONS
 from swarm.config import SPOKEN_FORMATS
 from swarm.errors import BadMessage, PeerRefused
+from swarm.network.wire import records
 
 KEPT_BYTES = 512 * 1024 * 1024
 KEPT_COMMITS = 256
@@ -85,11 +86,20 @@ class Reconciliation:
     """commits of the new history, from the common version (or as far back as is known) up to its tip"""
 
 
+class _Packed:
+    """An older commit as JSON, which takes a fifth of the memory."""
+
+    def __init__(self, commit: Commit) -> None:
+        self.contributions, self.data = frozenset(commit.contributions), json.dumps(commit.document)
+
+
 class CommitHistory:
     """One fragment's applied commits, and the digests of its versions, newest last."""
 
     def __init__(self) -> None:
-        self._commits: OrderedDict[int, Commit] = OrderedDict()
+        self._commits: OrderedDict[int, Commit | _Packed] = OrderedDict()
+        self._seen: OrderedDict[str, Commit] = OrderedDict()
+        """digest -> the commit that made it, of histories that this peer has left or compared with its own"""
         self._digests: OrderedDict[int, str] = OrderedDict()
         self._reported: set[int] = set()
         """versions of this history that the peer knows from others only. They serve to compare histories, but it does
@@ -104,6 +114,8 @@ class CommitHistory:
     def add(self, commit: Commit, digest: str) -> None:
         self._commits[commit.opening.version] = commit
         self.saw(commit.opening.version, digest)
+        if isinstance(older := self._commits.get(commit.opening.version - COMMITS_AT_ONCE), Commit):
+            self._commits[older.opening.version] = _Packed(older)
         while len(self._commits) > KEPT_COMMITS:
             self._commits.popitem(last=False)
 
@@ -122,7 +134,25 @@ class CommitHistory:
         return self._digests.get(version) == digest
 
     def commit(self, version: int) -> Commit | None:
-        return self._commits.get(version)
+        commit = self._commits.get(version)
+        return records.parse(Commit, json.loads(commit.data)) if isinstance(commit, _Packed) else commit
+
+    def note(self, commits: Sequence[Commit], digest: str) -> None:
+        """Keep consecutive commits of another history, of which the last one made the state with this digest. The other
+        peers may have forgotten them by the time that this one has downloaded that history, or returns to it."""
+        for commit, made in _with_digests(commits, digest):
+            self._seen[made] = commit
+            self._seen.move_to_end(made)
+        while len(self._seen) > 2 * KEPT_COMMITS:
+            self._seen.popitem(last=False)
+
+    def noted(self, version: int, digest: str) -> list[Commit]:
+        """The commits given to `note` that lead to this state, oldest first."""
+        commits: list[Commit] = []
+        while (commit := self._seen.get(digest)) is not None and commit.opening.version == version:
+            commits.insert(0, commit)
+            version, digest = version - 1, commit.opening.base
+        return commits
 
     def has_contributor(self, peer_id: str) -> bool:
         """Whether that peer has contributed to any commit that is kept."""
@@ -133,7 +163,7 @@ class CommitHistory:
         `recent_contributors`, as far as the commits are kept."""
         tokens: dict[str, int] = {}
         for number in range(version - PRESENT_VERSIONS + 1, version + 1):
-            commit = self._commits.get(number)
+            commit = self.commit(number)
             if commit is not None:
                 tokens |= {peer_id: commit.contributions[peer_id].tokens for peer_id in sorted(commit.used)}
         return tokens
@@ -141,7 +171,7 @@ class CommitHistory:
     def since(self, version: int, *, limit: int) -> list[Commit]:
         """Consecutive commits that follow `version`; empty if the next one is not kept."""
         commits: list[Commit] = []
-        while (commit := self._commits.get(version + 1)) is not None and len(commits) < limit:
+        while len(commits) < limit and (commit := self.commit(version + 1)) is not None:
             commits.append(commit)
             version += 1
         return commits
@@ -186,6 +216,9 @@ class CommitHistory:
     def switch_history(self, found: Reconciliation, version: int, digest: str) -> None:
         """Switch to another history with this tip. Forgets all versions that may not belong to it."""
         common = -1 if found.common is None else found.common
+        for key in self._commits:
+            if key > common and (commit := self.commit(key)) is not None:
+                self.note([commit], self._digests.get(key, ""))
         self._commits = OrderedDict((key, commit) for key, commit in self._commits.items() if key <= common)
         self._digests = OrderedDict((key, known) for key, known in self._digests.items() if key <= common)
         self._reported = {key for key in self._reported if key <= common}
@@ -195,6 +228,10 @@ class CommitHistory:
 
     def _follow(self, commits: Sequence[Commit], digest: str) -> None:
         """Add consecutive commits, of which the last one made the state with this digest."""
-        bases = [commit.opening.base for commit in commits[1:]]
-        for commit, made in zip(commits, [*bases, digest], strict=False):  # there may be none
+        for commit, made in _with_digests(commits, digest):
             self.add(commit, made)
+
+
+def _with_digests(commits: Sequence[Commit], last: str) -> Iterator[tuple[Commit, str]]:
+    """Consecutive commits, each with the digest that it made."""
+    return zip(commits, [*(commit.opening.base for commit in commits[1:]), last], strict=False)  # there may be none

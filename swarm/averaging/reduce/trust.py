@@ -80,7 +80,8 @@ class PaceTracker:
         for peer_id, count in believed.items():
             past = self._pasts.pop(peer_id, None) or _Past(last=version - 1)
             if len(tokens) >= MIN_CONTRIBUTORS:
-                past.paces.append((version, count / usual / _gap(past, version)))
+                rounds = _gap(past, version) if past.paces else 1  # without a pace, it was believed for one round
+                past.paces.append((version, count / usual / rounds))
             past.last = version
             self._pasts[peer_id] = past
         while len(self._pasts) > MAX_PACED_PEERS:

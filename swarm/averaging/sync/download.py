@@ -141,9 +141,9 @@ async def download(
 ) -> GlobalState:
     """Fetch one state from those of `donors` that have it. Raises StateError if they cannot give all of it.
     `on_progress` is called with the number of chunks received and their total."""
-    transfer = await _manifest(endpoint, wanted, donors, maddrs)
+    transfer, witnesses = await _manifest(endpoint, wanted, donors, maddrs)
     credit, _ = await asyncio.gather(
-        ask_credit(endpoint, wanted.fragment, donors, maddrs, digest=wanted.digest, deadline_s=CHUNK_S),
+        ask_credit(endpoint, wanted.fragment, witnesses, maddrs, digest=wanted.digest, deadline_s=CHUNK_S),
         asyncio.gather(*(
             _fetch_from(endpoint, transfer, donor, maddrs, on_progress)
             for donor in donors for _ in range(CHUNKS_IN_FLIGHT)
@@ -183,11 +183,12 @@ async def newest_tip(
 
 async def _manifest(
     endpoint: Endpoint, wanted: DownloadTarget, donors: list[str], maddrs: Callable[[str], list[str]]
-) -> _Transfer:
-    """The transfer as it begins, with the manifest of the first donor that has the right one. Raises StateError."""
+) -> tuple[_Transfer, list[str]]:
+    """The transfer as it begins, with the manifest of the first donor that has the right one, and the donors from that
+    one on. Raises StateError."""
     total = num_chunks(wanted.numel, wanted.num_buffers)
     problem: Exception | None = None
-    for donor in donors:
+    for number, donor in enumerate(donors):
         try:
             header, hashes = await endpoint.call(
                 donor, "state", {"fragment": wanted.fragment, "digest": wanted.digest}, deadline_s=CHUNK_S,
@@ -200,7 +201,7 @@ async def _manifest(
             return _Transfer(
                 wanted, version, tokens, hashes, tensors, list(range(total))[::-1], contributor_history=contributors,
                 course=course,
-            )
+            ), donors[number:]
         except NetworkError as error:
             log.info("no manifest from %s: %s", donor[-6:], error)
             problem = error

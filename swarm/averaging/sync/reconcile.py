@@ -55,6 +55,8 @@ async def reconcile_with(
                     f"fragment {applier.fragment}: version {tip.version} was abandoned during its download",
                     do="the version that replaced it is downloaded",
                 )
+            found = found or applier.history.noted(version, digest)
+            applier.history.note(found, digest)
             commits |= {commit.opening.version: commit for commit in found}
             can_tell = bool(found)
         if can_tell:
@@ -69,12 +71,15 @@ async def reconcile_with(
     kept = {key: commits[outstanding[key]].kept_of(me) for key in absorbed}
     is_related = applier.history.includes(version, digest)
     following = applier.ledger.state.version + 1
-    if not is_related and following <= min(version, tip.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)):
+    is_far = following <= tip.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
+    if not is_related and following <= version and (is_far or commits):
         # this peer left in the middle of a round, too long ago for any peer to remember whether that round had it
         absorbed += [key for key, made in outstanding.items() if made == following][-1:]
+    # after a return to this history, older contributions could not be found again, and would count twice
+    older = max(version, applier.ledger.state.version - history.KEPT_COMMITS)
     return Reconciliation(
         known=frozenset(recent), absorbed=tuple(absorbed), kept=kept,
-        lost=tuple(key for key, made in recent.items() if made > version and not has(key, made)),
+        lost=tuple(key for key, made in recent.items() if made > older and not has(key, made)),
         common=version if is_related else None,
         commits=tuple(commits[number] for number in sorted(commits) if number > version),
     )

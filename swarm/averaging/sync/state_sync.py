@@ -129,6 +129,8 @@ class Synchroniser:
                 compared = await self._reconcile(applier, tip, donors)
                 if applier.voters.prefers_history(applier.history, applier.ledger.state, tip, compared):
                     await self.departures.before_leaving(applier, state, compared)
+                elif applier.start_is_valid:
+                    break  # `adopt` waits for a lock, and might then leave this history without a copy
                 adopted = await applier.adopt(state, compared)
             self._unanswered.pop(applier.fragment, None)
             statuses = self._context.directory.alive().values()

@@ -33,6 +33,8 @@ from swarm.train.optim.optimizers import OptimizerSet
 RETENTION_WORDS = {"some": ", fewer old versions kept", "little": ", no old versions kept"}
 ROOMY_CHUNK_TARGETS = 2048
 """on a GPU with memory to spare: fewer launches, and fewer passes over the head and its gradient"""
+USEFUL_ROUNDS = 64
+"""rounds whose results are kept at most. A peer that has missed more needs fewer bytes to download the state"""
 
 
 @dataclass(frozen=True)
@@ -164,7 +166,8 @@ def _with_forward_sizes(
 def _kept(mode: MemoryMode, run: RunConfig, *, round_bytes: int) -> Iterator[MemoryMode]:
     for keep in RETENTION_LEVELS:
         rounds = run.fragments if run.averaging.method.is_lockstep else keep.max_rounds
-        results_bytes = max(keep.results_bytes, rounds * round_bytes)
+        useful_bytes = min(keep.results_bytes, USEFUL_ROUNDS * run.fragments * round_bytes)
+        results_bytes = max(useful_bytes, rounds * round_bytes)
         yield replace(mode, retention=replace(keep, max_rounds=rounds, results_bytes=results_bytes))
 
 
