@@ -92,13 +92,16 @@ class _Packed:
     def __init__(self, commit: Commit) -> None:
         self.contributions, self.data = frozenset(commit.contributions), json.dumps(commit.document)
 
+    def unpack(self) -> Commit:
+        return records.parse(Commit, json.loads(self.data))
+
 
 class CommitHistory:
     """One fragment's applied commits, and the digests of its versions, newest last."""
 
     def __init__(self) -> None:
         self._commits: OrderedDict[int, Commit | _Packed] = OrderedDict()
-        self._seen: OrderedDict[str, Commit] = OrderedDict()
+        self._seen: OrderedDict[str, _Packed] = OrderedDict()
         """digest -> the commit that made it, of histories that this peer has left or compared with its own"""
         self._digests: OrderedDict[int, str] = OrderedDict()
         self._reported: set[int] = set()
@@ -135,13 +138,13 @@ class CommitHistory:
 
     def commit(self, version: int) -> Commit | None:
         commit = self._commits.get(version)
-        return records.parse(Commit, json.loads(commit.data)) if isinstance(commit, _Packed) else commit
+        return commit.unpack() if isinstance(commit, _Packed) else commit
 
     def note(self, commits: Sequence[Commit], digest: str) -> None:
         """Keep consecutive commits of another history, of which the last one made the state with this digest. The other
         peers may have forgotten them by the time that this one has downloaded that history, or returns to it."""
         for commit, made in _with_digests(commits, digest):
-            self._seen[made] = commit
+            self._seen[made] = _Packed(commit)
             self._seen.move_to_end(made)
         while len(self._seen) > 2 * KEPT_COMMITS:
             self._seen.popitem(last=False)
@@ -149,7 +152,7 @@ class CommitHistory:
     def noted(self, version: int, digest: str) -> list[Commit]:
         """The commits given to `note` that lead to this state, oldest first."""
         commits: list[Commit] = []
-        while (commit := self._seen.get(digest)) is not None and commit.opening.version == version:
+        while digest in self._seen and (commit := self._seen[digest].unpack()).opening.version == version:
             commits.insert(0, commit)
             version, digest = version - 1, commit.opening.base
         return commits

@@ -41,6 +41,19 @@ def invited_by(opener: Peer) -> list[str]:
     return opener.averager._scheduler._select_members(opener.averager._fragments[0], list(opener.heard))
 
 
+def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> None:
+    async def story() -> None:
+        monkeypatch.setattr("swarm.averaging.state.policy.MAX_MEMBERS", 4)
+        opener, *known, newcomer = peers = make_swarm(make_run(), count=6, values=4160)
+        exchange_statuses(peers)
+        applier = opener.averager._fragments[0].applier
+        monkeypatch.setattr(applier, "knows", lambda peer_id: peer_id != newcomer.id)
+        monkeypatch.setattr(applier.voters, "committee", lambda state, holders: [opener.id, known[0].id])
+        assert len(invited_by(opener)) == 3 and newcomer.id in invited_by(opener)
+
+    play(story())
+
+
 async def one_round(peers: list[Peer]) -> Commit | None:
     """All peers train, the first in turn opens a round, and those without a place catch up."""
     async def beat() -> None:

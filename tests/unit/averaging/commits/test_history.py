@@ -88,6 +88,15 @@ def test_history_is_bounded_and_keeps_the_newest(signed_commit: MakeCommit) -> N
     assert not history.attests(1, f"{1:064x}"), "digests are let go too, later"
 
 
+def test_older_commits_are_the_same_after_packing(signed_commit: MakeCommit) -> None:
+    history, commits = CommitHistory(), [signed_commit(version=version) for version in range(1, COMMITS_AT_ONCE + 4)]
+    for commit in commits:
+        history.add(commit, "a" * 64)
+    kept = history.since(0, limit=len(commits))
+    assert [(one.hash, one.document) for one in kept] == [(one.hash, one.document) for one in commits]
+    assert kept[0] is not commits[0] and kept[-1] is commits[-1]
+
+
 def test_a_replaced_commit_is_forgotten(signed_commit: MakeCommit) -> None:
     """A peer attests only what is in its history now."""
     history = CommitHistory()

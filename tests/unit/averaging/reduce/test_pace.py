@@ -35,6 +35,11 @@ def test_a_claim_beyond_the_own_past_counts_as_the_past_supports() -> None:
     assert slow.believed(claims, version=9) == {**EQUAL, "d": 50}
 
 
+def test_a_peer_that_returns_without_a_pace_is_believed_in_its_next_rounds() -> None:
+    paces = after({"a": 100, "back": 100}, *[EQUAL] * 20, {**EQUAL, "back": 100})
+    assert paces.believed({**EQUAL, "back": 150}, version=23)["back"] == 150
+
+
 def test_who_has_no_past_counts_up_to_the_median() -> None:
     paces = after(*[EQUAL] * 3)
     assert paces.believed({**EQUAL, "new": 900}, version=4)["new"] == 100

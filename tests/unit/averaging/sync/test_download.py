@@ -140,6 +140,8 @@ def test_credit_comes_with_the_state_and_no_single_donor_can_change_it() -> None
     assert fetch(Wire(donors, {"a": boasting}), wanted_of(state), list("abc")).credit == state.credit
     old = Wire(donors, dict.fromkeys("abc", of_the_first_release))
     assert fetch(old, wanted_of(state), list("abc")).credit == {"others": 700}
+    donors |= {name: donor_of(state_of(8)) for name in "xyz"}
+    assert fetch(Wire(donors), wanted_of(state), list("xyza")).credit == state.credit, "three have moved on"
 
 
 def test_several_donors_share_the_work() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -188,7 +189,68 @@ def test_commits_that_nobody_signed_are_no_answer(tell: Tell) -> None:
         only_downloaded(many[1])
         with pytest.raises(BadMessage, match="did not sign"):
             await held(few[0]).applier.fetch_commits(many[0].id, {"since": 0})
-        assert (await fates(few[0], many[0], many)).common is None
+        assert (await fates(few[1], many[0], many)).common is None
+
+    tell(story)
+
+
+def test_commits_from_before_a_download_serve_after_the_others_have_forgotten_them(tell: Tell) -> None:
+    async def story(peers: list[Peer]) -> None:
+        few, many = await part_ways(peers, together=1, apart=2)
+        before = await fates(few[0], many[0], many)
+        for peer in many:
+            only_downloaded(peer)
+        assert await fates(few[0], many[0], many) == before and len(before.lost) == 2
+
+    tell(story)
+
+
+def test_a_peer_that_returns_to_a_history_finds_its_contributions_in_it(tell: Tell) -> None:
+    async def story(peers: list[Peer]) -> None:
+        few, many = await part_ways(peers, together=1, apart=2)
+        left = await fates(few[0], many[0], many)
+        assert await held(few[0]).applier.adopt(held(many[0]).ledger.state, left)
+        only_downloaded(few[1])
+        back = await fates(few[0], few[1], [few[1]])
+        assert set(back.absorbed) == set(left.lost) and len(back.absorbed) == 2 and back.common == 1
+
+    tell(story)
+
+
+def test_contributions_older_than_the_own_commits_stay_behind(tell: Tell, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(peers: list[Peer]) -> None:
+        few, many = await part_ways(peers, together=0, apart=3)
+        monkeypatch.setattr("swarm.averaging.commits.history.KEPT_COMMITS", 2)
+        recent = held(few[0]).ledger.recent()
+        assert sorted(recent[key] for key in (await fates(few[0], many[0], many)).lost) == [2, 3]
+
+    tell(story)
+
+
+def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: Tell) -> None:
+    async def story(peers: list[Peer]) -> None:
+        away, others = peers[0], peers[1:]
+        held(away).ledger.contribute("a" * 64, 1)
+        for _ in range(3):
+            learn(others[0], 0.01, 10)
+            assert await open_round(others) is not None
+            await asyncio.sleep(1)
+        for peer in others:
+            del held(peer).applier.history._commits[1], held(peer).applier.history._digests[1]
+        meet(peers)
+        assert (await fates(away, others[0], others)).absorbed == ("a" * 64,)
+
+    tell(story)
+
+
+def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
+    """The choice between two histories can change while the peer waits for a commit to be applied."""
+    async def story(peers: list[Peer]) -> None:
+        few, many = await part_ways(peers, together=1, apart=2)
+        applier, before = held(few[0]).applier, few[0].tip
+        with mock.patch.object(applier.voters, "prefers_history", side_effect=[False, True]):
+            await few[0].averager.synchroniser._adopt(applier, (held(many[0]).ledger.state, [many[0].id]))
+        assert few[0].tip == before
 
     tell(story)
 

@@ -236,6 +236,13 @@ def test_what_this_machine_cannot_do_is_said_and_not_taken_by_itself(monkeypatch
     assert {way.optimizer_bits for way in ways} == {32}
 
 
+def test_a_small_run_does_not_fill_the_memory_with_old_results() -> None:
+    run = run_with()
+    assert {way.retention.results_bytes for way in memory_modes(run, PeerConfig(), CPU, round_bytes=1000)} == {
+        64 * 1000 * run.fragments
+    }
+
+
 def test_results_of_a_round_are_kept_until_they_are_applied() -> None:
     ways = list(memory_modes(run_with(), PeerConfig(), CPU, round_bytes=10**9))
     assert all(way.retention.results_bytes >= way.retention.max_rounds * 10**9 for way in ways)
