@@ -61,15 +61,16 @@ def trained_with(run: RunConfig, state: GlobalState, commits: Sequence[Commit], 
     return found
 
 
-def idle_keys(run: RunConfig, state: GlobalState, commits: Sequence[Commit], peers: Set[str]) -> set[str]:
+def idle_keys(run: RunConfig, state: GlobalState, found: history.Reconciliation, peers: Set[str]) -> set[str]:
     """Those of `peers` that have lately trained next to nothing, in this peer's history and in the other one. Both
     histories are read equally far back, or the two sides would count each other differently."""
     if not rules_of(run).requires_standing:
         return set()
     versions = min(contributor_history.KEPT_VERSIONS, history.KEPT_COMMITS)
-    tokens = _used_tokens(commits[-versions:])
+    tokens = _used_tokens(found.commits[-versions:])
+    forgotten_there = min(found.common or 0, found.commits[-1].opening.version - versions) if found.commits else 0
     for entry in state.contributor_history:
-        if entry.version > state.version - versions:
+        if entry.version > max(state.version - versions, forgotten_there):
             tokens[entry.peer_id] = max(entry.tokens, tokens.get(entry.peer_id, 0))
     return {peer_id for peer_id in peers - standing.substantial(run, tokens) if not run.trusts(peer_id)}
 

@@ -232,7 +232,7 @@ class Voters:
             known=there if access and access.join == "invite" else there & {*trained, *self._context.trusted},
             abstaining=abstaining | ({self._me} if self.abstains() else set()),
         )
-        idle = long_forks.idle_keys(run, state, found.commits, {*sides.here, *sides.worked_here, *there} - {self._me})
+        idle = long_forks.idle_keys(run, state, found, {*sides.here, *sides.worked_here, *there} - {self._me})
         return long_forks.yields(sides.without(idle), is_shorter=outranks(tip.tokens, tip.digest, state))
 
     # -- who is where -----------------------------------------------------------------------------------------------
