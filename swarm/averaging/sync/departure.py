@@ -53,7 +53,8 @@ class Departures:
         other, so the first one writes all of them, while they still form one model."""
         async with self._lock:
             left = applier.ledger.state
-            tokens = abandoned_tokens(left, new, found) or self._tokens_since_crash(applier, new, found)
+            certain = abandoned_tokens(left, new, found)
+            tokens = certain or self._tokens_since_crash(applier, new, found)
             if self.keep is None or not tokens or not applier.start_is_valid or self._is_kept(applier):
                 return
             states = sorted(
@@ -71,18 +72,19 @@ class Departures:
                     else f"Its part of the previous model is saved in {path}"
                 )
             self._context.emit(Warning(
-                f"the swarm was split, and this peer continues with the other side: fragment {left.fragment} goes from"
-                f" version {left.version} ({left.tokens} tokens) to {new.version} ({new.tokens} tokens). {where}"
+                f"the swarm {'was' if certain else 'may have been'} split, and this peer continues with the other side:"
+                f" fragment {left.fragment} goes from version {left.version} ({left.tokens} tokens) to {new.version}"
+                f" ({new.tokens} tokens). {where}"
             ))
 
     def _tokens_since_crash(self, applier: Applier, new: GlobalState, found: Reconciliation) -> int:
         """Credit does not show a fork that began at an old checkpoint: the other history credits this peer with rounds
-        that its crash has made it forget. Then the newest commit is its own alone, or that credit is unexplained."""
+        that its crash has made it forget. Then the newest commit is its own alone, or its credit has grown."""
         left, me = applier.ledger.state, self._context.keypair.peer_id
         newest = applier.history.commit(left.version)
         if found.common is not None or newest is None or not applier.ledger.recent():
             return 0
-        has_forgotten = new.credit.get(me, 0) > left.credit.get(me, math.inf) and not found.absorbed
+        has_forgotten = new.credit.get(me, 0) > left.credit.get(me, math.inf)
         return newest.tokens if has_forgotten or newest.signers == {me} else 0
 
     def _is_kept(self, applier: Applier) -> bool:

@@ -17,6 +17,7 @@ FOUND_BUGS = {
     262: "a committed contribution was displaced by 150 failed ones, and counted twice; a peer went back a version",
     2243: "only one side of a fork still counted a key that had trained before it, and neither side moved",
     2714: "a peer that had paused during a rollback still changed the books of its successor",
+    3147: "four peers continued from old checkpoints, and one left their history without a copy",
 }
 
 
