@@ -117,9 +117,10 @@ class Voters:
             if not self.sees_committee or self._looked_at < self._asleep_until < math.inf:
                 return False
         weights = self._weights(recent_contributors(state.contributor_history, state.version))
-        holders = self._holders()
-        others = {peer_id: self._fragment in status.abstains for peer_id, status in holders.items()}
-        others = {peer_id: abstains for peer_id, abstains in others.items() if peer_id not in supporters}
+        others = {  # a peer that was caught is not invited, so its signature must not be needed
+            peer_id: self._fragment in status.abstains for peer_id, status in self._holders().items()
+            if peer_id not in supporters and not self._context.reputation.is_caught(peer_id)
+        }
         if self._me not in supporters:
             others[self._me] = self.abstains()
         known = [peer_id for peer_id in {*others, *supporters} if peer_id in weights or not weights]

@@ -44,11 +44,11 @@ def run_of(lowest_format: int) -> Any:
 
 
 def voters(
-    alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 2
+    alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 2, caught: Any = ()
 ) -> Voters:
     context: Any = SimpleNamespace(
         keypair=SimpleNamespace(peer_id=ME), directory=SimpleNamespace(alive=lambda: alive), trusted=trusted,
-        run=run_of(lowest_format), colleagues=(),
+        run=run_of(lowest_format), colleagues=(), reputation=SimpleNamespace(is_caught=caught.__contains__),
     )
     made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
@@ -84,6 +84,11 @@ def test_who_is_gone_has_no_say_and_who_was_asleep_follows() -> None:
         now += 1.0
         here.poll(now)
     assert not here.abstains() and not here.accept(contributors, [ANN])
+
+
+def test_a_peer_that_was_caught_cannot_block_the_others() -> None:
+    here = voters({ANN: status()}, caught=[ANN])
+    assert here.accept(state(me=100, ann=100), [ME]) and not here.accept(state(me=100, ann=100), [ANN])
 
 
 def test_two_that_wake_up_together_do_not_outvote_the_one_that_has_trained() -> None:
