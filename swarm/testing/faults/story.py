@@ -269,9 +269,13 @@ class Story:
         def versions() -> list[int]:
             return [state.version for peer in self.alive() for state in peer.averager.states()]
 
-        await self.wait(
-            lambda: not any(peer.averager.abstains() for peer in self.alive()), limit_s=GO_ON_S, what=lambda: "a vote"
-        )
+        voted: set[Peer] = set()
+
+        def all_have_voted() -> bool:  # not necessarily at once: a peer abstains again after each download
+            voted.update(peer for peer in self.alive() if not peer.averager.abstains())
+            return voted.issuperset(self.alive())
+
+        await self.wait(all_have_voted, limit_s=GO_ON_S, what=lambda: "a vote")
         goal = max(versions()) + self.schedule.steady_versions
         await self.wait(lambda: min(versions()) >= goal, limit_s=GO_ON_S, what=lambda: f"version {goal}: {versions()}")
 
