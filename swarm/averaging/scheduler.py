@@ -198,7 +198,8 @@ class RoundScheduler:
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
         crowd_factor = policy.crowd_factor(len(fragment.ledger.state.contributor_history) or len(statuses) + 1)
-        if (crowd_factor > 1 or fragment.ledger.state.course.roster is not None) and self.is_in_round(fragment):
+        is_crowd = crowd_factor > 1 or fragment.ledger.state.course.roster is not None
+        if is_crowd and self.is_in_round(fragment):
             # if this round fails the turns begin again, or all peers whose turn has passed would open at once
             self._schedule(fragment).due_since = None
         busy = self.is_in_round(fragment) or self._follower.is_switching_history(fragment)
@@ -223,6 +224,8 @@ class RoundScheduler:
         patience_s = max(MIN_PATIENCE_S * crowd_factor, 3 * schedule.usual_round_s(1.0))
         if now - schedule.due_since >= order.index(self._me) * patience_s and now >= schedule.retry_at:
             schedule.is_opening = True
+            if is_crowd:
+                schedule.due_since = None  # the round may fail before the next tick
             directory, unlinked = self._context.directory, self._context.unlinked
             able = fragment.applier.proven([p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)])
             reducers = [p for p in leaders if p == self._me or p in able]

@@ -32,7 +32,7 @@ class ResultStore:
     def __init__(self, kept_bytes: int = KEPT_BYTES) -> None:
         self._kept_bytes, self._bytes = kept_bytes, 0
         self._by_hash: OrderedDict[str, bytes] = OrderedDict()
-        self._awaited: dict[str, set[asyncio.Future[None]]] = {}
+        self._awaited: dict[str, list[asyncio.Future[None]]] = {}
 
     def put(self, data: bytes) -> str:
         key = hashlib.sha256(data).hexdigest()
@@ -51,14 +51,14 @@ class ResultStore:
         if key in self._by_hash:
             return True
         arrived = asyncio.get_running_loop().create_future()
-        waiting = self._awaited.setdefault(key, set())
-        waiting.add(arrived)
+        waiting = self._awaited.setdefault(key, [])
+        waiting.append(arrived)
         try:
             await asyncio.wait_for(arrived, timeout_s)
         except asyncio.TimeoutError:
             return False
         finally:
-            waiting.discard(arrived)
+            waiting.remove(arrived)
             if not waiting:
                 self._awaited.pop(key, None)
         return True

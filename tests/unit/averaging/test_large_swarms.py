@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Callable
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -50,6 +51,23 @@ def test_recent_contributors_leave_a_place_for_others(make_run, monkeypatch) -> 
         monkeypatch.setattr(applier, "knows", lambda peer_id: peer_id != newcomer.id)
         monkeypatch.setattr(applier.voters, "committee", lambda state, holders: [opener.id, known[0].id])
         assert len(invited_by(opener)) == 3 and newcomer.id in invited_by(opener)
+
+    play(story())
+
+
+def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_run, monkeypatch) -> None:
+    async def story() -> None:
+        peers = make_swarm(make_run(), count=18, values=4160)
+        peers[0].learn(10**6)
+        exchange_statuses(peers)
+        scheduler, fragment = peers[0].averager._scheduler, peers[0].averager._fragments[0]
+        monkeypatch.setattr(scheduler, "_turns", lambda *_: [peers[1].id, peers[0].id])
+        monkeypatch.setattr(fragment.rounds.opener, "open", failing := AsyncMock(return_value=None))
+        for _ in range(50):
+            exchange_statuses(peers)
+            scheduler._maybe_open(fragment, peers[0].alive(), asyncio.get_running_loop().time())
+            await asyncio.sleep(0.2)
+        assert failing.call_count == 2, "after 3.4 s each"
 
     play(story())
 
