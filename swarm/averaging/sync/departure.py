@@ -79,13 +79,14 @@ class Departures:
 
     def _tokens_since_crash(self, applier: Applier, new: GlobalState, found: Reconciliation) -> int:
         """Credit does not show a fork that began at an old checkpoint: the other history credits this peer with rounds
-        that its crash has made it forget. Then the newest commit is its own alone, or its credit has grown."""
+        that its crash has made it forget. Then few peers have made the newest commit, or its credit has grown."""
         left, me = applier.ledger.state, self._context.keypair.peer_id
         newest = applier.history.commit(left.version)
         if found.common is not None or newest is None or not applier.ledger.recent():
             return 0
         has_forgotten = new.credit.get(me, 0) > left.credit.get(me, math.inf)
-        return newest.tokens if has_forgotten or newest.signers == {me} else 0
+        is_minority = newest.signers == {me} or 2 * len(newest.contributions) < len(left.contributor_history)
+        return newest.tokens if has_forgotten or is_minority else 0
 
     def _is_kept(self, applier: Applier) -> bool:
         """Whether the last copy has this fragment's state, or one of the two versions before it."""
