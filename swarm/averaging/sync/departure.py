@@ -71,10 +71,10 @@ class Departures:
                     f"Its previous model is saved; to use it: swarm export FOLDER --home {path}" if is_whole
                     else f"Its part of the previous model is saved in {path}"
                 )
+            cause = "the swarm was split" if certain else "the swarm may have been split"
             self._context.emit(Warning(
-                f"the swarm {'was' if certain else 'may have been'} split, and this peer continues with the other side:"
-                f" fragment {left.fragment} goes from version {left.version} ({left.tokens} tokens) to {new.version}"
-                f" ({new.tokens} tokens). {where}"
+                f"{cause}, and this peer continues with the other side: fragment {left.fragment} goes from"
+                f" version {left.version} ({left.tokens} tokens) to {new.version} ({new.tokens} tokens). {where}"
             ))
 
     def _tokens_since_crash(self, applier: Applier, new: GlobalState, found: Reconciliation) -> int:
