@@ -24,6 +24,8 @@ KEPT_COMMITS = 256
 as this"""
 COMMITS_AT_ONCE = 32
 """in one answer"""
+SEEN_BYTES = 16 * 1024 * 1024
+"""limit on the kept commits of other histories of one fragment, since any peer can send them"""
 
 
 class ResultStore:
@@ -87,7 +89,7 @@ class Reconciliation:
 
 
 class _Packed:
-    """An older commit as JSON, which takes a fifth of the memory."""
+    """An older commit as JSON, which takes less memory than the parsed message."""
 
     def __init__(self, commit: Commit) -> None:
         self.contributions, self.data = frozenset(commit.contributions), json.dumps(commit.document)
@@ -146,8 +148,9 @@ class CommitHistory:
         for commit, made in _with_digests(commits, digest):
             self._seen[made] = _Packed(commit)
             self._seen.move_to_end(made)
-        while len(self._seen) > 2 * KEPT_COMMITS:
-            self._seen.popitem(last=False)
+        size = sum(len(packed.data) for packed in self._seen.values())
+        while len(self._seen) > 2 * KEPT_COMMITS or size > SEEN_BYTES:
+            size -= len(self._seen.popitem(last=False)[1].data)
 
     def noted(self, version: int, digest: str) -> list[Commit]:
         """The commits given to `note` that lead to this state, oldest first."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from collections.abc import Callable
 
 from swarm.averaging.commits.history import COMMITS_AT_ONCE, KEPT_COMMITS, CommitHistory, Reconciliation, ResultStore
@@ -95,6 +96,13 @@ def test_older_commits_are_the_same_after_packing(signed_commit: MakeCommit) -> 
     kept = history.since(0, limit=len(commits))
     assert [(one.hash, one.document) for one in kept] == [(one.hash, one.document) for one in commits]
     assert kept[0] is not commits[0] and kept[-1] is commits[-1]
+
+
+def test_commits_of_other_histories_stay_within_their_bytes(signed_commit: MakeCommit, monkeypatch) -> None:
+    history, commits = CommitHistory(), [signed_commit(version=n, base=f"{n}" * 64) for n in range(1, 6)]
+    monkeypatch.setattr("swarm.averaging.commits.history.SEEN_BYTES", 2.5 * len(json.dumps(commits[0].document)))
+    history.note(commits, "a" * 64)
+    assert [commit.opening.version for commit in history.noted(5, "a" * 64)] == [4, 5]
 
 
 def test_a_replaced_commit_is_forgotten(signed_commit: MakeCommit) -> None:
