@@ -26,6 +26,7 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
 from swarm.events import Check, Event, Round, Validation, Warning
+from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
 from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
@@ -196,6 +197,7 @@ class Validator:
                 self._busy_s += time.monotonic() - began
                 pause_s = max(SHORTEST_PAUSE_S, (time.monotonic() - began) / EXTRA_TIME_SHARE)
             del snapshot
+            trim_heaps()
 
     def _next(self, pause_s: float) -> tuple[_Snapshot, bool, bool]:
         """Waits for the next weights to measure: (weights, whether between milestones, whether final)."""

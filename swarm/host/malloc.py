@@ -27,6 +27,12 @@ def keep_freed_memory() -> bool:
     return _set_options({_MMAP_THRESHOLD: HEAP_BYTES // 2, _TOP_PAD: HEAP_BYTES})
 
 
+def trim_heaps() -> None:
+    """Return the memory that is free now, after occasional work such as tokenizing or a validation. Otherwise the heap
+    of each thread stays as large as it has ever been."""
+    _set_options({})
+
+
 def _set_options(options: dict[int, int]) -> bool:
     if sys.platform != "linux":
         return False

@@ -28,6 +28,7 @@ from swarm.data.shared.pass_split import PassSplit, ReadingReport, Slots
 from swarm.data.stream.concatenated_stream import tokenise_parts
 from swarm.data.stream.row_source import make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
+from swarm.host.malloc import trim_heaps
 
 CACHED_CHUNKS = 3
 CHUNK_SLOTS = 2**22
@@ -40,6 +41,23 @@ CLOSE_CHECK_S = 0.25
 def part_name(source: str, part: SharedSource | None) -> str:
     """The same at all peers; the source's own name for its first text."""
     return source if part is None else f"{source}+{part.train[0].digest[:8]}"
+
+
+class _Windows:
+    """The rows of plain text as one array. A chunk has up to tens of thousands, and an object for each would take more
+    memory than their tokens."""
+
+    def __init__(self, tokens: np.ndarray) -> None:
+        self._tokens = tokens
+
+    def __len__(self) -> int:
+        return len(self._tokens)
+
+    def __getitem__(self, index: int) -> PackedRow:
+        return PackedRow(self._tokens[index].astype(np.int32), ((0, self._tokens.shape[1]),))
+
+
+Rows = list[PackedRow] | _Windows
 
 
 class ChunkRows:
@@ -67,7 +85,7 @@ class ChunkRows:
             train_on_inputs=source.train_on_inputs,
         )
         self._order: tuple[int, list[TextChunk]] = -1, []
-        self._cache: OrderedDict[tuple[int, str], list[PackedRow]] = OrderedDict()
+        self._cache: OrderedDict[tuple[int, str], Rows] = OrderedDict()
         self._making = threading.Lock()
 
     def order(self, pass_number: int) -> Sequence[TextChunk]:
@@ -78,7 +96,7 @@ class ChunkRows:
             self._order = pass_number, order
         return order
 
-    def rows(self, pass_number: int, chunk: TextChunk) -> list[PackedRow] | None:
+    def rows(self, pass_number: int, chunk: TextChunk) -> Rows | None:
         """None if the chunk is not on this machine. Raises ConfigError for samples that cannot be trained on."""
         key = pass_number, chunk.digest
         with self._making:
@@ -89,25 +107,26 @@ class ChunkRows:
                 for other_pass in [cached for cached in self._cache if cached[1] == chunk.digest]:
                     del self._cache[other_pass]  # or a short text would be in memory several times
                 rng = seeded_rng(self._key, *key)
-                rows = self._packed(samples, rng) if self._is_packed else self._windows(samples, rng)
-                self._cache[key] = [rows[index] for index in rng.permutation(len(rows))]
+                self._cache[key] = self._packed(samples, rng) if self._is_packed else self._windows(samples, rng)
                 if len(self._cache) > CACHED_CHUNKS:
                     self._cache.popitem(last=False)
+                del samples
+                trim_heaps()
             self._cache.move_to_end(key)
             return self._cache[key]
 
     def _packed(self, samples: list[Sample], rng: np.random.RandomState) -> list[PackedRow]:
         groups = group_samples(samples, rng, shots=self._settings.shots, room_chars=self._settings.room_chars)
-        return pack_rows(self._examples.make(groups, rng), length=self._length, pad=self._pad)
+        rows = pack_rows(self._examples.make(groups, rng), length=self._length, pad=self._pad)
+        return [rows[index] for index in rng.permutation(len(rows))]
 
-    def _windows(self, samples: list[Sample], rng: np.random.RandomState) -> list[PackedRow]:
+    def _windows(self, samples: list[Sample], rng: np.random.RandomState) -> _Windows:
         """Concatenate the documents into a ring and cut it from a random offset, so that no token is dropped."""
         parts = ((samples[index].text, True) for index in rng.permutation(len(samples)))
-        tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer))).astype(np.int32)
+        tokens = np.concatenate(list(tokenise_parts(parts, self._tokenizer)))
         shape = -(-len(tokens) // self._length), self._length
         windows = np.resize(np.roll(tokens, rng.randint(len(tokens))), shape)
-        whole = ((0, self._length),)
-        return [PackedRow(window, whole) for window in windows]
+        return _Windows(windows[rng.permutation(len(windows))])
 
 
 class SplitReader:
@@ -120,7 +139,8 @@ class SplitReader:
         self._source, self._store, self._is_closed = rows, rows.store, is_closed
         self._pass_slots = len(rows.chunks) * CHUNK_SLOTS
         self.split = PassSplit(reader, pass_slots=self._pass_slots, read=read)
-        self._block, self._rows = -1, list[PackedRow]()
+        self._block = -1
+        self._rows: Rows = []
         """the chunk that is being read, counted through all passes, and its rows"""
         self._position = 0, 0, 1
         """(that chunk's first slot, its next row, number of its rows)"""
