@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from swarm.averaging.state import credit
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.sync.tips import ASK_S
-from swarm.errors import NetworkError
+from swarm.errors import NetworkError, PeerGone
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.transport.endpoint import Endpoint
 
@@ -21,20 +21,24 @@ ASK_AGAIN_S = 30.0
 
 async def ask_credit(
     endpoint: Endpoint, fragment: int, peers: Sequence[str], maddrs: Callable[[str], list[str]], *,
-    digest: str | None = None, deadline_s: float = ASK_S,
+    digest: str | None = None, deadlines_s: Sequence[float] = (ASK_S,),
 ) -> list[Credit]:
     """The tables that the first `WITNESSES` of these peers have for the state with this digest, or the first pages
-    for their newest one. Those that do not answer are left out."""
+    for their newest one. Each is asked once per deadline, and left out if it refuses or never answers."""
     async def ask(peer_id: str) -> Credit | None:
         header = {"fragment": fragment, "digest": digest, "all": digest is not None}
-        try:
-            answer, rest = await endpoint.call(
-                peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES,
-                maddrs=maddrs(peer_id),
-            )
-            return credit.parse_credit(answer.get("credit"), rest)
-        except NetworkError:
-            return None
+        for deadline_s in deadlines_s:
+            try:
+                answer, rest = await endpoint.call(
+                    peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES,
+                    maddrs=maddrs(peer_id),
+                )
+                return credit.parse_credit(answer.get("credit"), rest)
+            except PeerGone:
+                continue
+            except NetworkError:
+                break
+        return None
 
     answers = await asyncio.gather(*(ask(peer_id) for peer_id in peers[:WITNESSES]))
     return [answer for answer in answers if answer is not None]

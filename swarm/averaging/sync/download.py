@@ -38,6 +38,8 @@ MAX_VERSION = 2**40
 CHUNKS_IN_FLIGHT = 4
 """requests to one donor at a time"""
 CHUNK_S = 30.0
+CREDIT_S = (5.0, 25.0)
+"""two attempts, both within the lease: a state that arrives without its credit table loses the older entries for good"""
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +145,7 @@ async def download(
     `on_progress` is called with the number of chunks received and their total."""
     transfer, witnesses = await _manifest(endpoint, wanted, donors, maddrs)
     credit, _ = await asyncio.gather(
-        ask_credit(endpoint, wanted.fragment, witnesses, maddrs, digest=wanted.digest, deadline_s=CHUNK_S),
+        ask_credit(endpoint, wanted.fragment, witnesses, maddrs, digest=wanted.digest, deadlines_s=CREDIT_S),
         asyncio.gather(*(
             _fetch_from(endpoint, transfer, donor, maddrs, on_progress)
             for donor in donors for _ in range(CHUNKS_IN_FLIGHT)
