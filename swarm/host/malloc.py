@@ -8,6 +8,7 @@ step. The kernel then clears their pages again, which takes 5 % of a small model
 from __future__ import annotations
 
 import ctypes
+import functools
 import sys
 
 LARGE_BYTES = 1024 * 1024
@@ -30,15 +31,22 @@ def keep_freed_memory() -> bool:
 def trim_heaps() -> None:
     """Return the memory that is free now, after occasional work such as tokenizing or a validation. Otherwise the heap
     of each thread stays as large as it has ever been."""
-    _set_options({})
+    if libc := _glibc():
+        libc.malloc_trim(0)
 
 
 def _set_options(options: dict[int, int]) -> bool:
+    trim_heaps()
+    libc = _glibc()
+    return libc is not None and all(libc.mallopt(option, value) == 1 for option, value in options.items())
+
+
+@functools.cache
+def _glibc() -> ctypes.CDLL | None:
     if sys.platform != "linux":
-        return False
+        return None
     try:
         libc = ctypes.CDLL(None)
-        libc.malloc_trim(0)  # returns what is free already
-        return all(libc.mallopt(option, value) == 1 for option, value in options.items())
-    except (OSError, AttributeError):
-        return False
+    except OSError:
+        return None
+    return libc if hasattr(libc, "malloc_trim") and hasattr(libc, "mallopt") else None

@@ -39,7 +39,7 @@ CHUNKS_IN_FLIGHT = 4
 """requests to one donor at a time"""
 CHUNK_S = 30.0
 CREDIT_S = (5.0, 25.0)
-"""two attempts, both within the lease: a state that arrives without its credit table loses the older entries for good"""
+"""deadlines of two attempts: a state that arrives without its credit table loses the older entries for good"""
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import torch
 
-from swarm.host.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory
+from swarm.host.malloc import LARGE_BYTES, keep_freed_memory, return_freed_memory, trim_heaps
 from swarm.testing.forked import Forked
 
 
@@ -28,6 +28,8 @@ def free_every_other(arguments: list[str]) -> int:
     before = held()
     kept = tensors[1::2]
     del tensors  # every other one: holes between those that stay
+    if arguments == ["trim"]:
+        trim_heaps()
     print(before - held())
     return len(kept) - 10
 
@@ -44,6 +46,7 @@ def test_holes_between_what_stays_go_back() -> None:
         return given
 
     assert given_back("yes") > 70_000_000 > LARGE_BYTES
+    assert given_back("trim") > 70_000_000
     assert given_back("no") < 70_000_000, "else this file is of no use any more"
 
 
