@@ -24,6 +24,8 @@ KEPT_COMMITS = 256
 as this"""
 COMMITS_AT_ONCE = 32
 """in one answer"""
+SEEN_HISTORIES = 4
+"""A peer may pass through several histories before it returns to one, whose commits it must still have then"""
 SEEN_BYTES = 16 * 1024 * 1024
 """limit on the kept commits of other histories of one fragment, since any peer can send them"""
 
@@ -149,7 +151,7 @@ class CommitHistory:
             self._seen[made] = _Packed(commit)
             self._seen.move_to_end(made)
         size = sum(len(packed.data) for packed in self._seen.values())
-        while len(self._seen) > 2 * KEPT_COMMITS or size > SEEN_BYTES:
+        while len(self._seen) > SEEN_HISTORIES * KEPT_COMMITS or size > SEEN_BYTES:
             size -= len(self._seen.popitem(last=False)[1].data)
 
     def noted(self, version: int, digest: str) -> list[Commit]:
