@@ -69,7 +69,7 @@ class Voters:
         self._confirmed: deque[str] = deque(maxlen=KEPT_CONFIRMED)
         """digests at which most of the newest committee has stood. They move on while such a state is downloaded"""
         self._outvoted: tuple[str, str, float] = "", "", 0.0
-        """(digest of this peer's state, digest of an earlier one, since when most voters have stood there)"""
+        """(digest of this peer's state, digest of an earlier one, since when half the voters have stood there)"""
 
     def poll(self, now: float) -> None:
         """Called several times a second while this peer takes part and is awake."""
@@ -187,7 +187,7 @@ class Voters:
         )
 
     def is_outvoted_at(self, own: CommitHistory, state: GlobalState, tip: Tip) -> bool:
-        """Whether most voters have ended their training at `tip`, a recent earlier version of this peer's history.
+        """Whether half the voters have ended their training at `tip`, a recent earlier version of this peer's history.
         Signers of the commits since count for these commits, because they may still be fetching the results."""
         if not 0 < state.version - tip.version <= long_forks.SHORT_FORK_VERSIONS:
             return False
@@ -200,7 +200,8 @@ class Voters:
             return False
         ours = self.standing_at({state.digest}).union({self._me}, *(commit.signers for commit in commits))
         weights = self._weights(own.contributors_at(tip.version))
-        if weigh(weights, there - ours) <= weigh(weights, ours):
+        against = weigh(weights, there - ours)
+        if not against or against < weigh(weights, ours):  # as in `accept`, a tie refuses a commit
             return False
         if self._outvoted[:2] != (state.digest, tip.digest):
             self._outvoted = state.digest, tip.digest, self._looked_at
