@@ -44,7 +44,7 @@ def test_it_fails_without_its_safeguard(name: str) -> None:
 FINDING_SEEDS = {
     "one-history": 0, "left-history": 0, "no-rollback": 1, "few-reducers": 1, "negligible-keys": 5, "idle-keys": 5,
     "result-size": 8, "used-tokens": 8, "committee": 15, "kept-shares": 21, "colleagues": 30,
-    "refused-commit": 173, "rollback-votes": 224,
+    "rollback-votes": 224, "refused-commit": 4559,
 }
 
 
