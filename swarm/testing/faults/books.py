@@ -107,6 +107,8 @@ class Books:
     """(process, fragment) -> when its state last changed"""
     forgone: dict[tuple[str, int], int] = field(default_factory=dict)
     """(process, fragment) -> its tokens that stayed behind in a history, after a fork longer than it remembers"""
+    discarded_offers: dict[tuple[str, int], set[tuple[str, str]]] = field(default_factory=dict)
+    """(process, fragment) -> the keys of `offers` at its last discard"""
     discarded_at: dict[tuple[str, int], int] = field(default_factory=dict)
     """(process, fragment) -> the version at which it last discarded its drift"""
     accompanied: set[str] = field(default_factory=set)
@@ -215,6 +217,7 @@ class Books:
             discard()
             self.say(peer, "discards its drift")
             self.discarded_at[peer.account, fragment] = ledger.state.version
+            self.discarded_offers[peer.account, fragment] = set(self.offers)
             self._write_off(peer, ledger)
 
         def noted_tokens(tokens: int, gradients: Any = None) -> None:
@@ -291,8 +294,10 @@ class Books:
         ))
         if commit.used - self.liars - {peer.id}:
             self.accompanied.add(peer.id)
-        if state.version <= self.discarded_at.get((peer.account, applier.fragment), -1) + 1:
-            self._write_off(peer, applier.ledger)  # the commit may have a contribution from before the discard
+        share, key = commit.contributions.get(peer.id), (peer.account, applier.fragment)
+        is_discarded = share is not None and (share.opening, peer.id) in self.discarded_offers.get(key, ())
+        if is_discarded or state.version <= self.discarded_at.get(key, -1) + 1:
+            self._write_off(peer, applier.ledger)  # this commit, or one that it replaces, predates the discard
         self._check_kept(peer, commit)
         self.check(peer, applier.fragment)
 

@@ -16,6 +16,7 @@ AWAY_AT_S = 16.0
 FOUND_BUGS = {
     190: "two peers continued from old checkpoints, and their fork happened to give one of them its earlier credit",
     262: "a committed contribution was displaced by 150 failed ones, and counted twice; a peer went back a version",
+    722: "the check did not expect a peer to return to commits with contributions that a rollback had discarded",
     1695: "the only request for a credit table was lost during a download",
     2243: "only one side of a fork still counted a key that had trained before it, and neither side moved",
     2714: "a peer that had paused during a rollback still changed the books of its successor",
