@@ -57,7 +57,7 @@ class _Windows:
         return PackedRow(self._tokens[index].astype(np.int32), ((0, self._tokens.shape[1]),))
 
 
-Rows = list[PackedRow] | _Windows
+_Rows = list[PackedRow] | _Windows
 
 
 class ChunkRows:
@@ -96,7 +96,7 @@ class ChunkRows:
             self._order = pass_number, order
         return order
 
-    def rows(self, pass_number: int, chunk: TextChunk) -> Rows | None:
+    def rows(self, pass_number: int, chunk: TextChunk) -> _Rows | None:
         """None if the chunk is not on this machine. Raises ConfigError for samples that cannot be trained on."""
         key = pass_number, chunk.digest
         with self._making:
@@ -140,7 +140,7 @@ class SplitReader:
         self._pass_slots = len(rows.chunks) * CHUNK_SLOTS
         self.split = PassSplit(reader, pass_slots=self._pass_slots, read=read)
         self._block = -1
-        self._rows: Rows = []
+        self._rows: _Rows = []
         """the chunk that is being read, counted through all passes, and its rows"""
         self._position = 0, 0, 1
         """(that chunk's first slot, its next row, number of its rows)"""
