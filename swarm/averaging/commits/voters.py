@@ -225,6 +225,11 @@ class Voters:
             peer_id for peer_id, status in holders.items()
             if (at := status.tip(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
         }
+        if not there and found.commits:  # their rounds are faster than the comparison, so all have moved on from `tip`
+            there = {
+                peer_id for peer_id in (holders.keys() & found.commits[-1].signers) - here
+                if (at := holders[peer_id].tip(self._fragment)) and at.version > tip.version
+            }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
         run, access = self._context.run, self._context.run.access
         trained = long_forks.trained_with(run, state, found.commits, self._me).union(self._context.colleagues)

@@ -21,6 +21,7 @@ FOUND_BUGS = {
     2243: "only one side of a fork still counted a key that had trained before it, and neither side moved",
     2714: "a peer that had paused during a rollback still changed the books of its successor",
     3147: "four peers continued from old checkpoints, and one left their history without a copy",
+    3530: "a peer never followed 16 others, because they had all moved on whenever it had compared the histories",
     4325: "a peer returned to its history by way of two others, had forgotten a commit of it, and counted that twice",
     4559: "exactly half the voters refused a peer's last commit, and it waited for more than half before undoing it",
 }
