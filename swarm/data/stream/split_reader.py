@@ -85,7 +85,7 @@ class ChunkRows:
             train_on_inputs=source.train_on_inputs,
         )
         self._order: tuple[int, list[TextChunk]] = -1, []
-        self._cache: OrderedDict[tuple[int, str], Rows] = OrderedDict()
+        self._cache: OrderedDict[tuple[int, str], _Rows] = OrderedDict()
         self._making = threading.Lock()
 
     def order(self, pass_number: int) -> Sequence[TextChunk]:
