@@ -225,9 +225,11 @@ class Voters:
             peer_id for peer_id, status in holders.items()
             if (at := status.tip(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
         }
-        if not there and found.commits:  # their rounds are faster than the comparison, so all have moved on from `tip`
+        if not there and not here and found.commits:
+            # Rounds can be faster than the comparison, so that all have moved on from `tip`. Signers do not vouch for
+            # its digest, so they count only for a peer that is alone in its history.
             there = {
-                peer_id for peer_id in (holders.keys() & found.commits[-1].signers) - here
+                peer_id for peer_id in holders.keys() & found.commits[-1].signers
                 if (at := holders[peer_id].tip(self._fragment)) and at.version > tip.version
             }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}

@@ -206,7 +206,7 @@ def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
     ({ME}, {"leaving": True}, True), ({ME}, {}, False), ({ME}, {"leaving": True, "abstains": [0]}, False),
     ({ME, ANN}, {"leaving": True}, False),
 ])
-def test_a_peer_goes_back_only_if_most_have_ended_their_training_without_its_commit(signers, said, goes_back) -> None:
+def test_a_peer_goes_back_only_if_half_have_ended_their_training_without_its_commit(signers, said, goes_back) -> None:
     behind = Tip(version=4, digest=THERE, tokens=900)
     here = voters(dict.fromkeys((ANN, BOB), status().model_copy(update={"heads": [behind], **said})))
     own: Any = SimpleNamespace(
