@@ -8,6 +8,7 @@ The text below each field of a run config is its row in docs/reference/run-file.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -39,10 +40,10 @@ MAX_RUN_CONFIG_BYTES = 8_000
 """a run config travels in one DHT record, and records over 10 kB break the DHT"""
 MAX_EXTRAS_BYTES = 2**34
 
-SPOKEN_FORMATS = (1, 3)
+SPOKEN_FORMATS = (1, 4)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
-format 3 only in runs that require it"""
+formats from 3 on only in runs that require them"""
 
 
 @dataclass(frozen=True)
@@ -150,8 +151,9 @@ class RunConfig:
     """SHA-256 of each fragment at version 0, so that a peer that joins can check it. Filled in by the peer that starts
     the run"""
     format: int = 1
-    """Oldest format that peers may speak. A new run whose file names none gets the newest, 3. From 2 on, strangers
-    cannot replace the model. 3 adds shared text, adaptive runs, `swarm run` and [more guards](trust-and-limits.md)"""
+    """Oldest format that peers may speak. A new run whose file names none gets the newest, 4. From 2 on, strangers
+    cannot replace the model. 3 adds shared text, adaptive runs, `swarm run` and [more guards](trust-and-limits.md).
+    4 changes [how data is read and held out](data.md)"""
     base_digests: list[str] = field(default_factory=list)
     """Digest of each fragment's frozen base, for runs with `model.lora`. Filled in by the peer that starts the run"""
     access: AccessConfig | None = None
@@ -285,13 +287,16 @@ def load_run(path: str | Path) -> RunConfig:
     """Read a run config from YAML. Raises ConfigError naming the file and the key.
 
     A file without `format` is read as format 1, so that it has the id of the runs that were started from it, unless it
-    has settings of format 3. The peer that starts a new run from it chooses the newest format."""
+    has settings of a later format. The peer that starts a new run from it chooses the newest format."""
     document = load_yaml(Path(path))
     if isinstance(document, dict) and "format" not in document:
         averaging = document.get("averaging")
         keys = ("adaptive", "seats", "min_round_s")
         if document.get("share_text") or (isinstance(averaging, dict) and any(map(averaging.get, keys))):
-            document = {**document, "format": SPOKEN_FORMATS[1]}
+            document = {**document, "format": 3}
+        with contextlib.suppress(ConfigError):
+            return run_from_dict(document, origin=str(path))
+        document = {**document, "format": SPOKEN_FORMATS[1]}
     return run_from_dict(document, origin=str(path))
 
 

@@ -13,6 +13,7 @@ import psutil
 import torch
 
 from swarm.config import (
+    SPOKEN_FORMATS,
     AveragingConfig,
     DataConfig,
     LoraConfig,
@@ -104,7 +105,8 @@ def choose_settings(
     )
     chats = SourceConfig(format="chat", prompt_field=prompt_field, **asdict(data))
     run = with_objective(RunConfig(
-        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model, format=3,
+        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model,
+        format=SPOKEN_FORMATS[1],
         data=None if chat else data, sources={"chats": chats} if chat else {},
     ), reward=source, may_use_pairs=may_use_pairs)
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):

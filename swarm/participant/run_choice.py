@@ -161,13 +161,15 @@ def as_started_here(run: RunConfig, home: Home, *, file: Path, peer_id: str) -> 
         forms += [dataclasses.replace(run, format=2), dataclasses.replace(run, format=1, tokenizer_digest="")]
     if stored := _stored_run(home, forms):
         return stored
-    if "format" not in load_yaml(file):
-        run = _with_tokenizer_digest(dataclasses.replace(run, format=SPOKEN_FORMATS[1]))
-    if rules_of(run).is_amendable and run.access is None:
-        run = dataclasses.replace(run, access=AccessConfig(owner=peer_id))
-    if not rules_of(run).is_protected:
+    forms = [run]
+    if "format" not in load_yaml(file):  # each release since format 3 has chosen its own newest one
+        formats = range(SPOKEN_FORMATS[1], max(run.format, 3) - 1, -1)
+        forms = [_with_tokenizer_digest(dataclasses.replace(run, format=number)) for number in formats]
+    if rules_of(forms[0]).is_amendable and run.access is None:
+        forms = [dataclasses.replace(form, access=AccessConfig(owner=peer_id)) for form in forms]
+    if not rules_of(forms[0]).is_protected:
         return run
-    return _stored_run(home, [run]) or dataclasses.replace(run, nonce=run.nonce or secrets.token_hex(8))
+    return _stored_run(home, forms) or dataclasses.replace(forms[0], nonce=run.nonce or secrets.token_hex(8))
 
 
 def _stored_run(home: Home, forms: Sequence[RunConfig]) -> RunConfig | None:

@@ -35,6 +35,7 @@ FORMAT_RULES = {
         is_amendable=True, allows_rollback=True, has_seats=True,
     ),
 }
+FORMAT_RULES[4] = FORMAT_RULES[3]
 _SYNC_RULES = {
     number: FormatRules(signs_work=rules.signs_work, is_protected=rules.is_protected, is_amendable=rules.is_amendable)
     for number, rules in FORMAT_RULES.items()

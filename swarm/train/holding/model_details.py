@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from swarm.config import LoraConfig, PeerConfig, RunConfig, canonical_json, run_from_json
+from swarm.config import SPOKEN_FORMATS, LoraConfig, PeerConfig, RunConfig, canonical_json, run_from_json
 from swarm.config.data import CHAT_FORMATS
 from swarm.config.reader import load_yaml
 from swarm.data.files.local_files import LocalFiles
@@ -111,7 +111,7 @@ def _is_stored(run: RunConfig, home: Path) -> bool:
     def settings(one: RunConfig) -> bytes:
         return canonical_json(replace(
             one, initial_digests=[], base_digests=[], tokenizer_digest="", text_digest="", nonce="", access=None,
-            format=DETAILS_FORMAT, tokenizer=one.tokenizer.removeprefix("./"),
+            format=SPOKEN_FORMATS[1], tokenizer=one.tokenizer.removeprefix("./"),
         ))
 
     for file in home.glob(f"runs/{run.name}-*/run.json"):

@@ -7,12 +7,12 @@ from swarm.network.transport.greeting import common_format
 
 
 @pytest.mark.parametrize(("theirs", "common"), [
-    (None, 1), ([1, 1], 1), ([1, 2], 2), ([2, 5], 3), ("12", 1), ([2], 1), ([True, 2], 1), ([1, "2"], 1),
+    (None, 1), ([1, 1], 1), ([1, 2], 2), ([2, 5], 4), ("12", 1), ([2], 1), ([True, 2], 1), ([1, "2"], 1),
 ])
 def test_both_use_the_newest_format_that_both_speak(theirs, common):
     assert common_format(theirs) == common
 
 
 def test_who_has_no_format_in_common_with_us_is_told_to_update():
-    with pytest.raises(PeerRefused, match="formats 4 to 5, this one 1 to 3"):
-        common_format([4, 5])
+    with pytest.raises(PeerRefused, match="formats 5 to 6, this one 1 to 4"):
+        common_format([5, 6])

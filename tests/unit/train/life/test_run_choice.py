@@ -99,7 +99,7 @@ def started(file: Path, home: Home) -> RunConfig:
 
 
 @pytest.mark.parametrize(("line", "format"), [
-    ("", 3), ("averaging: {adaptive: true}", 3), ("format: 3", 3), ("format: 2", 2), ("format: 1", 1),
+    ("", 4), ("averaging: {adaptive: true}", 4), ("format: 3", 3), ("format: 2", 2), ("format: 1", 1),
 ])
 def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_older_one(
     tmp_path: Path, line: str, format: int
@@ -107,19 +107,20 @@ def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_o
     (file := tmp_path / "run.yaml").write_text(PLAIN_FILE + line)
     with Home.open(tmp_path / "home") as home:
         new = started(file, home)
-        assert new.format == format and new.access == (AccessConfig(STARTER) if format == 3 else None)
+        assert new.format == format and new.access == (AccessConfig(STARTER) if format >= 3 else None)
         save_run(new, home)
         assert started(file, home) == new
 
 
-@pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (True, 1), (True, 2)])
+@pytest.mark.parametrize(("is_ready_made", "format"), [(False, 1), (False, 3), (True, 1), (True, 2)])
 def test_the_same_command_finds_a_run_that_a_release_has_stored(
     tmp_path: Path, is_ready_made: bool, format: int
 ) -> None:
     (tmp_path / "run.yaml").write_text(PLAIN_FILE)
     file = run_file(None) if is_ready_made else tmp_path / "run.yaml"
-    stored = dataclasses.replace(load_run(file), format=format, nonce="0" * 16 if format == 2 else "")
+    stored = dataclasses.replace(load_run(file), format=format, nonce="0" * 16 if format > 1 else "")
+    stored = dataclasses.replace(stored, access=AccessConfig(STARTER)) if format == 3 else stored
     with Home.open(tmp_path / "home") as home:
-        assert started(file, home).format == 3
+        assert started(file, home).format == (3 if is_ready_made else 4)
         save_run(stored, home)
         assert started(file, home) == stored
