@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import os
+import re
 import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -26,6 +27,8 @@ MARKER = ".swarm-export"
 """file that lists the exported files; a folder that has it and no unlisted files may be replaced"""
 RUN_FILE = "run.json"
 MAX_SHARD_BYTES = 5_000_000_000
+FILE_MANAGER_FILES = {".DS_Store", "Thumbs.db", "desktop.ini", ".directory"}
+"""files that a file manager writes into every folder that the user opens"""
 
 
 def export(
@@ -60,7 +63,7 @@ def new_folder(folder: Path) -> Iterator[Path]:
     check_replaceable(folder)
     fresh, old = (folder.parent / f".{folder.name}.{word}-{os.getpid()}" for word in ("new", "old"))
     try:
-        _remove(fresh)
+        _remove_leftovers(folder, "new")
         fresh.mkdir(parents=True)
         yield fresh
         names = sorted(path.name for path in fresh.iterdir())
@@ -82,7 +85,7 @@ def new_folder(folder: Path) -> Iterator[Path]:
         ) from None
     finally:
         _remove(fresh)
-    _remove(old)
+    _remove_leftovers(folder, "old")  # only now, because one of them may have been the only complete export
 
 
 def check_replaceable(folder: Path) -> None:
@@ -92,7 +95,7 @@ def check_replaceable(folder: Path) -> None:
     what, do = f"{folder} is not an earlier export: not overwritten", "choose another folder, or empty this one first"
     if not folder.is_dir():
         raise ConfigError(what, why="it is a file", do=do)
-    present = {path.name for path in folder.iterdir()}
+    present = {path.name for path in folder.iterdir()} - FILE_MANAGER_FILES
     if not present:
         return
     if MARKER not in present:
@@ -116,6 +119,25 @@ def with_names(tokenizer: PreTrainedTokenizerBase, names: Mapping[int, str]) -> 
         if token == len(named):
             named.add_tokens([AddedToken(names[token], special=True, normalized=False)], special_tokens=True)
     return named
+
+
+def _remove_leftovers(folder: Path, word: str) -> None:
+    """Delete the temporary folders for `folder` that belong to this process, or to one that was killed."""
+    with contextlib.suppress(OSError):
+        for path in list(folder.parent.iterdir()):
+            match = re.fullmatch(rf"\.{re.escape(folder.name)}\.{word}-([0-9]{{1,9}})", path.name)
+            if match and not _is_another_process(int(match[1])):
+                _remove(path)
+
+
+def _is_another_process(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:  # it belongs to another user
+        return True
+    return pid != os.getpid()
 
 
 def _remove(folder: Path) -> None:

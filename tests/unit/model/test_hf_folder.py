@@ -16,6 +16,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, HomeError
+from swarm.model.export import hf_folder
 from swarm.model.export.hf_folder import MARKER, export
 from swarm.model.model_builder import build_model
 
@@ -189,3 +190,24 @@ def test_failure_half_way_keeps_the_earlier_export(tmp_path: Path) -> None:
     assert "space" in caught.value.why.lower()
     assert (folder / "model.safetensors").read_bytes() == before
     assert [path.name for path in tmp_path.iterdir()] == ["model"]
+
+
+def test_an_export_deletes_the_temporary_folders_of_killed_exports(tmp_path):
+    ended = subprocess.Popen(["true"])
+    ended.wait()
+    running, unrelated = f".model.new-{os.getppid()}", f".model-2.new-{ended.pid}"
+    for name in (f".model.new-{ended.pid}", f".model.old-{ended.pid}", running, unrelated):
+        (tmp_path / name).mkdir()
+    with hf_folder.new_folder(tmp_path / "model"):
+        assert not (tmp_path / f".model.new-{ended.pid}").exists()
+        assert (tmp_path / f".model.old-{ended.pid}").exists()
+    assert {path.name for path in tmp_path.iterdir()} == {"model", running, unrelated}
+
+
+def test_an_export_that_was_opened_in_a_file_manager_is_replaced(tmp_path):
+    (tmp_path / "model").mkdir()
+    for text in ("first", "second"):
+        (tmp_path / "model" / ".DS_Store").touch()
+        with hf_folder.new_folder(tmp_path / "model") as fresh:
+            (fresh / "config.json").write_text(text)
+    assert (tmp_path / "model" / "config.json").read_text() == "second"
