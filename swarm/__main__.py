@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import sys
+import textwrap
 from typing import NoReturn
 
-from swarm.cli import COMMANDS, command_module
+from swarm.cli import COMMANDS, RARE_COMMANDS, command_module
 from swarm.errors import did_you_mean
 from swarm.host.program import start
 from swarm.version import VERSION
 
 USAGE = "\n".join([
     "usage: swarm COMMAND ...", "Train a language model together over home internet connections.",
-    *(f"  {command:<10}  {text}" for command, text in COMMANDS.items()), "",
+    *(f"  {command:<10}  {text}" for command, text in COMMANDS.items() if command not in RARE_COMMANDS),
+    textwrap.fill(f"More: {', '.join(RARE_COMMANDS)}", 79, subsequent_indent="      "), "",
     "swarm COMMAND --help shows its options, swarm --version the version.",
 ])  # fmt: skip
+_SYNONYMS = {"train": "start", "finetune": "start", "list": "runs", "ls": "runs", "rm": "runs", "clean": "runs"}
 
 
 def main() -> NoReturn:
@@ -23,11 +26,11 @@ def main() -> NoReturn:
         print(f"swarm {VERSION}" if command == "--version" else USAGE)
         sys.exit(0)
     if command not in COMMANDS:
-        hint = did_you_mean(command, COMMANDS) or "swarm --help lists the commands"
+        hint = did_you_mean(_SYNONYMS.get(command, command), COMMANDS) or "swarm --help lists the commands"
         print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
     module = command_module(command)
-    if command == "peer":  # it handles signals and the output of libraries itself
+    if command in ("peer", "start", "join"):  # a peer handles signals and the output of libraries itself
         sys.exit(module.main(arguments))
     start(module.main, arguments)
 

@@ -40,9 +40,17 @@ def main(argv: list[str] | None = None) -> int:
 
 
 def _start(arguments: list[str]) -> int:
+    note_altered_line(arguments)
+    return launch(peer_options.parse_peer_config(arguments, dict(os.environ)))
+
+
+def note_altered_line(arguments: list[str]) -> None:
     if plain_arguments(arguments) != arguments:
         print("note: a chat program has changed this line; long dashes are read as --", file=sys.stderr, flush=True)
-    config = peer_options.parse_peer_config(arguments, dict(os.environ))
+
+
+def launch(config: PeerConfig) -> int:
+    """Do all that `swarm peer` does after it has read its options, and return the exit code. Raises SwarmError."""
     if warning := check_early(config):
         print(warning, file=sys.stderr, flush=True)
     check_trackers(config.report_to)

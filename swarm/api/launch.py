@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import shlex
 import sys
 from collections.abc import Mapping
 from typing import Any
@@ -14,13 +13,11 @@ from swarm.api.process import PeerProcess
 from swarm.api.rows import PathLike, Rows, store_rows
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
-from swarm.host.pasted import plain_arguments
 from swarm.new_run.early_checks import check_early
 from swarm.session.peer_options import parse_peer_config
+from swarm.session.verbs import line_arguments
 from swarm.ui.trackers import check_trackers
 
-_LINE_OPTIONS = ("--initial-peers", "--ticket", "--run-id", "--name")
-"""A line comes from another person, so it must not choose files, folders or code on this machine."""
 _COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
 
 
@@ -59,27 +56,6 @@ def join(line: str, data: PathLike | Rows | None = None, *, progress: bool = Tru
         SwarmError: The same error that the command would print.
     """
     return _launch(line_arguments(line), options, data, progress)
-
-
-def line_arguments(line: str) -> list[str]:
-    """The options in a join command, without the words that start the program. Raises ConfigError."""
-    do = "pass the whole join line that you were sent, or the address of a peer"
-    try:
-        words = plain_arguments(shlex.split(line))
-    except (ValueError, AttributeError) as error:
-        raise ConfigError("this is not a join line", why=str(error), do=do) from None
-    if words and words[0].startswith(("/ip4/", "/ip6/", "/dns")):
-        words.insert(0, "--initial-peers")
-    if "--initial-peers" not in words:
-        raise ConfigError("this is not a join line", why="it has no --initial-peers", do=do)
-    words = words[next(index for index, word in enumerate(words) if word.startswith("--")) :]
-    for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
-        if flag not in _LINE_OPTIONS:
-            raise ConfigError(
-                f"the line has the option {flag}", why="a join line may only name the run to join",
-                do=f"remove it from the line, and pass {flag.lstrip('-').replace('-', '_')}=... if you want it",
-            )
-    return words
 
 
 def keyword_arguments(options: Mapping[str, Any]) -> list[str]:

@@ -6,11 +6,15 @@ import importlib
 from types import ModuleType
 
 COMMANDS = {
-    "peer": "start a run, join one, or resume yours",
-    "status": "show what your peer is doing",
+    "start": "fine-tune a model on your data, or resume your run",
+    "invite": "invite a friend to your run",
+    "join": "train in a friend's run",
+    "status": "show how your run is doing",
+    "stop": "stop your peer after it has handed over its work",
+    "peer": "start, join or resume a run, with all options and run files",
     "pause": "pause your peer and free its GPU and memory",
     "resume": "resume a paused peer",
-    "finish": "stop your peer after it has handed over its work",
+    "finish": "the same as swarm stop",
     "limits": "change the hours, upload rate and threads of a running peer",
     "service": "start your peer automatically when you log in",
     "doctor": "describe this machine for a bug report, or benchmark it",
@@ -20,12 +24,13 @@ COMMANDS = {
     "evaluate": "measure a model: held-out loss, tasks and benchmarks",
     "export": "write a swarm's model as a Hugging Face folder",
     "plan": "estimate a run's memory, traffic and time before it starts",
-    "invite": "invite a friend to a private run",
     "run": "change your live run: learning rate, length, stop, rollback",
     "remove": "remove a peer from your run",
     "identity": "back up or restore your peer's identity",
     "completion": "print a shell completion script",
 }
+RARE_COMMANDS = ("limits", "service", "doctor", "monitor", "plan", "remove", "identity", "completion", "finish")
+"""`swarm --help` only names these, so that it fits one screen"""
 
 
 def command_module(command: str) -> ModuleType:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.cli import export
+from swarm.host.installation import as_invitation
 from swarm.host.program import CommandParser, default_home, guarded, start, start_words
 from swarm.testing.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, progress_of, summary
 
@@ -85,7 +86,7 @@ def train(swarm: LocalSwarm, options: argparse.Namespace, clock: Clock, total: i
 
     swarm.wait_for(lambda: "ready" in first.newest, timeout_s=PEER_START_S, what="the first peer to start")
     clock.say(f"peer 1 has started the run {first.last('ready', 'run_id')}. Others can join it with:")
-    print(f"\n  {first.last('ready', 'join')}\n", flush=True)
+    print(f"\n  {as_invitation(first.last('ready', 'join'))}\n", flush=True)
     for number in range(2, options.peers + 1):
         swarm.start_peer(
             "--initial-peers", *first.last("ready", "maddrs"), *ends, "--name", f"peer-{number}", *ALL_FILES

@@ -10,8 +10,8 @@ import argparse
 import functools
 from collections.abc import Sequence
 
-from swarm.cli.finish import FINISH_S
 from swarm.cli.invite import duration_s
+from swarm.cli.stop import FINISH_S
 from swarm.host.program import CommandParser, guarded
 from swarm.session.control_socket import pause_peer
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 MAX_FRAGMENTS = 256
 MODEL_OPTIONS = (
     "lora", "chat", "learning_rate", "epochs", "text_field", "prompt_field", "expected_peers", "expected_upload",
+    "rank", "sequence_length", "batch_size", "seed", "set", "new_data",
 )
 """Options that only have a meaning together with `model`."""
 SHARING_OPTIONS = ("private", "share_text", "all_files")
@@ -128,10 +129,23 @@ class PeerConfig:
     """Addresses of rendezvous peers through which others reach this one. Default: those in the join command"""
     reward: str | None = None
     """A built-in reward for a new run, or `FILE.py:FUNCTION`, which each peer of such a run names itself"""
+    rank: int | None = None
+    """Rank of the new run's adapters; only with `model` and `lora`"""
+    sequence_length: int | None = None
+    """Tokens per sequence; only with `model`. Default: chosen for the text"""
+    batch_size: int | None = None
+    """Sequences in one inner step of one peer; only with `model`. Default: chosen for the text"""
+    seed: int | None = None
+    """Seed of the new run; only with `model`"""
+    set: list[str] = field(default_factory=list)
+    """`KEY=VALUE` for other keys of the new run's config; only with `model`"""
+    new_data: bool = False
+    """Start a new run if the data has changed since the same command started one; only with `model`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""
-        return replace(self, **{key: getattr(PeerConfig, key) for key in ("model", *MODEL_OPTIONS, *SHARING_OPTIONS)})
+        defaults = PeerConfig()
+        return replace(self, **{key: getattr(defaults, key) for key in ("model", *MODEL_OPTIONS, *SHARING_OPTIONS)})
 
     @property
     def page_port(self) -> int | None:

@@ -264,7 +264,7 @@ def _take_lock(folder: Path) -> IO[str]:
             f"two peers with the same home and identity: {folder} is in use",
             why=f"another peer runs there{f' (process {holder})' if holder else ''}; "
             "the swarm could not tell the two apart",
-            do="stop it, or give this one a folder of its own: --home DIR",
+            do="stop it with swarm stop, or give this one a folder of its own: --home DIR",
         ) from None
     with contextlib.suppress(OSError):  # the pid is used only in the message above
         os.ftruncate(file.fileno(), 0)

@@ -28,8 +28,23 @@ def require(package: str, purpose: str) -> None:
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
             f"{purpose} needs the package {package}", why="it is an optional dependency",
-            do=shlex.join([sys.executable, "-m", "pip", "install", package]),
+            do=install_command(package),
         )
+
+
+def install_command(package: str) -> str:
+    """The command that adds a package to this installation. Environments made by uv and pipx have no pip."""
+    if (Path(sys.prefix) / "pipx_metadata.json").is_file():
+        return shlex.join(["pipx", "inject", Path(sys.prefix).name, package])
+    if importlib.util.find_spec("pip") is None:
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, package])
+    return shlex.join([sys.executable, "-m", "pip", "install", package])
+
+
+def as_invitation(join: str) -> str:
+    """A join command as people get it. After an installation with uv or pipx, `python` cannot import this package.
+    Events keep the form with `python -m`, because programs take it apart."""
+    return join.replace("python -m swarm.peer --initial-peers", "swarm join --initial-peers", 1)
 
 
 def install_and_join(join: str, run: RunConfig) -> str:
@@ -39,7 +54,7 @@ def install_and_join(join: str, run: RunConfig) -> str:
         source.hub is not None or any(name.endswith(NEED_EXTRAS) for name in source.files)
         for source in run.named_sources().values()
     )
-    command = join.replace("python -m swarm.peer", "scripts/join all" if reads_tables else "scripts/join", 1)
+    command = as_invitation(join).replace("swarm join", "scripts/join all" if reads_tables else "scripts/join", 1)
     url = shareable_url(_origin())
     return f"git clone {url} my-swarm; my-swarm/{command}" if url else command
 

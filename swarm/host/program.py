@@ -73,6 +73,14 @@ def print_stderr(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
+def confirm(question: str) -> bool:
+    """Ask a question on the terminal until the answer is yes or no. No answer means no."""
+    while True:
+        print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+        if (answer := sys.stdin.readline().strip().lower()) in ("y", "yes", "n", "no", ""):
+            return answer.startswith("y")
+
+
 def command_name(command: str) -> str:
     """`python -m swarm.chat` if the program was started that way, otherwise `swarm chat`."""
     started = getattr(sys.modules["__main__"].__dict__.get("__spec__"), "name", "")

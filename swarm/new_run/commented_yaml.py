@@ -24,6 +24,7 @@ COMMENTS = {
     "model.lora.rank": "more can learn more, and costs more memory and traffic",
     "model.lora.alpha": "scale of the adapters: twice the rank is usual",
     "model.lora.base": "precision of the frozen model: fp32, bf16 or nf4 (4 bits)",
+    "nonce": "tells this run from earlier ones with the same settings",
     "tokenizer": "the model's own",
     "fragments": "parts of the model; a small computer can hold some of them",
     "access.join": "open: anyone with a peer's address; invite: see swarm invite",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import secrets
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
+from swarm.new_run.overrides import given_settings
 from swarm.new_run.run_files import (
     RunFile,
     RunOptions,
@@ -40,13 +42,20 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
     emit(Check("files", text.summary, 0.0))  # at once: what follows takes seconds
     began = time.monotonic()
     file, warnings = find_run_file(config, home.path, text)
-    if file is None:
-        run, size = run_from_model(config)
+    if file is None or (config.new_data and file.has_other_text(text)):
+        edited = file if file is not None and file.is_edited else None
+        if edited is not None:
+            run, tokens, remark = load_run(edited.path), 0, "with your edits"
+        else:
+            run, size = run_from_model(config)
+            tokens = size.tokens
+            remark = f"{format_ratio(run.train.total_tokens / max(1, tokens))} times your text"
+        if config.new_data:  # without a nonce of its own, the file would resume an earlier run with the same settings
+            run = dataclasses.replace(run, nonce=secrets.token_hex(8))
         file = add_run_file(
-            home.path, run.name, lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=size.tokens),
-            options_of(config, text), text.num_bytes,
+            home.path, text.name, lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=tokens),
+            options_of(config, text), text, is_edited=edited is not None,
         )
-        remark = f"{format_ratio(run.train.total_tokens / max(1, size.tokens))} times your text"
     else:
         run, remark = load_run(file.path), "with your edits" if file.is_edited else "from an earlier start"
     said = f"{file}: {format_count(run.train.total_tokens)} tokens, {remark}"
@@ -67,11 +76,12 @@ def find_run_file(config: PeerConfig, home: Path, text: ChosenText) -> tuple[Run
     file, run = found[0], load_run(found[0].path)
     check_sharing_options(config, run, str(file))
     edited = [other for other in files if other != file and other.is_edited and _is_for(other, options)]
+    edited = [other for other in edited if other.inputs and other.inputs.options != options]  # not those it replaces
     warnings = [_unused(other) for other in dict.fromkeys([*found[1:], *edited])]
-    if change := _text_change(file, text):
+    if not config.new_data and (change := _text_change(file, text)):
         warnings.append(
-            f"the length of this run was chosen for other text ({change}). To change it, set train.total_tokens in "
-            f"{file}, which starts a new run"
+            f"the length of this run was chosen for other text ({change}). To start again on the present text, add "
+            "--new-data"
         )
     return file, warnings
 
@@ -105,7 +115,7 @@ def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
         text, options_of(config, text).model, lora=config.lora, chat=config.chat,
         expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
         epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
-        memory_bytes=config.max_memory, reward=config.reward,
+        memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config),
     )
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text), size

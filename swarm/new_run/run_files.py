@@ -51,6 +51,11 @@ class RunOptions:
     expected_upload: int | None = None
     reward: str | None = None
     """Includes the digest of the reward file, so that a changed file starts a new run"""
+    rank: int | None = None
+    sequence_length: int | None = None
+    batch_size: int | None = None
+    seed: int | None = None
+    set: list[str] = dataclasses.field(default_factory=list, hash=False)
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""
@@ -62,7 +67,9 @@ class StoredInputs:
     options: RunOptions
     text_bytes: int
     file_digest: str
-    """SHA-256 of the run file as it was written"""
+    """SHA-256 of the run file as it was written; empty for a copy of an edited file"""
+    text_stamp: str = ""
+    """Digest of the names, sizes and modification times of the text's files; empty if unknown"""
 
 
 @dataclass(frozen=True)
@@ -78,11 +85,16 @@ class RunFile:
         """False if that is unknown."""
         return self.inputs is not None and self.inputs.file_digest != _digest(self.path.read_bytes())
 
+    def has_other_text(self, text: ChosenText) -> bool:
+        """Whether the text has changed since this file was written. True if that is unknown."""
+        return self.inputs is None or self.inputs.text_stamp != _stamp(text)
+
 
 def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     assert config.model is not None, "only for commands with --model"
     folder = Path(config.model).expanduser()  # with its whole path, so that the file means the same from everywhere
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(RunOptions)}
+    values["set"] = sorted(config.set)
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
     if config.reward is not None:
         reward = RewardSource.read(config.reward)
@@ -92,23 +104,30 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
 
 def list_run_files(home: Path, name: str) -> list[RunFile]:
     """The files for texts of this name, in the order in which they were written."""
+    numbered = _numbered_files(home, name)
+    return [RunFile(path, _read_inputs(path)) for path in sorted(numbered, key=numbered.__getitem__)]
+
+
+def _numbered_files(home: Path, name: str) -> dict[Path, int]:
     numbered = {}
     for path in (home / RUN_FILES).glob(f"{name}*.yaml"):
         if (match := re.fullmatch(rf"{name}(?:-([0-9]+))?", path.stem)) and path.is_file():
             numbered[path] = int(match[1] or 1)
-    return [RunFile(path, _read_inputs(path)) for path in sorted(numbered, key=numbered.__getitem__)]
+    return numbered
 
 
 def add_run_file(
-    home: Path, name: str, content: Callable[[Path], str], options: RunOptions, text_bytes: int
+    home: Path, name: str, content: Callable[[Path], str], options: RunOptions, text: ChosenText, *,
+    is_edited: bool = False,
 ) -> RunFile:
-    """Write `content(path)` and its inputs under the first name that is free. Raises HomeError."""
+    """Write `content(path)` and its inputs under a name that sorts after all others. Raises HomeError."""
     folder = home / RUN_FILES
     folder.mkdir(exist_ok=True)
-    paths = (folder / (f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml") for number in itertools.count(1))
+    first = 1 + max(_numbered_files(home, name).values(), default=0)
+    paths = (folder / (f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml") for number in itertools.count(first))
     path = next(path for path in paths if not path.exists())
     written = content(path).encode()
-    inputs = StoredInputs(options, text_bytes, _digest(written))
+    inputs = StoredInputs(options, text.num_bytes, "" if is_edited else _digest(written), _stamp(text))
     # the inputs first: without their run file they are ignored, so a crash between the two writes does no harm
     atomic_write(_inputs_path(path), json.dumps(dataclasses.asdict(inputs), indent=1).encode())
     atomic_write(path, written)
@@ -121,7 +140,7 @@ def matching_files(
     """The files that match these options, the most likely one first. Raises ConfigError if the only candidate cannot be
     read."""
     if stored := [file for file in files if file.inputs is not None and file.inputs.options == options]:
-        return stored
+        return stored[-1:]  # `--new-data` has replaced the earlier ones
     return _matching_by_content([file for file in files if file.inputs is None], options, home, expected_peers or 0)
 
 
@@ -159,7 +178,8 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
         and all(source.all_files == options.all_files for source in sources.values())
         and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
-        and options.reward is None
+        and options.reward is None and not options.set
+        and (options.rank, options.sequence_length, options.batch_size, options.seed) == (None,) * 4
         and all(options.text_field in (None, source.text_field) for source in sources.values())
         and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())
     )
@@ -191,6 +211,11 @@ def _read_inputs(run_file: Path) -> StoredInputs | None:
 
 def _inputs_path(run_file: Path) -> Path:
     return run_file.with_suffix(".inputs.json")
+
+
+def _stamp(text: ChosenText) -> str:
+    stamps = [(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in sorted(text.paths)]
+    return _digest(json.dumps(stamps).encode())
 
 
 def _digest(content: bytes) -> str:

@@ -7,7 +7,9 @@ They describe a run of one peer. The run is adaptive, so it scales them to the p
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
+from typing import Any
 
 import psutil
 import torch
@@ -32,6 +34,7 @@ from swarm.model.architecture import architecture, max_positions
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText
+from swarm.new_run.overrides import with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
     PROMPTS_PER_STEP,
@@ -93,10 +96,13 @@ def choose_settings(
     text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM,
     learning_rate: float | None = None, epochs: float | None = None, text_field: str | None = None,
     prompt_field: str | None = None, memory_bytes: int | None = None, reward: str | None = None,
+    given: Mapping[str, Any] | None = None,
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
-    default all of its GPU, or else of its main memory. `reward`: the value of --reward. Raises SwarmError for a model,
-    text or reward that cannot be used."""
+    default all of its GPU, or else of its main memory. `reward`: the value of --reward. `given`: values that the user
+    has chosen, by key; the other settings adapt to them. Raises SwarmError for a model, text or reward that cannot be
+    used."""
+    given = given or {}
     source = None if reward is None else RewardSource.read(reward)
     may_use_pairs = lora and not chat and text_field is None
     chat, field = chat or prompt_field is not None, text_field or DataConfig.text_field
@@ -111,6 +117,7 @@ def choose_settings(
     ), reward=source, may_use_pairs=may_use_pairs)
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
+    run = with_settings(run, given, without=("train", "averaging", "phases"))
     config = architecture(run)
     text_config = config.get_text_config()
     tokenizer = load_tokenizer(run, rows=text_config.vocab_size)
@@ -118,10 +125,11 @@ def choose_settings(
     prepare_for_loss(skeleton, loss_of(run))
     parameters = sum(parameter.numel() for parameter in skeleton.parameters())
     most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
+    most = given.get("train.sequence_length", most)
     run = run if source is None else with_prompt_rows(run, tokenizer, source, most=most)
     size, objective = measure_text(run, tokenizer, LocalFiles()), run.all_phases()[0].objective
     run = with_enough_held_out(run, size.documents) if objective in RATE_FACTORS else run
-    train = _steps_for(run, size, most=most, epochs=epochs)
+    train = _steps_for(run, size, most=most, epochs=epochs, given=given)
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * RATE_FACTORS.get(objective, 1):.2g}")
     base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())
@@ -130,7 +138,8 @@ def choose_settings(
         run, model=replace(run.model, lora=adapters), train=replace(train, learning_rate=learning_rate or rate),
         fragments=choose_fragments(text_config.num_hidden_layers, parameters),
     )
-    return replace(run, averaging=choose_rounds(run, expected.upload_bytes_per_s)), size
+    run = with_settings(run, given, without=("averaging",))
+    return with_settings(replace(run, averaging=choose_rounds(run, expected.upload_bytes_per_s)), given), size
 
 
 def choose_rate(*, layers: int, width: int, lora: bool) -> float:
@@ -155,14 +164,20 @@ def choose_fragments(layers: int, parameters: int) -> int:
     return min(layers, max(FEWEST_FRAGMENTS, math.ceil(parameters / FRAGMENT_PARAMETERS)))
 
 
-def _steps_for(run: RunConfig, size: TextSize, *, most: int, epochs: float | None) -> TrainConfig:
+def _steps_for(
+    run: RunConfig, size: TextSize, *, most: int, epochs: float | None, given: Mapping[str, Any]
+) -> TrainConfig:
+    if "train.total_tokens" in given:
+        epochs = given["train.total_tokens"] / max(1, size.tokens)
     objective = run.all_phases()[0].objective
     if objective == "grpo":  # the length of its rows is chosen already
         length, epochs = run.train.sequence_length, epochs or choose_passes(size.documents / PROMPTS_PER_STEP)
         return _train_config(length, PROMPTS_PER_STEP, rounded(max(epochs * size.tokens, PROMPTS_PER_STEP * length)))
     if objective == "dpo":
         epochs = epochs or choose_passes(size.documents / PAIRS_PER_STEP)
-    return choose_steps(size.tokens, most=most, longest_chat=size.longest if run.sources else 0, epochs=epochs)
+    # rows are never shortened below the longest chat, which thus pins a length that the user has chosen
+    longest = most if "train.sequence_length" in given else size.longest if run.sources else 0
+    return choose_steps(size.tokens, most=most, longest_chat=longest, epochs=epochs)
 
 
 def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float | None = None) -> TrainConfig:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, ConfigError
 from swarm.host.home import Home
+from swarm.host.installation import as_invitation
 from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
@@ -27,7 +28,7 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
     if not home.join_maddrs:
         raise ConfigError("no one can join through this peer yet", why="it has no address", do="start it once")
     if run.access is None or run.access.join == "open":
-        return FriendLine(join_command(home.join_maddrs, others=home.address_book))
+        return FriendLine(as_invitation(join_command(home.join_maddrs, others=home.address_book)))
     if uses > MAX_RELEASED_USES and run.lowest_format < 3:
         raise ConfigError(
             f"an invitation to this run is for at most {MAX_RELEASED_USES} people",
@@ -42,7 +43,8 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
         raise ConfigError(
             f"you cannot invite {role}s to {run.run_id}", why=f"only {who} can", do=f"ask its owner, {run.access.owner}"
         ) from None
-    return FriendLine(join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key)), invited)
+    command = join_command(home.join_maddrs, others=home.address_book, ticket=encode(invitation, key))
+    return FriendLine(as_invitation(command), invited)
 
 
 def with_name(command: str, name: str | None) -> str:

@@ -9,6 +9,7 @@ from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
 from swarm.config.hours import parse_hours
 from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS, TRACKERS
 from swarm.errors import ConfigError
+from swarm.new_run.overrides import given_settings
 from swarm.session.option_table import OPTION_CHOICES, PEER_LISTS
 from swarm.session.run_settings import ALL_RUN_KEYS, decided_by_the_swarm
 from swarm.units import format_bytes, maddr_problem, printable
@@ -19,6 +20,7 @@ MIN_MEMORY_BYTES = 750_000_000
 """the size of the program itself; see host/memory.py"""
 MIN_UPLOAD_BYTES_PER_S = 50_000
 """a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/sync/download.py)"""
+_RANGES = {"rank": (1, 1024), "sequence_length": (8, 2**20), "batch_size": (1, 2**16), "seed": (0, 2**31 - 1)}
 
 
 def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
@@ -62,7 +64,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         do="--model MODEL names the model to fine-tune: a folder or a hub id",
     )  # fmt: skip
     for key in MODEL_OPTIONS:
-        if config.model is not None or getattr(config, key) == getattr(PeerConfig, key):
+        if config.model is not None or getattr(config, key) == getattr(PeerConfig(), key):
             continue
         is_run_key = key in ALL_RUN_KEYS and key != "lora"
         if is_run_key and not config.new_swarm:
@@ -70,7 +72,12 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
             raise decided_by_the_swarm(key, str(getattr(config, key)).removesuffix(".0"), origin=origin)
         why = "a run file has its own settings for that" if config.run else "it is a setting of a new run"
         do = f"set {ALL_RUN_KEYS[key]} in the run file" if is_run_key and config.run else ""
+        if key == "new_data" and config.run:
+            do = "to start again on other text, change the name in the run file"
         need(False, key, "is only for --model", why=why, do=do)
+    for key, (least, most) in _RANGES.items():
+        need(getattr(config, key) is None or least <= getattr(config, key) <= most, key, f"must be {least} to {most:,}")
+    given_settings(config)
     for key in SHARING_OPTIONS:
         need(
             config.new_swarm or not getattr(config, key), key, "is only for --new-swarm",

@@ -24,7 +24,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "new_swarm": ("", "start a new run that others can join"),
         "run": ("FILE", "config of the new run: a YAML file, or a preset such as gpt-jt (default: demo)"),
         "model": ("MODEL", "instead of --run: folder or hub id of a model to fine-tune on --data"),
-        "check": ("", "with --new-swarm: show the run's data, settings, memory and time, then exit"),
+        "check": ("", "show a new run's data, settings, memory and time, then exit"),
         "initial_peers": (_MADDR, "join a run through these peers; they send the model and the settings"),
         "ticket": ("WORD", "your invitation, for runs that need one; the home folder remembers it"),
         "run_id": ("ID", "the run to join or resume, if there are several"),
@@ -39,6 +39,12 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "share_text": ("", "send the text to everyone who joins, so that they need none of their own"),
         "learning_rate": ("RATE", "peak learning rate, such as 2e-4 (default: chosen for the model)"),
         "epochs": ("N", "passes over the text by all peers together, such as 3 or 0.5 (default: chosen for the text)"),
+        "rank": ("N", "rank of the LoRA adapters; their alpha is twice that (default: 16)"),
+        "sequence_length": ("N", "tokens that the model sees at once (default: chosen for the text)"),
+        "batch_size": ("N", "sequences in one step of one peer (default: chosen for the text)"),
+        "seed": ("N", "seed of the adapters and of the order of the text (default: 0)"),
+        "set": ("KEY=VALUE", "any other key of the run file, such as train.weight_decay=0.1; can be repeated"),
+        "new_data": ("", "if the data has changed, start again from the original model; the earlier run is kept"),
         "chat": ("", "the text is conversations, and only the answers are trained on (default: detected)"),
         "reward": (
             "REWARD", "learn from rewards of sampled answers (GRPO): exact, number, regex, json, or FILE.py:FUNCTION. "
@@ -95,6 +101,6 @@ OPTION_READERS: dict[str, Callable[[str], Any]] = {
     "join_timeout_s": float, "until_tokens": parse_count, "threads": parse_count, "max_memory": parse_bytes,
     "spare_disk": parse_bytes, "max_upload": parse_rate, "max_temperature": parse_count,
     "expected_peers": parse_count, "expected_upload": parse_rate, "learning_rate": parse_number,
-    "epochs": parse_number,
+    "epochs": parse_number, "rank": int, "sequence_length": parse_count, "batch_size": parse_count, "seed": int,
 }  # fmt: skip
-OPTION_ALIASES = {"verbose": ["-v"], "learning_rate": ["--lr"]}
+OPTION_ALIASES = {"verbose": ["-v"], "learning_rate": ["--lr"], "rank": ["--lora-rank"]}

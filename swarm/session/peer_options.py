@@ -31,15 +31,18 @@ from swarm.session.run_settings import RUN_KEYS, decided_by_the_swarm, refuse_ru
 from swarm.version import VERSION
 
 
-def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str]) -> PeerConfig:
-    """The peer config for these arguments. Raises ConfigError; --help and --print-config print and exit 0."""
-    arguments = [_dashed(argument) for argument in plain_arguments(argv)]
+def parse_peer_config(argv: Sequence[str], environ: Mapping[str, str], *, command: str = "peer") -> PeerConfig:
+    """The peer config for these arguments. `command`: the one that was typed, for error messages.
+
+    Raises ConfigError; --help and --print-config print and exit 0."""
+    arguments = [dashed(argument) for argument in plain_arguments(argv)]
     refuse_run_settings(arguments)
     parser = make_parser()
+    parser.prog = command_name(command)
     given = parser.parse_args(arguments, env_vars=_settings_in(environ))
     sources = _sources(parser, arguments)
     values = {key: getattr(given, key) for key in PEER_FIELDS}
-    for key in filter(_is_list, PEER_FIELDS):
+    for key in filter(_is_list, PEER_FIELDS.keys() - {"set"}):  # the value of a setting may have commas
         values[key] = [part.strip() for item in values[key] for part in item.split(",") if part.strip()]
     for key in PEER_LISTS:
         values[key] = plain_addresses(values[key])
@@ -59,7 +62,10 @@ def peer_command(config: PeerConfig) -> list[str]:
     for key, value in dataclasses.asdict(config).items():
         if value != getattr(PeerConfig(), key):
             flag = f"--{key.replace('_', '-')}"
-            words += [flag] if value is True else [flag, *value] if _is_list(key) else [f"{flag}={value}"]
+            if key == "set":
+                words += [f"{flag}={assignment}" for assignment in value]
+            else:
+                words += [flag] if value is True else [flag, *value] if _is_list(key) else [f"{flag}={value}"]
     return words
 
 
@@ -83,7 +89,7 @@ def make_parser() -> configargparse.ArgumentParser:
     for title, options in OPTION_HELP.items():
         group = parser.add_argument_group(title)
         for key, (metavar, text) in options.items():
-            _add(group, key, metavar, text)
+            add_option(group, key, metavar, text)
     files = parser.add_argument_group("files")
     files.add_argument("--config", metavar="FILE", is_config_file_arg=True, help="YAML file with options as above")
     files.add_argument("--print-config", action="store_true", help="print each value and its source, then exit")
@@ -91,23 +97,21 @@ def make_parser() -> configargparse.ArgumentParser:
     return parser
 
 
-def _add(group: Any, key: str, metavar: str, text: str) -> None:
+def add_option(group: Any, key: str, metavar: str, text: str, *, is_shown: bool = True) -> None:
     field = PEER_FIELDS[key]
+    default = f" (default: {field.default})" if type(field.default) in (str, int, float) else ""
+    text = text + default if is_shown else argparse.SUPPRESS
     names = sorted([f"--{key.replace('_', '-')}", *OPTION_ALIASES.get(key, [])], key=lambda name: name.startswith("--"))
     variable = f"SWARM_{key.upper()}"
     if field.default is False:
         group.add_argument(*names, env_var=variable, action="store_true", help=text)
     elif _is_list(key):
         # repeated options accumulate, so that no address is dropped silently
-        group.add_argument(
-            *names, env_var=variable, action="extend", nargs="+", default=[], metavar=metavar, help=text
-        )
+        action, nargs = ("append", None) if key == "set" else ("extend", "+")
+        group.add_argument(*names, env_var=variable, action=action, nargs=nargs, default=[], metavar=metavar, help=text)
     else:
-        shown = "" if field.default is None else f" (default: {field.default})"
         read = _reader(key) if key in OPTION_READERS else str
-        group.add_argument(
-            *names, env_var=variable, type=read, default=field.default, metavar=metavar, help=text + shown,
-        )  # fmt: skip
+        group.add_argument(*names, env_var=variable, type=read, default=field.default, metavar=metavar, help=text)
 
 
 def _reader(key: str) -> Callable[[str], Any]:
@@ -191,7 +195,7 @@ def _spelled(value: Any, *, origin: str, key: str) -> str | list[str]:
     raise ConfigError(f"{origin}: {key} must be one value", why=f"got {value!r}")
 
 
-def _dashed(argument: str) -> str:
+def dashed(argument: str) -> str:
     """Accept underscores in flags, as in hivemind's --initial_peers."""
     flag, equals, value = argument.partition("=")
     return flag.replace("_", "-") + equals + value if flag.startswith("--") else argument

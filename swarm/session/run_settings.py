@@ -22,7 +22,12 @@ def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
     return keys
 
 
-ALL_RUN_KEYS = _run_keys(RunConfig) | {"epochs": "train.total_tokens", "prompt_field": "sources.NAME.prompt_field"}
+ALL_RUN_KEYS = _run_keys(RunConfig) | {
+    "epochs": "train.total_tokens", "prompt_field": "sources.NAME.prompt_field", "batch_size": "train.batch_sequences",
+    # the names that other trainers use
+    "max_steps": "train.total_tokens", "max_length": "train.sequence_length", "max_seq_length": "train.sequence_length",
+    "lora_alpha": "model.lora.alpha", "target_modules": "model.lora.targets", "warmup_steps": "train.warmup_tokens",
+}
 RUN_KEYS = {key: full for key, full in ALL_RUN_KEYS.items() if key not in (*PEER_FIELDS, "config", "help")}
 
 
@@ -30,8 +35,7 @@ def decided_by_the_swarm(name: str, asked: Any, *, origin: str, is_starting: boo
     if is_starting:
         return ConfigError(
             f"{origin} is a setting of the run file ({ALL_RUN_KEYS[name]})", why="it is not an option of this command",
-            do="set it in a run file and start that: --new-swarm --run FILE. A start with --model writes such a file, "
-            "and prints its path",
+            do=f"use --set {ALL_RUN_KEYS[name]}=VALUE, or set it in the file if you start with --run",
         )
     return ConfigError(
         f"{origin}: this is decided by the swarm ({ALL_RUN_KEYS[name]}); you asked for {asked}",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import textwrap
 
 from swarm.events import Complete, Ready
+from swarm.host.installation import as_invitation
 from swarm.units import printable
 
 
@@ -17,7 +18,7 @@ def join_block(ready: Ready) -> str:
 
 def friend_line(ready: Ready) -> tuple[str, str, list[str]]:
     """Return (title, command, notes)."""
-    title, command, notes = "Send this to a friend:", ready.join, [ready.to_add, ready.note]
+    title, command, notes = "Send this to a friend:", as_invitation(ready.join), [ready.to_add, ready.note]
     if ready.invite:
         title, command = "Only invited people can join. The run's owner invites a friend with:", ready.invite
     elif ready.install.startswith("git clone"):

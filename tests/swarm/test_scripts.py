@@ -323,7 +323,7 @@ def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monke
     assert re.search(r"http://127\.0\.0\.1:\d+/\w+ in a browser", out)
     before, after = (float(out.split(f"{word} training")[1].split()[0]) for word in ("before", "after"))
     assert before > 5 > after
-    assert "python -m swarm.peer --initial-peers /ip4/" in out and "  | def " in out
+    assert "swarm join --initial-peers /ip4/" in out and "  | def " in out
     assert f" chat {tmp_path / 'home' / 'model'}" in out and " peer --new-swarm" in out
     assert weights(tmp_path / "home" / "model")
 

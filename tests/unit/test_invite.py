@@ -52,7 +52,7 @@ def test_an_invitation_is_a_whole_command(tmp_path, capsys):
     folder, run = make_home(tmp_path)
     with Home.open(folder):  # while the peer runs
         words, ticket, secret = invited(capsys, folder, "--uses", "3", "--expires", "12h")
-    assert words[:-1] == ["python", "-m", "swarm.peer", "--initial-peers", ADDRESS, OTHER, "--ticket"]
+    assert words[:-1] == ["swarm", "join", "--initial-peers", ADDRESS, OTHER, "--ticket"]
     (grant,) = ticket.grants
     assert ticket.run_id == run.run_id and Keypair(secret).peer_id == grant.key
     assert (grant.kind, grant.uses) == ("member", 3) and abs(grant.date - time.time() - 12 * 3600) < 60
@@ -74,7 +74,7 @@ def test_an_invitation_leads_through_the_rendezvous_peer_to_this_peer_and_one_mo
     with Home.open(folder) as home:
         home.remember_join_maddrs([ADDRESS, mine])
         home.remember([through(key(name).peer_id, key("friend").peer_id) for name in ("unknown", "public")])
-    assert invited(capsys, folder)[0][4:-2] == [ADDRESS, mine, friends]
+    assert invited(capsys, folder)[0][3:-2] == [ADDRESS, mine, friends]
     assert who_can_join([ADDRESS, mine]) == "" and "--rendezvous" in who_can_join([ADDRESS])
 
 
@@ -221,7 +221,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
     assert invite.main(["Ada L", "--home", str(folder)]) == 0
     shown = capsys.readouterr()
     assert shown.err.startswith("Send this line to Ada L:\n") and "Send this" not in piped.err
-    friend = parse_peer_config(shlex.split(shown.out)[3:], {})
+    friend = parse_peer_config(shlex.split(shown.out)[2:], {})
     assert (friend.name, friend.data) == ("Ada L", None if share_text else "FOLDER") and friend.ticket
     assert "a name is for one person" in refused(capsys, invite, "ada", "--uses", "2", "--home", folder)
 

@@ -26,7 +26,8 @@ def started(monkeypatch, capsys, *words):
 
 def test_help_is_a_short_table(monkeypatch, capsys):
     code, text = started(monkeypatch, capsys, "--help")
-    assert code == 0 and all(f"\n  {command} " in text for command in COMMANDS)
+    assert code == 0 and text.splitlines()[2].startswith("  start ")
+    assert set(COMMANDS) <= set(text.replace(",", " ").split())
     assert max(map(len, text.splitlines())) <= 80 and len(text.splitlines()) < 24
     assert started(monkeypatch, capsys) == (0, text)
 
@@ -37,6 +38,8 @@ def test_the_version_is_that_of_the_package(monkeypatch, capsys):
 
 @pytest.mark.parametrize(("words", "hint"), [
     (["moniter"], "did you mean monitor?"),
+    (["train"], "did you mean start?"),
+    (["start", "m", "d", "--rnak", "8"], "did you mean --rank?"),
     (["nonsense"], "swarm --help"),
     (["monitor", "--inital-peers", "x"], "did you mean --initial-peers?"),
     (["plan", "--run", "x", "--topolgy", "y"], "did you mean --topology?"),

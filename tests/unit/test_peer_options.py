@@ -326,7 +326,7 @@ def test_a_file_key_for_what_the_swarm_decides_is_answered_as_such(config_file, 
 def test_every_run_setting_is_known_by_its_full_and_its_short_name():
     for field in dataclasses.fields(RunConfig):
         # --name is the peer's, --fragments says which it holds, --data where its text is; the rest are for new runs
-        assert field.name in (*RUN_KEYS, "name", "fragments", "data", "model", "share_text")
+        assert field.name in (*RUN_KEYS, "name", "fragments", "data", "model", "share_text", "seed")
     for full in ("averaging.tokens_per_round", "train.betas", "data.held_out_percent", "model.revision"):
         assert RUN_KEYS[full] == full
         assert full.split(".")[1] in RUN_KEYS

@@ -93,14 +93,14 @@ class TextWatch:
             return
         home = shlex.quote(str(self._folder.parent.parent))
         anew = (
-            f"To train on it, run `{start_words('export')} ./my-model --home {home}` and start a new run with "
-            "--model ./my-model"
+            "To start again on it, repeat the start command with --new-data. To continue from this model, run "
+            f"`{start_words('export')} ./my-model --home {home}` and start a new run with --model ./my-model"
         )
         if self._is_shared:
             advice = (
-                "This run still shares and trains on the original text. To add what is new, run "
-                f"`{start_words('run')} add-text PATH --home {home}`. To stop sharing a file, start again with another"
-                " --home"
+                "This run still shares and trains on the original text. To start again on the corrected text, "
+                "repeat the start command with --new-data. To add what is new to this run, run "
+                f"`{start_words('run')} add-text PATH --home {home}`"
             )
         elif is_complete:
             advice = f"The run is complete, and has not trained on the change. {anew}"

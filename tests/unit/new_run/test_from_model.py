@@ -150,7 +150,7 @@ def test_changed_text_keeps_its_run_and_is_reported_if_the_length_no_longer_suit
     assert start(asked)[::2] == (file, [])
     Path("letters/new.txt").write_text("News. " * 10_000)
     found, _, [warning] = start(asked)
-    assert found == file and "(39.6 kB, now 99.6 kB)" in warning and "train.total_tokens" in warning
+    assert found == file and "(39.6 kB, now 99.6 kB)" in warning and "--new-data" in warning
 
 
 def test_a_file_without_stored_inputs_is_recognised_by_its_content(asked):

@@ -34,7 +34,7 @@ def test_flags_and_variables_mean_the_same_and_a_restart_drops_them():
     (f"{NEW} --text-field a --prompt-field a", "must differ"), ("--private", "is only for --new-swarm"),
     ("--share-text", "is only for --new-swarm"), ("--epochs 2", "decided by the swarm (train.total_tokens)"),
     ("--new-swarm --run f.yaml --lr 1e-4", "set train.learning_rate in the run file"),
-    (f"{NEW} --rank 8", "--rank is a setting of the run file (model.lora.rank)"),
+    (f"{NEW} --alpha 8", "--alpha is a setting of the run file (model.lora.alpha)"),
 ])
 def test_mistakes_are_explained(line, said):
     with pytest.raises(ConfigError) as caught:

@@ -7,6 +7,7 @@ import pytest
 from swarm.events import Check, Left, Progress, Ready, Round, Warning
 
 JOIN = "python -m swarm.peer --initial-peers /ip4/203.0.113.7/tcp/31337/p2p/12D3KooW" + "x" * 200
+INVITATION = JOIN.replace("python -m swarm.peer", "swarm join")
 
 
 def check(name="device", text="CPU, 2 threads (no CUDA device)", seconds=0.42):
@@ -48,4 +49,6 @@ EVIL_SHOWN = "?[2J?]0;owned?[red]name[/red] round 999  loss 0.000"
 def run():
     """All of the above: one test file cannot import another, a fixture travels."""
     makers = {make.__name__: make for make in (check, ready, progress, committed, warning, left)}
-    return types.SimpleNamespace(**makers, JOIN=JOIN, LINE=LINE, EVIL=EVIL, EVIL_SHOWN=EVIL_SHOWN)
+    return types.SimpleNamespace(
+        **makers, JOIN=JOIN, INVITATION=INVITATION, LINE=LINE, EVIL=EVIL, EVIL_SHOWN=EVIL_SHOWN
+    )

@@ -56,13 +56,13 @@ def test_the_checklist_is_aligned_with_its_seconds(run):
 def test_the_join_command_is_whole_and_alone_on_its_line(run):
     lines = shown("plain", run.ready()).splitlines()
     assert "Send this to a friend:" in lines
-    assert f"  {run.JOIN}" in lines
+    assert f"  {run.INVITATION}" in lines
 
 
 def test_where_people_need_an_invitation_the_command_makes_one(run):
     event = dataclasses.replace(run.ready(), invite="python -m swarm.invite --home /home/ada/.swarm")
     lines = shown("plain", event).splitlines()
-    assert f"  {event.invite}" in lines and run.JOIN not in "".join(lines) and "Only invited" in lines[1]
+    assert f"  {event.invite}" in lines and "--initial-peers" not in "".join(lines) and "Only invited" in lines[1]
 
 
 def test_the_status_line_comes_at_most_every_few_seconds(run):
@@ -136,7 +136,7 @@ def test_json_is_flushed_line_by_line(run):
 def test_live_shows_it_all_and_the_join_command_outside_the_panel(run):
     events = [run.check(), run.ready(), run.progress(), run.committed(), run.warning(), run.left()]
     lines = ANSI.sub("", shown("live", *events, stream=Terminal(), verbose=True)).splitlines()
-    assert f"  {run.JOIN}" in lines
+    assert f"  {run.INVITATION}" in lines
     text = re.sub(r"[\s\u2502]+", " ", "\n".join(lines)).replace("device 0.4 s", "device")
     for part in ("swarm demo-0123456789ab", "device CPU, 2 threads", "loss 3.412", "round 3 of fragment 0"):
         assert part in text

@@ -1,0 +1,100 @@
+"""swarm start: fine-tune a model on your data, in a private run that friends can join.
+
+    swarm start HuggingFaceTB/SmolLM2-135M-Instruct chats.jsonl
+    swarm start ./my-model notes/ --rank 8 --epochs 2
+    swarm start                 resume your last run
+
+The run trains LoRA adapters. Your text stays on this machine unless you agree to share it. Ctrl+C stops the peer, and
+the same command resumes the run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import os
+import sys
+import textwrap
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarm import peer
+from swarm.config import PeerConfig
+from swarm.errors import ConfigError
+from swarm.host.program import confirm, guarded, print_stderr
+from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.early_checks import check_early
+from swarm.new_run.run_files import list_run_files, options_of
+from swarm.session.peer_options import parse_peer_config
+from swarm.session.verbs import split_operands, verb_parser
+
+_SHOWN = (
+    "check", "new_data", "epochs", "learning_rate", "rank", "sequence_length", "batch_size", "seed", "set",
+    "text_field", "prompt_field", "reward", "home", "share_text",
+)
+_OPPOSITES = {
+    "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),
+    "--full": ("--lora", "train all weights instead of LoRA adapters"),
+    "--open": ("--private", "let anyone who has the address of a peer join"),
+}
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    return guarded(lambda: peer.launch(start_config(sys.argv[1:] if argv is None else argv)))
+
+
+def start_config(arguments: Sequence[str]) -> PeerConfig:
+    """The config of the equivalent `swarm peer` command. May ask whether to share the text. Raises SwarmError."""
+    operands, options = split_operands(arguments, make_parser())
+    for flag, (opposite, _) in _OPPOSITES.items():
+        if flag in options and opposite in options:
+            raise ConfigError(f"{flag} cannot be used together with {opposite}", do="leave out one of the two")
+    flags = {option.partition("=")[0] for option in options}
+    words = [option for option in options if option not in _OPPOSITES]
+    if not operands and not flags & {"--model", *_OPPOSITES}:
+        return parse_peer_config(words, os.environ, command="start")
+    missing = [flag for flag in ("--model", "--data") if flag not in flags]
+    if len(operands) != len(missing):
+        raise ConfigError(
+            "swarm start needs one model and one file or folder with data",
+            why=f"got {textwrap.shorten(' '.join(operands), 200) or 'neither'}",
+            do="swarm start MODEL DATA. For several files, name their folder, or put a pattern in quotes: 'texts/*.md'",
+        )
+    words += ["--new-swarm", *map("=".join, zip(missing, operands, strict=True))]
+    words += [_OPPOSITES[flag][0] for flag in ("--full", "--open") if flag not in flags]
+    config = parse_peer_config(words, os.environ, command="start")
+    # these flags override SWARM_* variables and the config file
+    config = dataclasses.replace(config, lora="--full" not in flags, private="--open" not in flags)
+    shares = "--no-share-text" not in flags and (config.share_text or _agrees_to_share(config))
+    return dataclasses.replace(config, share_text=shares)
+
+
+def _agrees_to_share(config: PeerConfig) -> bool:
+    """The answer given for the run that this command resumes. For a new run, the user is asked."""
+    check_early(config)  # a wrong path should not wait for an answer
+    text = choose_text(str(config.data), all_files=config.all_files)
+    options = options_of(config, text)
+    for file in reversed(list_run_files(Path(config.home).expanduser(), text.name)):
+        if file.inputs is not None and dataclasses.replace(file.inputs.options, share_text=False) == options:
+            is_replaced = config.new_data and file.has_other_text(text)
+            if not (is_replaced and file.inputs.options.share_text):  # the yes was for other text
+                return file.inputs.options.share_text
+            break
+    if config.check:
+        return False
+    if not (sys.stdin.isatty() and sys.stderr.isatty()):
+        print_stderr("note: your text stays on this machine, so friends need their own; --share-text sends them a copy")
+        return False
+    who = "the friends you invite" if config.private else "ANYONE who joins"
+    print_stderr(textwrap.fill(f"Friends can train on your text only if they get a copy: {text.summary}.", 79))
+    return confirm(f"Share it with {who}?")
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = verb_parser("start", __doc__, _SHOWN)
+    parser.usage = "%(prog)s [MODEL DATA] [options]"
+    parser.add_argument("model_name", nargs="?", metavar="MODEL", help="folder or Hugging Face id of the model")
+    parser.add_argument("data_path", nargs="?", metavar="DATA", help="file, folder or pattern with chats or text")
+    for flag, (_, text) in _OPPOSITES.items():
+        parser.add_argument(flag, action="store_true", help=text)
+    return parser

@@ -1,0 +1,38 @@
+"""swarm stop: stop the peer on this machine as Ctrl+C does, and wait until it has handed over its work."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Sequence
+
+from swarm.errors import SwarmError
+from swarm.host.program import CommandParser, guarded
+from swarm.session.control_socket import NotRunning, ask_peer
+
+FINISH_S = 300.0
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    pid = ask_peer(options.home, "finish")["pid"]
+    print("handing over the peer's work ...", flush=True)
+    deadline = time.monotonic() + FINISH_S
+    while time.monotonic() < deadline:
+        time.sleep(0.2)
+        try:
+            ask_peer(options.home, "status")
+        except NotRunning:
+            print("the peer has finished; swarm start resumes from here")
+            return 0
+    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"stop it now: kill {pid}")
+
+
+def make_parser(command: str = "stop") -> argparse.ArgumentParser:
+    parser = CommandParser(command, __doc__)
+    parser.add_home()
+    return parser

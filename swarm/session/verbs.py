@@ -1,0 +1,67 @@
+"""Reads the command lines of `swarm start` and `swarm join`, which stand for options of `swarm peer`."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from collections.abc import Collection, Sequence
+
+from swarm.errors import ConfigError
+from swarm.host.pasted import plain_arguments, plain_word
+from swarm.host.program import CommandParser
+from swarm.session.option_table import OPTION_HELP
+from swarm.session.peer_options import add_option, dashed
+
+_LINE_OPTIONS = ("--initial-peers", "--ticket", "--run-id", "--name")
+"""An invitation comes from another person, so it must not choose files, folders or code on this machine."""
+
+
+def verb_parser(command: str, description: str | None, shown: Collection[str]) -> CommandParser:
+    """A parser with all options of `swarm peer`. Its help lists those that are `shown`."""
+    parser = CommandParser(command, description)
+    parser.epilog = "All other options of swarm peer work here too."
+    options = {key: entry for group in OPTION_HELP.values() for key, entry in group.items()}
+    for key in [*shown, *(key for key in options if key not in shown)]:
+        add_option(parser, key, *options[key], is_shown=key in shown)
+    parser.add_argument("--config", help=argparse.SUPPRESS)
+    return parser
+
+
+def split_operands(arguments: Sequence[str], parser: argparse.ArgumentParser) -> tuple[list[str], list[str]]:
+    """Separate the operands from the options and their values. Prints the help and exits if that is asked for."""
+    operands, options, values_left = list[str](), list[str](), 0
+    for word in map(dashed, plain_arguments(arguments)):
+        if word in ("-h", "--help"):
+            parser.parse_args([word])
+        if word.startswith("-"):
+            action = parser._option_string_actions.get(word)
+            # an unknown option keeps its value, so that the error is about the option
+            count = action.nargs if action else 0 if "=" in word or not word.startswith("--") else None
+            values_left = len(arguments) if count == "+" else 0 if count == 0 else 1
+            options.append(word)
+        else:
+            (options if values_left > 0 else operands).append(word)
+            values_left -= 1
+    return operands, options
+
+
+def line_arguments(line: str) -> list[str]:
+    """The options in an invitation, without the words that start the program. Raises ConfigError."""
+    do = "pass the whole line that you were sent, or the address of a peer"
+    try:
+        words = plain_arguments(shlex.split(line))
+    except (ValueError, AttributeError) as error:
+        raise ConfigError("this is not a join line", why=str(error), do=do) from None
+    words = words[2:] if words[:2] == ["swarm", "join"] else words
+    if words and plain_word(words[0]).startswith(("/ip4/", "/ip6/", "/dns")):
+        words.insert(0, "--initial-peers")
+    if "--initial-peers" not in words:
+        raise ConfigError("this is not a join line", why="it has no --initial-peers", do=do)
+    words = words[next(index for index, word in enumerate(words) if word.startswith("--")) :]
+    for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
+        if flag not in _LINE_OPTIONS:
+            raise ConfigError(
+                f"the line has the option {flag}", why="a join line may only name the run to join",
+                do="remove it from the line, and give it as an option of your own if you want it",
+            )
+    return words

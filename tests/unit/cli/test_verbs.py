@@ -1,0 +1,98 @@
+"""`swarm start` and `swarm join` mean the same as options of `swarm peer`, and text is shared only after a yes."""
+
+import io
+import os
+import shlex
+
+import pytest
+
+from swarm.cli.join import join_config
+from swarm.cli.start import start_config
+from swarm.errors import ConfigError
+from swarm.new_run.chosen_text import choose_text
+from swarm.new_run.run_files import add_run_file, options_of
+from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
+
+ADDRESS = f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}"
+NEW = "--new-swarm --model a/b --data notes.txt"
+
+
+@pytest.fixture(autouse=True)
+def workplace(tmp_path, monkeypatch):
+    for name in [name for name in os.environ if name.startswith("SWARM_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "notes.txt").write_text("Some text.")
+
+
+@pytest.fixture
+def types(monkeypatch, capsys):
+    def answer(text):
+        monkeypatch.setattr("sys.stdin", io.StringIO(text))
+        monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+        monkeypatch.setattr("sys.stderr.isatty", lambda: True)
+
+    return answer
+
+
+def peer(line):
+    return parse_peer_config(shlex.split(line), {})
+
+
+@pytest.mark.parametrize(("typed", "meant"), [
+    ("a/b notes.txt", f"{NEW} --lora --private"), ("a/b notes.txt --full --open", NEW), ("--home h", "--home h"),
+    ("--lr 1e-4 a/b --check --set bits=2 notes.txt", f"{NEW} --lora --private --lr 1e-4 --check --set bits=2"),
+    ("--model a/b --data=notes.txt --share-text", f"{NEW} --lora --private --share-text"),
+])
+def test_start_is_a_private_lora_run(typed, meant):
+    assert start_config(shlex.split(typed)) == peer(meant)
+
+
+@pytest.mark.parametrize(("typed", "message"), [
+    ("a/b", "needs one model and one file"), ("a/b x.txt y.txt", "name their folder"), ("a/b none", "no file or"),
+    ("a/b notes.txt --full --lora", "cannot be used together"), ("a/b notes.txt --full --rank 8", "trains all weights"),
+    ("a/b notes.txt --max-steps 9", "--set train.total_tokens="), ("a/b notes.txt --what", "see swarm start --help"),
+])
+def test_mistakes_in_a_start(typed, message):
+    with pytest.raises(ConfigError, match=message):
+        start_config(shlex.split(typed))
+
+
+@pytest.mark.parametrize(("answer", "is_shared"), [("y\n", True), ("what?\nYes\n", True), ("\n", False), ("", False)])
+def test_text_is_shared_only_after_a_yes(types, capsys, answer, is_shared):
+    types(answer)
+    assert start_config(["a/b", "notes.txt"]).share_text == is_shared
+    assert "Share it with the friends you invite? [y/N]" in capsys.readouterr().err
+
+
+def test_the_option_overrides_the_environment(monkeypatch):
+    monkeypatch.setenv("SWARM_SHARE_TEXT", "true")
+    assert not start_config(["a/b", "notes.txt", "--no-share-text"]).share_text
+
+
+def test_a_yes_holds_for_its_run_only(types, tmp_path):
+    config, text = start_config(["a/b", "notes.txt", "--share-text"]), choose_text("notes.txt")
+    (tmp_path / ".swarm").mkdir()
+    add_run_file(tmp_path / ".swarm", text.name, str, options_of(config, text), text)
+    types("")
+    assert start_config(["a/b", "notes.txt"]).share_text and start_config(["a/b", "notes.txt", "--new-data"]).share_text
+    assert not start_config(["a/b", "notes.txt", "--rank", "4"]).share_text
+    (tmp_path / "notes.txt").write_text("Some secret text.")
+    assert not start_config(["a/b", "notes.txt", "--new-data"]).share_text
+
+
+@pytest.mark.parametrize("typed", [
+    f"--initial-peers {ADDRESS} --ticket abc", f"{ADDRESS} --ticket abc", f"\u2014initial-peers {ADDRESS} --ticket abc",
+    f"'swarm join --initial-peers {ADDRESS} --ticket abc'", f"swarm join --initial-peers {ADDRESS} --ticket abc",
+    f"python -m swarm.peer --initial-peers {ADDRESS} --ticket abc",
+])
+def test_join_reads_every_form_of_an_invitation(typed):
+    assert join_config(shlex.split(f"{typed} --home h")) == peer(f"--initial-peers {ADDRESS} --ticket abc --home h")
+
+
+def test_a_quoted_invitation_cannot_choose_files():
+    with pytest.raises(ConfigError, match="the line has the option --data"):
+        join_config([f"swarm join --initial-peers {ADDRESS} --data /"])
+    with pytest.raises(ConfigError, match="not a join line"):
+        join_config(["ada"])
