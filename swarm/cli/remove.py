@@ -3,7 +3,7 @@
     swarm remove kitchen                 the name that swarm monitor shows
     swarm remove 12D3KooWDpJ7As7BWAwR... its id, or that of an invitation
 
-An id works also while the peer is away. All peers know of a removal within seconds, those that are away when they come
+It also works while that peer is away. All peers know of a removal within seconds, those that are away when they come
 back. The invitation that the peer came with is withdrawn, too, unless it is for more than 1,000 people. What it has
 contributed stays in the model. Only the owner of a run can do this, and only for runs with `access` in their config.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 import argparse
 import re
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError, HomeError, NobodyAnswers, did_you_mean
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from swarm.network.wire.keys import Keypair
     from swarm.observer import Seen
 
+MAX_PEERS_SHOWN = 10
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     options = make_parser().parse_args(argv)
@@ -36,14 +38,17 @@ def run(options: argparse.Namespace) -> int:
     from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
     from swarm.host.saved_run import saved_run
     from swarm.network.access.membership import Membership
-    from swarm.network.wire.keys import Keypair
+    from swarm.network.wire.keys import Keypair, friendly_name
     from swarm.observer import Observer
     from swarm.participant.access_file import load_access
+    from swarm.participant.contributor_book import read_names
 
     home = Home.open(options.home, exclusive=False)
     config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
     check_owner(config, keypair.peer_id)
     memory, addresses = load_access(home.run_folder(config.run_id)), [*home.join_maddrs, *home.address_book]
+    # a peer that has chosen no name is shown under one that is made from its id
+    names = {peer_id: friendly_name(peer_id) for peer_id in memory.met} | read_names(home.run_folder(config.run_id))
     try:
         if not addresses:
             raise NobodyAnswers("this peer has met nobody")
@@ -51,13 +56,13 @@ def run(options: argparse.Namespace) -> int:
             addresses, run_id=config.run_id, home=options.home, join_timeout_s=options.join_timeout_s
         ) as observer:
             observer.ask_everybody()
-            key, members = find_peer(options.peer, observer.seen()), observer.network.membership
+            key, members = find_peer(options.peer, observer.seen(), names), observer.network.membership
             check_other(key, keypair)
             members.enter(config, memory)
             told = observer.network.run(observer.network.notices.remove(keypair, key))
         print(f"{key} is removed; notified {told} peer{'' if told == 1 else 's'}, which will notify the others")
     except NobodyAnswers:
-        key, members = find_peer(options.peer, ()), Membership()
+        key, members = find_peer(options.peer, (), names), Membership()
         check_other(key, keypair)
         members.enter(config, memory)
         members.remove(keypair, key)
@@ -79,17 +84,20 @@ def check_owner(config: RunConfig, peer_id: str) -> None:
         )
 
 
-def find_peer(text: str, seen: Iterable[Seen]) -> str:
-    """The id of the peer with this id or name. Raises ConfigError if there is none, or more than one."""
+def find_peer(text: str, seen: Iterable[Seen], stored: Mapping[str, str] = {}) -> str:
+    """The id of the peer with this id or name, among the peers that are online and the `stored` names by peer id.
+    Raises ConfigError if there is none, or more than one."""
     if re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", text):
         return text
-    names = [(peer.status.name, peer.peer_id) for peer in seen]
-    found = [peer_id for name, peer_id in names if name == text]
+    names = {**stored, **{peer.peer_id: peer.status.name for peer in seen}}
+    found = [peer_id for peer_id, name in names.items() if name == text]
     if len(found) == 1:
         return found[0]
+    known = ", ".join(f"{name} ({peer_id})" for peer_id, name in list(names.items())[-MAX_PEERS_SHOWN:])
     raise ConfigError(
-        f"{len(found) or 'no'} peers here have the name {text!r}", why=", ".join(found),
-        do=" ".join(filter(None, [did_you_mean(text, [name for name, _ in names]), "give the peer's id"])),
+        f"{len(found) or 'no'} peers here have the name {text!r}",
+        why=", ".join(found) or (known and f"known: {known}"),
+        do=" ".join(filter(None, ["" if found else did_you_mean(text, names.values()), "give the peer's id"])),
     )
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from swarm.config import RunConfig
-from swarm.errors import NetworkError, NobodyAnswers, NotAdmitted, PeerGone
+from swarm.errors import NetworkError, PeerGone
 from swarm.network.access.membership import NOT_ADMITTED, AccessMemory, Membership
 from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
@@ -108,7 +108,7 @@ class Network:
     async def start(
         self, *, folder: Path, listen: list[str], announce: list[str], initial_peers: list[str],
         observe: bool = False, join_timeout_s: float = 4.0, ask_initial_peers: bool = True, introduce: bool = True,
-        rendezvous: Sequence[str] = (),
+        rendezvous: Sequence[str] = (), connect: Callable[[], Awaitable[list[str]]] | None = None,
     ) -> list[str]:
         """Start the daemon and join the DHT; returns the peer ids that answered.
 
@@ -116,6 +116,7 @@ class Network:
         `ask_initial_peers` False: try them once, and start without them if none answers, as after a restart of the
         whole swarm from its checkpoints. `introduce`: help peers behind routers to connect with each other, and forward
         their links. `rendezvous`: addresses of rendezvous peers, besides those that `initial_peers` lead through.
+        `connect`: links to the initial peers by rules of its own, and returns the ids of those that answered.
         """
         daemon = await self._start_daemon(folder, listen, announce, accept_incoming=not observe)
         self.endpoint = self._make_endpoint(daemon, PROTOCOL, self.membership, self._find_maddrs)
@@ -133,17 +134,12 @@ class Network:
         if not observe:
             self.rendezvous.stay_linked()
         answered: list[str] = []
-        if initial_peers:
-            try:
-                answered = await join.connect(
-                    self.endpoint, initial_peers, deadline_s=join_timeout_s if ask_initial_peers else 0.0
-                )
-            except NobodyAnswers:
-                if ask_initial_peers:
-                    raise
-            except NotAdmitted:  # by peers that are in another run by now, unless it was removed from this one
-                if ask_initial_peers or self.membership.removed_by:
-                    raise
+        if connect is not None:
+            answered = await connect()
+        elif initial_peers and ask_initial_peers:
+            answered = await join.connect(self.endpoint, initial_peers, deadline_s=join_timeout_s)
+        elif initial_peers:
+            answered = await join.try_once(self.endpoint, initial_peers)
         direct = [peer_id for peer_id in answered if self.endpoint.direct_link(peer_id)]
         known = [maddr for maddr in initial_peers if maddr.rsplit("/", 1)[-1] in direct and not is_forwarded(maddr)]
         self.dht = await Dht.start(

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from swarm.averaging.state.course import NO_CHANGES
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
@@ -21,6 +22,7 @@ from swarm.model.export.hf_folder import RUN_FILE
 from swarm.new_run.chosen_text import choose_text, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
+from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import MANIFEST
 from swarm.units import format_count
 
@@ -37,8 +39,11 @@ def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Chec
     yield Check("access", describe_access(run), 0.0)
     if trained_tokens(home, run):
         return
-    for earlier in saved_runs(home.path):
-        if _is_related(earlier, run) and (tokens := trained_tokens(home, earlier)):
+    others = [earlier for earlier in saved_runs(home.path) if earlier.run_id != run.run_id]
+    for earlier in others:
+        tokens = trained_tokens(home, earlier)
+        is_displaced = earlier is others[0] and _is_unfinished(home, earlier, tokens)
+        if tokens and (is_displaced or _is_related(earlier, run)):
             config = _with_edited_file(config, home)
             if not _is_superseded(earlier, config, home):
                 yield from _restart_notes(config, run, earlier, tokens, home)
@@ -70,6 +75,14 @@ def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
         if file is not None and (file.inputs is None or file.is_edited):
             return dataclasses.replace(config.without_model(), run=str(file.path))
     return config
+
+
+def _is_unfinished(home: Home, run: RunConfig, tokens: int) -> bool:
+    changes = NO_CHANGES
+    with contextlib.suppress(SwarmError):
+        if amendment := load_amendment(home.run_folder(run.run_id, make=False)):
+            changes = amendment.changes
+    return not changes.is_stopped and tokens < (changes.total_tokens or run.train.total_tokens)
 
 
 def _is_related(earlier: RunConfig, run: RunConfig) -> bool:

@@ -11,7 +11,7 @@ from swarm.errors import BadMessage, ConfigError, HomeError, SwarmError
 from swarm.host.home import Home, atomic_write
 from swarm.host.saved_run import saved_run
 from swarm.network.access.membership import AccessMemory, Membership, run_of_ticket
-from swarm.network.access.tickets import GUEST_S, Ticket, decode, encode
+from swarm.network.access.tickets import AHEAD_S, GUEST_S, Ticket, decode, encode
 from swarm.network.discovery.join import not_admitted
 from swarm.network.wire.keys import Keypair
 
@@ -100,6 +100,8 @@ def prepare_membership(
     members.ticket = encode(ticket) if ticket is not None else members.ticket
     if reason := members.admit(keypair.peer_id, members.ticket):
         raise not_admitted(reason)
+    if ticket is not None and run is None:
+        save_ticket(home, ticket)  # now, because the invitation may expire before a peer of the run is online
     return ticket.run_id if ticket is not None else run_id
 
 
@@ -114,7 +116,8 @@ def accept_ticket(word: str, home: Home, keypair: Keypair, *, now: float) -> Tic
             raise BadMessage("it is for another peer", do="ask for an invitation of your own")
         kept = load_access(home.run_folder(ticket.run_id, make=False)).ticket
         own = decode(kept)[0] if run_of_ticket(kept) else None
-        if own is not None and own.holder == keypair.peer_id and own.grants[:-1] == ticket.grants:
+        is_own = own is not None and own.holder == keypair.peer_id and own.grants[:-1] == ticket.grants
+        if own is not None and is_own and own.grants[-1].date <= now + AHEAD_S:  # or the clock was wrong then
             return own
         ticket.check_dates(now)
         return ticket.grant(Keypair(secret), "peer", keypair.peer_id, date=now) if secret else ticket

@@ -1,13 +1,15 @@
 """Entering a swarm: start networking, link to known peers, find the run, and meet the run's other peers.
 
-A peer that joins needs an answer from its initial peers. A peer that resumes asks every peer that it has ever met, and
-continues alone if none answers, so that a swarm that was switched off comes back in any order of its peers (I5).
+A newcomer needs an answer from its initial peers. A peer that has the run, with whatever command it was started, also
+asks every peer that it has ever met. If it has a checkpoint, it continues alone if none answers, so that a swarm that
+was switched off comes back in any order of its peers (I5).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import shutil
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -18,6 +20,7 @@ from typing import Any
 from swarm.config import PeerConfig, RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.errors import ConfigError, HomeError, JoinError, NetworkError, NobodyAnswers
+from swarm.events import Activity, Event
 from swarm.host.home import Home
 from swarm.host.saved_run import save_run
 from swarm.network.discovery import join
@@ -30,7 +33,8 @@ from swarm.network.wire.maddr import host_and_port, is_forwarded, located_forwar
 from swarm.network.wire.records import Status
 from swarm.participant.access_file import load_access, prepare_membership, save_changes
 from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
-from swarm.participant.run_choice import RunChoice, choose_files, resolve_base_folder, trusted_peers
+from swarm.participant.run_choice import RunChoice, choose_files, resolve_base_folder, run_joined_before, trusted_peers
+from swarm.train.storage.checkpoint import all_checkpoints
 
 MEET_S = 5.0
 """how long a newcomer waits until it knows a holder of every fragment"""
@@ -44,6 +48,7 @@ REMEMBER_S = 600.0
 that stay"""
 ADDRESSES_PER_PEER = 3
 """Cap that keeps one peer from filling the address book. The most widely reachable addresses are kept"""
+WAITING = "for the peer that invited you: ask them to start it. Ctrl+C quits, and the same command waits again"
 
 
 @dataclass(frozen=True)
@@ -71,20 +76,26 @@ class Meeting:
     """seconds that it took to find that out"""
 
 
-def enter_swarm(config: PeerConfig, home: Home, network: Network, choice: RunChoice) -> SwarmEntry:
-    """Start networking, ask the swarm for its run if none was chosen, and save the run. Raises SwarmError."""
+def enter_swarm(
+    config: PeerConfig, home: Home, network: Network, choice: RunChoice, *, waits: bool = False,
+    emit: Callable[[Event], None] = lambda event: None,
+) -> SwarmEntry:
+    """Start networking, ask the swarm for its run if none was chosen, and save the run. `waits`: a newcomer waits for
+    its initial peers without a timeout. Raises SwarmError."""
     run_id = prepare_membership(
         network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
     )
-    connection = SwarmConnection(config, home, network)
-    connection.connect(named_rendezvous(config, home, choice.run))
-    run = choice.run or network.run(connection.find_run(run_id))
+    connection = SwarmConnection(config, home, network, waits=waits, emit=emit)
+    expected = choice.run or run_joined_before(config, home)
+    connection.connect(named_rendezvous(config, home, choice.run), run=expected)
+    run = choice.run or (None if connection.named_that_answered() else expected)
+    run = run or network.run(connection.find_run(run_id))
     folder = save_run(run, home)
     save_rendezvous(folder, network.rendezvous.maddrs)
     network.run(network.enter(run, load_access(folder)))
     save_changes(folder, network.membership)
     base_folder = resolve_base_folder(run, folder, choice.base_folder)
-    files = choose_files(run, folder, config, is_resumed=choice.run is not None)
+    files = choose_files(run, folder, config, is_resumed=not config.initial_peers)
     told = network.run(connection.trusted_by_others())
     trusted = trusted_peers(folder, config, me=network.peer_id, told=told)
     return SwarmEntry(run, folder, base_folder, files, trusted, connection)
@@ -94,8 +105,13 @@ class SwarmConnection:
     """Connects a peer to the swarm, and tracks how others can reach it. On the network's event loop, except for
     `connect`."""
 
-    def __init__(self, config: PeerConfig, home: Home, network: Network) -> None:
-        self._config, self._home, self._network = config, home, network
+    def __init__(
+        self, config: PeerConfig, home: Home, network: Network, *, waits: bool = False,
+        emit: Callable[[Event], None] = lambda event: None,
+    ) -> None:
+        self._config, self._home, self._network, self._waits, self._emit = config, home, network, waits, emit
+        self._needs_peers = False
+        """this peer has no state of the run to begin with"""
         self._book = AddressBook(home, me=network.peer_id)
         self._initial_maddrs: list[str] = []
         self._answered: list[str] = []
@@ -115,8 +131,14 @@ class SwarmConnection:
         """Whether and how other peers can reach this one, as far as is known."""
         return Reachability(self._found.reach, self._found.text + self._forwarders.describe(self._found.reach))
 
-    def connect(self, rendezvous: Sequence[str] = ()) -> None:
-        """Start networking. Raises JoinError (no peer answers, clock off, identity in use) or NetworkError (port)."""
+    @property
+    def is_deserted(self) -> bool:
+        """Whether this peer depends on others for its start, and all of them have left. Any thread may call it."""
+        return self._needs_peers and not self._network.endpoint.linked_peers()
+
+    def connect(self, rendezvous: Sequence[str] = (), *, run: RunConfig | None = None) -> None:
+        """Start networking. `run`: the one that this peer expects, if any. Raises JoinError (no peer answers, clock
+        off, identity in use) or NetworkError (port)."""
         config, home = self._config, self._home
         for leftover in home.path.glob("p2p-*"):  # left by a peer whose watchdog was killed, too
             shutil.rmtree(leftover, ignore_errors=True)
@@ -126,16 +148,18 @@ class SwarmConnection:
                 "the initial peers are all this peer itself", why="they have the identity of this home folder",
                 do="give another peer's address; if the folder was copied from that peer, start with your own --home",
             )
-        # a peer that starts a run has no other peer to ask yet; one that resumes asks every peer that it has ever met
-        known = [] if config.new_swarm else [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs]
-        self._initial_maddrs = wanted or known
+        folder = None if run is None else home.run_folder(run.run_id, make=False)
+        is_resumed = folder is not None and (folder / "run.json").is_file()
+        has_state = folder is not None and (config.role != "trainer" or bool(all_checkpoints(folder / "checkpoints")))
+        known = [maddr for maddrs in self._book.known_peers().values() for maddr in maddrs] if is_resumed else []
+        self._initial_maddrs = list(dict.fromkeys([*wanted, *known]))
+        self._needs_peers = bool(wanted) and not has_state
         attempts = [config.listen] if config.listen else list(listen_choices(home.listen_port))
         for attempt, listen in enumerate(attempts):
             try:
                 self._answered = self._network.run(self._network.start(
                     folder=home.path, listen=listen, announce=config.announce, initial_peers=self._initial_maddrs,
-                    ask_initial_peers=bool(wanted), join_timeout_s=config.join_timeout_s,
-                    introduce=not config.no_introductions, rendezvous=rendezvous,
+                    introduce=not config.no_introductions, rendezvous=rendezvous, connect=lambda: self._dial(wanted),
                 ))
                 break
             except NetworkError:
@@ -145,12 +169,32 @@ class SwarmConnection:
         port_now = self._port()
         if port_now is not None and not config.listen:
             home.remember_listen_port(port_now)
+        is_new_run = config.new_swarm and not has_state
         try:
-            timeout_s = config.join_timeout_s if config.new_swarm else RENDEZVOUS_S
+            timeout_s = config.join_timeout_s if is_new_run else RENDEZVOUS_S
             self._network.run(self._network.rendezvous.wait_until_linked(timeout_s))
         except NobodyAnswers:
-            if config.new_swarm:  # its line for friends would not work; other peers keep trying
+            if is_new_run:  # its line for friends would not work; other peers keep trying
                 raise
+
+    async def _dial(self, wanted: list[str]) -> list[str]:
+        """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""
+        endpoint, maddrs = self._network.endpoint, self._initial_maddrs
+        if not self._needs_peers:
+            return await join.try_once(endpoint, maddrs, named=wanted) if maddrs else []
+        if not self._waits:
+            return await join.connect(endpoint, maddrs, deadline_s=self._config.join_timeout_s)
+        with contextlib.suppress(NobodyAnswers):
+            return await join.connect(endpoint, maddrs, deadline_s=join.FIRST_TRY_S)
+        self._emit(Activity("waiting", WAITING))
+        answered = await join.connect(endpoint, maddrs, deadline_s=math.inf)
+        self._emit(Activity("starting"))
+        return answered
+
+    def named_that_answered(self) -> list[str]:
+        """The ids of the peers in the join command that answered at the start."""
+        named = {peer_id_of(maddr) for maddr in self._config.initial_peers}
+        return [peer_id for peer_id in self._answered if peer_id in named]
 
     def open_port(self, say: Callable[[str], None]) -> None:
         """Ask the router to forward the port, if the user wants that. Not on the event loop."""
@@ -160,14 +204,13 @@ class SwarmConnection:
     async def find_run(self, run_id: str | None) -> RunConfig:
         """Ask the swarm for this run, or for the one that it has. Raises JoinError."""
         return await join.find_run(
-            self._network.endpoint, self._network.dht, self._answered, run_id=run_id,
+            self._network.endpoint, self._network.dht, self.named_that_answered(), run_id=run_id,
             deadline_s=self._config.join_timeout_s,
         )
 
     async def trusted_by_others(self) -> list[str]:
         """The peers that the initial peers trusted when they joined; none if there is no join line."""
-        named = {peer_id_of(maddr) for maddr in self._config.initial_peers}
-        return await join.trusted_by(self._network.endpoint, [one for one in self._answered if one in named])
+        return await join.trusted_by(self._network.endpoint, self.named_that_answered())
 
     async def meet_peers(self, run: RunConfig, my_status: Callable[[], Status], trusted: Sequence[str]) -> Meeting:
         """Start the directory, wait a moment for the other peers' statuses, and ask them whether they can dial this

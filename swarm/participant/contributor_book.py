@@ -5,6 +5,7 @@ Names are kept in names.json of the run's folder, so that a peer that has left k
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import time
@@ -21,7 +22,7 @@ from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
 
 NAMES_FILE = "names.json"
-MAX_KEPT_NAMES = 2000
+MAX_KEPT_NAMES, SMALL_SWARM = 2000, 64
 MAX_NAMES_BYTES = 1024 * 1024
 LOOKED_S = 10.0
 """a page that is open in a browser looks more often than this"""
@@ -48,7 +49,10 @@ class ContributorBook:
         self._met = learnt_names(self._met, statuses, statuses)
 
     async def refresh(self, averager: Averager | None) -> None:
-        """Ask others about the fragments that this peer does not hold, while the page is being viewed."""
+        """Ask others about the fragments that this peer does not hold, while the page is being viewed. In a small
+        swarm, also save new names at once, since `swarm remove` looks them up."""
+        if len(self._met) <= SMALL_SWARM and not self._met.items() <= self._saved.items():
+            await asyncio.to_thread(self.save, averager, {})
         if time.monotonic() - self._looked_at < LOOKED_S:
             await self._credit.refresh(_own_credit(averager))
 

@@ -42,6 +42,7 @@ from swarm.network.wire.keys import Keypair, friendly_name
 from swarm.network.wire.records import Status
 from swarm.participant import leave, post_training
 from swarm.participant.access_file import save_changes
+from swarm.participant.alone import AloneWarning
 from swarm.participant.amendment_keeper import AmendmentKeeper
 from swarm.participant.arrive import Meeting, SwarmEntry, enter_swarm
 from swarm.participant.assemble import PartBuilder, set_up_training
@@ -109,6 +110,7 @@ class Participant:
         self._saving = Autosave(bus.emit)
         self._paused: PausedState | None = None
         self._optimizers: OptimizerSet | None = None
+        self._alone = AloneWarning(bus.emit)
         self._closing = threading.Lock()
         self.reward: RewardSource | None = None
 
@@ -134,9 +136,9 @@ class Participant:
 
     # -- join -------------------------------------------------------------------------------------------------------
 
-    def join(self, *, on_run: Callable[[Path], None] = lambda folder: None) -> None:
-        """Connect to the swarm and obtain its state. `on_run` gets the run's folder as soon as the run is known. Raises
-        SwarmError; then call `close`."""
+    def join(self, *, on_run: Callable[[Path], None] = lambda folder: None, waits: bool = False) -> None:
+        """Connect to the swarm and obtain its state. `on_run` gets the run's folder as soon as the run is known.
+        `waits`: a newcomer waits for its initial peers without a timeout. Raises SwarmError; then call `close`."""
         config, network = self.config, self.network
         began = time.monotonic()
         device, reason, config = choose_checked_device(config, self.home.path, self.bus.emit)
@@ -149,7 +151,7 @@ class Participant:
             for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
                 self.bus.emit(check)
         self._status.plan = choice.plan if config.role == "trainer" else None
-        entry = self.entry = enter_swarm(config, self.home, network, choice)
+        entry = self.entry = enter_swarm(config, self.home, network, choice, waits=waits, emit=self.bus.emit)
         on_run(entry.folder)
         entry.connection.open_port(lambda text: self.bus.emit(Check("router", text, 0.0)))
         meeting = network.run(entry.connection.meet_peers(entry.run, self.status, entry.trusted))
@@ -249,6 +251,7 @@ class Participant:
             if setup.mover is None and rules_of(self.run).allows_rollback:
                 self._recovery = Recovery(status.averager, self.entry.folder)
                 setup.trainer.on_skipped_step = partial(self._recovery.on_loss, math.inf)
+            self._alone.begin(status.averager, self.network.directory.alive().values())
             setup.trainer.start()
             if status.shared_text is not None:
                 status.shared_text.start()
@@ -375,6 +378,7 @@ class Participant:
     def _emit_progress(self) -> None:
         others = self.network.directory.alive()
         self.alive_statuses = {self.keypair.peer_id: self.status(), **others}
+        self._alone.update(others.values())
         for event in self._reporter.events(
             self._status, self.alive_statuses, others, self.network.endpoint, swarm_tokens=self.swarm_tokens(),
             optimizers=self._optimizers,

@@ -33,6 +33,7 @@ from swarm.model.architecture import architecture, check_positions, is_folder
 from swarm.model.model_builder import embed_local_config
 from swarm.model.received_base import RECEIVED_FOLDER
 from swarm.model.safetensors_reader import check_has_safetensors
+from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.first_part import plan_part
@@ -83,12 +84,14 @@ def choose_run(
     config: PeerConfig, home: Home, device: torch.device, *, peer_id: str,
     emit: Callable[[Event], None] = lambda event: None,
 ) -> RunChoice:
-    """Start a new run, or resume the last one where no initial peers are given. Uses no network, so that a bad run file
-    fails first. Raises SwarmError."""
+    """Start a new run, or resume the one that the command means if the home folder has it. Uses no network, so that a
+    bad run file fails first. Raises SwarmError."""
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))
+    if config.initial_peers:
+        return RunChoice(_named_run(config, home), config.base)
     if not config.new_swarm:
-        return RunChoice(None if config.initial_peers else saved_run(home, config.run_id), config.base)
+        return RunChoice(saved_run(home, config.run_id), config.base)
     draft = draft_run(config.run, config.base)
     files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
     run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
@@ -102,6 +105,25 @@ def choose_run(
     run = prepare_shared_text(run, home, files, emit)
     store_extras(run, draft.weights_from, home.run_folder(run.run_id))
     return RunChoice(run, draft.base_folder, plan, held)
+
+
+def _named_run(config: PeerConfig, home: Home) -> RunConfig | None:
+    """The run that a join command names by its ticket or its run id, if the home folder has it."""
+    with contextlib.suppress(SwarmError):
+        if run_id := run_of_ticket((config.ticket or "").strip().lower()) or config.run_id:
+            return saved_run(home, run_id) if config.run_id in (None, run_id) else None
+    return None
+
+
+def run_joined_before(config: PeerConfig, home: Home) -> RunConfig | None:
+    """For a join command that names no run: the last run, if it was joined through one of the same peers. They may be
+    in another run by now, so it is resumed only if none of them answers."""
+    if not config.ticket and not config.run_id:
+        with contextlib.suppress(SwarmError):
+            run = saved_run(home)
+            if set(map(peer_id_of, config.initial_peers)) & set(_saved_trusted(home.run_folder(run.run_id))):
+                return run
+    return None
 
 
 def draft_run(file: str | None, base: str | None = None) -> RunDraft:
@@ -252,11 +274,16 @@ def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[s
     """The peers that this one trusts before it has a history: itself if it has started the run, else the peers in
     its join line and those that they trusted (`told`). So all who join a young run trust the peer that
     began it. It is saved in the run's `folder` for the next start."""
-    file = folder / TRUSTED_FILE
+    told = told or _saved_trusted(folder)  # the peers in the join line may be offline this time
     joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
     named = [me] if config.new_swarm else list(dict.fromkeys([*told[:MAX_TRUSTED - len(joined)], *joined]))
     if named:
-        atomic_write(file, "\n".join(named).encode())
+        atomic_write(folder / TRUSTED_FILE, "\n".join(named).encode())
+    return _saved_trusted(folder)
+
+
+def _saved_trusted(folder: Path) -> list[str]:
+    file = folder / TRUSTED_FILE
     return file.read_text(encoding="utf-8").split() if file.is_file() else []
 
 

@@ -19,9 +19,11 @@ from swarm.errors import HomeError
 from swarm.events import TOLD_TO_STOP, Activity, Bus, Check, Left, Warning
 from swarm.host.home import Home
 from swarm.host.saved_run import saved_run
-from swarm.network.nat.first_contact import lacks_network, warn_if_unreachable
+from swarm.network.nat.first_contact import lacks_network
 from swarm.new_run.from_model import write_run_file
 from swarm.session.control_socket import ControlSocket
+from swarm.session.joining import join_swarm, watch_first_contact
+from swarm.session.kept_invitation import with_kept_invitation
 from swarm.session.peer_signals import Interrupted, Stop
 from swarm.session.restart import PAUSED, load_libraries
 from swarm.session.steering import Steering
@@ -72,8 +74,8 @@ class PeerSession:
         self._stack.close()
 
     def _open_home(self) -> None:
-        config = self._config
-        self._home = home = self._stack.enter_context(Home.open(config.home))
+        self._home = home = self._stack.enter_context(Home.open(self._config.home))
+        self._config = config = with_kept_invitation(self._config, home)
         if not config.new_swarm and not config.initial_peers:
             self._dashboard.recall(home.run_folder(saved_run(home, config.run_id).run_id))
         self._steering = self._stack.enter_context(contextlib.closing(Steering(config, home.path)))
@@ -147,14 +149,12 @@ class PeerSession:
 
     def _join(self, stack: contextlib.ExitStack) -> Participant:
         config, bus = self._steering.config, self._bus
-        with warn_if_unreachable(config.initial_peers or config.rendezvous, bus.emit, timeout_s=config.join_timeout_s):
+        with watch_first_contact(config, bus):
             load_libraries()
-            from swarm.participant.participant import Participant
-
             if config.model is not None:
                 config = write_run_file(config, self._home, bus.emit)
-            peer = stack.enter_context(contextlib.closing(Participant(config, self._home, bus)))
-            peer.join(on_run=self._keep_journal)
+            peer = join_swarm(config, self._home, bus, on_run=self._keep_journal)
+            stack.callback(peer.close)
         self._dashboard.recall_validations(peer.entry.folder)
         self._dashboard.watch(peer)
         for name in dict.fromkeys(config.report_to):

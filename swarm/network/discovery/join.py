@@ -31,8 +31,8 @@ from swarm.network.wire.records import PeerIdText, Strict, parse
 
 MAX_SKEW_S = 3.0
 RETRY_S = 1.0
-FIRST_TRY_S = 5.0
-"""minimum timeout for an address, even if the deadline is shorter"""
+FIRST_TRY_S, LONGEST_TRY_S = 5.0, 120.0
+"""limits on the timeout for an address, whatever the deadline is"""
 SOONEST_S, OTHERS_S = 1.0, 2.0
 """After the first answer, the other addresses get as much time again as that took, but at least and at most this much.
 Some peers of an address book are always gone, and a peer that restarts would wait for them. Less time would not do: the
@@ -66,7 +66,8 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
     began, deadline = loop.time(), loop.time() + deadline_s
     reasons: dict[str, str] = {}
     while True:
-        results = await _try_each(endpoint, targets, limit_s=max(deadline - loop.time(), FIRST_TRY_S))
+        limit_s = min(max(deadline - loop.time(), FIRST_TRY_S), LONGEST_TRY_S)
+        results = await _try_each(endpoint, targets, limit_s=limit_s)
         answered = [peer_id for peer_id, result in results.items() if isinstance(result, Link)]
         for peer_id, result in results.items():
             # after a failure libp2p waits before it dials again, and "dial backoff" would hide the reason of that
@@ -97,9 +98,28 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
             raise NobodyAnswers(
                 f"none of the {len(targets)} initial peers answered within {deadline_s:.0f} s",
                 why="\n        ".join(lines),
-                do="ask for a fresh join line: the peer may have moved. To start your own swarm, use --new-swarm",
+                do="ask the person who sent you the line to start their peer, then repeat this command. If it is "
+                "running, it may have moved: ask for a fresh join line. To start your own swarm, use --new-swarm",
             )
         await asyncio.sleep(RETRY_S)
+
+
+async def try_once(endpoint: Endpoint, maddrs: list[str], *, named: Sequence[str] = ()) -> list[str]:
+    """Like `connect`, for a peer that can continue alone: the result is empty if none answers.
+
+    A refusal usually comes from a peer that is in another run by now. So it is an error only if this peer was removed,
+    or if it comes from one of the addresses that the user has `named`."""
+    try:
+        return await connect(endpoint, maddrs, deadline_s=0.0)
+    except NobodyAnswers:
+        return []
+    except NotAdmitted:
+        if endpoint.membership.removed_by:
+            raise
+    try:
+        return await connect(endpoint, list(named), deadline_s=0.0) if named else []
+    except NobodyAnswers:
+        return []
 
 
 def not_admitted(reason: str) -> NotAdmitted:

@@ -4,6 +4,7 @@ and not after the join timeout."""
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -35,7 +36,8 @@ def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], 
             if problem and not is_over:
                 problems.append(problem)
                 if len(problems) == len(maddrs):
-                    advice = f"Is that peer running? Retrying for {timeout_s:.0f} s"
+                    how_long = "until it is" if math.isinf(timeout_s) else f"for {timeout_s:.0f} s"
+                    advice = f"Is that peer running? Retrying {how_long}"
                     emit(Warning(f"{'; '.join(problems)}. {advice}", _TOPIC))
 
     for maddr in maddrs[:FIRST_CONTACTS]:
@@ -46,7 +48,7 @@ def warn_if_unreachable(maddrs: Sequence[str], emit: Callable[[Warning], None], 
         with lock:
             is_over = True
     if maddrs and len(problems) == len(maddrs):
-        emit(Warning("an initial peer has answered", _TOPIC, is_over=True))
+        emit(Warning("this peer has started", _TOPIC, is_over=True))
 
 
 def _problem(maddr: str) -> str:

@@ -67,12 +67,17 @@ def test_changed_shared_text_and_a_changed_name_count_as_changes(home):
     assert warnings(home, replace(shared, name="other"))[0].endswith("Changed: name notes -> other")
 
 
+@pytest.mark.parametrize(("tokens", "num_warnings"), [(5, 3), (FIRST.train.total_tokens, 0)])
+def test_a_run_on_other_files_warns_only_if_it_displaces_an_unfinished_run(home, tokens, num_warnings):
+    store(home, FIRST, tokens)
+    assert len(warnings(home, replace(FIRST, name="poems", data=DataConfig(files=["poems"])))) == num_warnings
+
+
 def test_there_is_no_warning_where_no_training_is_dropped(home, tmp_path):
     store(home, FIRST, 0)
     assert warnings(home, CHANGED) == [], "nothing was trained"
     store(home, FIRST, 5)
     assert warnings(home, FIRST) == [], "the same run"
-    assert warnings(home, replace(FIRST, name="poems", data=DataConfig(files=["poems"]))) == [], "an unrelated run"
     (tmp_path / "run.json").write_bytes(canonical_json(FIRST))
     assert warnings(home, CHANGED, replace(ONE_LINE, model=str(tmp_path))) == [], "it starts from the export"
     store(home, replace(FIRST, seed=1), 5)

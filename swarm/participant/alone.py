@@ -1,0 +1,37 @@
+"""Warns a peer that resumes without the peers that it has trained with."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from swarm.averaging.averager import Averager
+from swarm.events import Event, Warning
+from swarm.network.wire.records import Status
+
+ALONE_TOPIC = "alone"
+ALONE = (
+    "this peer trains alone: none of its earlier colleagues is online. If one of them also trains without it, the "
+    "shorter of the two histories is discarded when they meet, which may be this one. Train at the same time"
+)
+
+
+class AloneWarning:
+    def __init__(self, emit: Callable[[Event], None]) -> None:
+        self._emit, self._is_shown = emit, False
+
+    def begin(self, averager: Averager, others: Iterable[Status]) -> None:
+        """Call it before the first training step. `others`: the statuses of the other live peers."""
+        context = averager.context
+        colleagues = {*context.colleagues, *(peer_id for state in averager.states() for peer_id in state.credit)}
+        if colleagues - {context.keypair.peer_id} and not _has_trainer(others):
+            self._is_shown = True
+            self._emit(Warning(ALONE, ALONE_TOPIC))
+
+    def update(self, others: Iterable[Status]) -> None:
+        if self._is_shown and _has_trainer(others):
+            self._is_shown = False
+            self._emit(Warning("another peer of the run is online", ALONE_TOPIC, is_over=True))
+
+
+def _has_trainer(statuses: Iterable[Status]) -> bool:
+    return any(status.role == "trainer" for status in statuses)
