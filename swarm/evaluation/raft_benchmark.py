@@ -126,7 +126,8 @@ def preamble(task: RaftTask) -> str:
     """The beginning of a prompt: instructions and the numbered labels, which HELM's copy of the instructions has
     already."""
     listed = "Possible labels:\n" + "".join(f"{number}. {label}\n" for number, label in enumerate(task.labels, start=1))
-    published = task.instructions.rstrip()
+    # raft-baselines has spaces at the ends of some lines, and HELM's copy does not
+    published = "\n".join(line.rstrip(" ") for line in task.instructions.rstrip().split("\n"))
     if "Possible labels:" in published:
         return published + "\n"
     return f"{published}\n{listed}" if published else listed

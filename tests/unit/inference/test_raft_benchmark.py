@@ -100,6 +100,12 @@ def test_instructions_that_have_the_labels_in_them_are_left_as_they_are() -> Non
     assert preamble(task()) == "Possible labels:\n1. ADE-related\n2. not ADE-related\n"
 
 
+def test_instructions_lose_the_spaces_at_their_line_ends_as_in_helm() -> None:
+    assert preamble(task(instructions="Label it if: \n1. One,  \n2. Two. ")).startswith(
+        "Label it if:\n1. One,\n2. Two.\nPossible labels:\n"
+    )
+
+
 def test_examples_are_left_out_from_the_end() -> None:
     prompt = RaftPrompt("head\n", ("one\n", "two\n", "three\n"), "asked")
     assert prompt.text() == prompt.text(3) == "head\n\none\n\ntwo\n\nthree\n\nasked"
