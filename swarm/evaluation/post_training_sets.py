@@ -17,7 +17,7 @@ from transformers import PreTrainedModel
 from swarm.config import RunConfig
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.rewards.reward import RewardSource
-from swarm.data.rewards.rollouts import Rollout, RolloutSampler
+from swarm.data.rewards.rollouts import Rollout, RolloutSampler, question_of
 from swarm.data.stream.held_out_data import held_out_chats, held_out_rows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
@@ -72,7 +72,8 @@ class RewardValidationSet:
     ) -> None:
         """Raises SwarmError if this machine has no held-out prompts."""
         self._tokenizer = load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size, base=base)
-        self._sampler, self._at_once = RolloutSampler(run, self._tokenizer, reward), run.train.batch_sequences
+        self._swarm_tokens, self._at_once = 0, run.train.batch_sequences
+        self._sampler = RolloutSampler(run, self._tokenizer, reward, swarm_tokens=lambda: self._swarm_tokens)
         wanted = math.ceil(PROMPT_SHARE * run.train.total_tokens / run.train.sequence_length)
         sources = held_out_chats(run, most=min(MOST_PROMPTS, max(FEWEST_PROMPTS, wanted)), files=files, cache=cache)
         records = [json.dumps(record) for records in sources.values() for record in records]
@@ -83,6 +84,7 @@ class RewardValidationSet:
         self.digest = hashlib.sha256("\n".join(records).encode()).hexdigest()[:32]
 
     def measure(self, model: PreTrainedModel, *, swarm_tokens: int, between: Callable[[], None]) -> Validation:
+        self._swarm_tokens = swarm_tokens
         groups = self._sampler.sample(model, self._prompts, generator=None, at_once=self._at_once, between=between)
         answers = self._newest = [answer for (answer,) in groups]
         rewards = [answer.reward for answer in answers if answer.reward is not None] or [0.0]
@@ -100,7 +102,8 @@ class RewardValidationSet:
         """The first answers of the last `measure`."""
         return [
             {
-                "prompt": _question(answer)[-SHOWN_PROMPT_CHARS:] + "\n", "text": answer.text[:SHOWN_ANSWER_CHARS],
+                "prompt": question_of(answer.prompt.record)[-SHOWN_PROMPT_CHARS:] + "\n",
+                "text": answer.text[:SHOWN_ANSWER_CHARS],
                 "reward": "none" if answer.reward is None else f"{answer.reward:.2f}",
             }
             for answer in self._newest[:NUM_PROMPTS]
@@ -111,11 +114,6 @@ class RewardValidationSet:
 
 
 HeldOutSet = ValidationSet | RewardValidationSet
-
-
-def _question(answer: Rollout) -> str:
-    asked = answer.prompt.record["asked"]
-    return asked if isinstance(asked, str) else str(asked[-1]["content"])
 
 
 def validation_set_of(

@@ -18,7 +18,8 @@ from swarm.data.base.batch import Batch
 from swarm.data.examples.answer_rows import Continuation
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.rewards.reward import Completion, Reward, RewardSource
+from swarm.data.rewards.answers import THOUGHT_TOKENS, may_think
+from swarm.data.rewards.reward import Reward, RewardSource
 from swarm.data.rewards.rollouts import Rollout
 from swarm.data.sources.found_format import holds_pairs, with_found_formats
 from swarm.data.sources.shards import find_shards
@@ -68,6 +69,13 @@ def with_prompt_rows(run: RunConfig, tokenizer: Any, reward: RewardSource, *, mo
     samples = (sample for shard in find_shards(source, files=LocalFiles()) for sample in shard.samples() if sample.text)
     records = [json.loads(sample.text) for sample in islice(samples, PROMPTS_MEASURED)]
     records = [record for record in records if record["answer"] or reward.path is not None]
+    with contextlib.closing(Reward(reward)) as scorer:
+        scorer.start()
+        if records and all(map(scorer.problem, records)):
+            raise ConfigError(
+                f"--reward {reward.name} cannot use any row", why=f"in the first, {scorer.problem(records[0])}",
+                do="choose another reward, or name the column of the answers with --text-field",
+            )
     encoded: list[Continuation] = list(filter(None, map(encoder.prompt, records)))
     if not encoded:
         wanted = "a prompt" if reward.path is not None else "a prompt and an answer"
@@ -75,13 +83,11 @@ def with_prompt_rows(run: RunConfig, tokenizer: Any, reward: RewardSource, *, mo
             f"no row has {wanted}", why=f"--reward {reward.name} needs them",
             do="name their columns with --prompt-field and --text-field",
         )
-    with contextlib.closing(Reward(reward)) as scorer:
-        scorer.start()
-        if reward.path is None:  # an answer that does not suit the reward would stop the run later
-            scorer.score([Completion(record, "", ()) for record in records])
     prompts, answers = ([len(part) for part in parts] for parts in zip(*encoded, strict=True))
-    is_copied = phase.reward in COPYING_REWARDS
-    longest = min(most // 2, math.ceil(ANSWER_ROOM * max(answers)) if is_copied else PhaseConfig.max_answer_tokens)
+    thinks = may_think(tokenizer.decode(list(encoded[0].prompt)), str(tokenizer.chat_template))
+    is_copied = phase.reward in COPYING_REWARDS and not thinks
+    longest = math.ceil(ANSWER_ROOM * max(answers)) if is_copied else PhaseConfig.max_answer_tokens
+    longest = min(most // 2, longest + THOUGHT_TOKENS * thinks)
     group = statistics.fmean(prompts) + phase.group_size * (statistics.fmean(answers) if is_copied else longest / 4)
     length = max(SHORTEST_PROMPT_ROW, ANSWER_ROOM * max(prompts) + longest, group)
     train = TrainConfig(sequence_length=min(most, ROW_MULTIPLE * math.ceil(length / ROW_MULTIPLE)))

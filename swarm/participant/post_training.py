@@ -60,10 +60,11 @@ def prepare_reward(run: RunConfig, config: PeerConfig, folder: Path, device: tor
 
 
 def sampler_of(
-    run: RunConfig, reward: RewardSource | None, base: str | None, emit: Callable[[Warning], None]
+    run: RunConfig, reward: RewardSource | None, base: str | None, emit: Callable[[Warning], None],
+    swarm_tokens: Callable[[], int] = lambda: 0,
 ) -> RolloutSampler | None:
     """None in a run without rewards. `base`: where this machine has the run's frozen model."""
     if reward is None:
         return None
     tokenizer = load_tokenizer(run, rows=vocabulary_of(run), base=base)
-    return RolloutSampler(run, tokenizer, reward, warn=lambda text: emit(Warning(text)))
+    return RolloutSampler(run, tokenizer, reward, warn=lambda text: emit(Warning(text)), swarm_tokens=swarm_tokens)

@@ -18,7 +18,7 @@ from benches.public_tasks import task_folder
 from swarm.config import RunConfig
 from swarm.data.examples.answer_rows import weighted_batch
 from swarm.data.examples.post_training import AnswerEncoder
-from swarm.data.rewards.worker import exact_reward
+from swarm.data.rewards.answers import exact_reward
 from swarm.model.objectives.sampling import sample_answers
 from swarm.model.objectives.training_loss import DpoLoss, predictions_of
 

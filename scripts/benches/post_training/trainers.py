@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from swarm.config import RunConfig
+from swarm.data.rewards.answers import exact_reward
 from swarm.data.rewards.reward import RewardSource
 from swarm.data.rewards.rollouts import RolloutSampler
-from swarm.data.rewards.worker import exact_reward
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.train.holding.held_model import HeldModel
 from swarm.train.optim.grpo import GrpoOptimizer

@@ -22,14 +22,22 @@ import psutil
 
 from swarm.config import PhaseConfig
 from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
+from swarm.data.rewards.answers import reference_problem
 from swarm.errors import ConfigError, SwarmError
 
 REWARD_TIMEOUT_S = 120.0
 """Timeout for loading the reward file, and for scoring the answers of one step"""
+COMPARISON_TIMEOUT_S = 30.0
+"""Timeout for one comparison of a built-in reward. A tower of powers or a regular expression can take forever"""
+_CORRECT_IT = "correct the function; --check tries it out"
 
 
 class RewardError(SwarmError):
     """The reward function raised an exception, hung, or returned something other than rewards."""
+
+
+class RewardRaised(RewardError):
+    """The function failed for these completions, and can be called again."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +102,8 @@ class Completion(NamedTuple):
     """the row of the data, as `to_prompt` in data/text/post_training_rows.py writes it"""
     text: str
     ids: Sequence[int]
+    reply: str | None = None
+    """what follows the model's thought, if `text` does not show where that ends"""
 
 
 class Reward:
@@ -113,21 +123,60 @@ class Reward:
                 [sys.executable, str(Path(__file__).with_name("worker.py"))], stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE, start_new_session=True,  # Ctrl+C is for the peer, which finishes its round
             )
-        source = self.source
-        self._ask(name=source.function, path=source.path and str(source.path), source=source.code.decode("latin-1"))
+        name, path, code = self.source.function, self.source.path, self.source.code.decode("latin-1")
+        try:
+            self._ask(max(self._timeout_s, REWARD_TIMEOUT_S), name=name, path=path and str(path), source=code)
+        except RewardRaised as error:
+            raise self._failure("failed", error.why) from None
 
-    def score(self, completions: Sequence[Completion]) -> list[float | None]:
-        """One reward per completion; None where the function does not apply. Raises RewardError."""
-        self.start()
+    def problem(self, record: dict[str, Any]) -> str:
+        """Why this reward cannot use a row; empty if it can. A function from a file is not asked."""
         if self.source.path is not None:
-            return self._ask(arguments=_trl_arguments(completions))
-        texts, answers = [one.text for one in completions], [one.record["answer"] for one in completions]
-        return self._ask(arguments={"completions": texts, "answers": answers})
+            return ""
+        if not record["answer"].strip():
+            return "it has no answer"
+        problem = "" if self._references(record) else reference_problem(self.source.function, record["answer"])
+        return problem and f"its answer {record['answer'][:40]!r} {problem}"
+
+    def score(self, completions: Sequence[Completion], *, step: int = 0, steps: int = 1) -> list[float | None]:
+        """One reward per completion; None where the function does not apply. The run is at `step` of its `steps`.
+        Raises RewardError."""
+        if self.source.path is None:
+            return [self._compare(one) for one in completions]
+        self.start()
+        return self._ask(self._timeout_s, arguments=_trl_arguments(completions, step, steps))
+
+    def _references(self, record: dict[str, Any]) -> list[str]:
+        """The usable answers of a row. A cell with a list of texts has several right ones."""
+        name, answers = self.source.function, [record["answer"]]
+        with contextlib.suppress(ValueError, RecursionError):
+            listed = json.loads(record["answer"]) if name in ("exact", "number") else None
+            if listed and isinstance(listed, list) and all(isinstance(one, str) for one in listed):
+                answers = listed + answers if name == "exact" else listed
+        return [answer for answer in answers if not reference_problem(name, answer)]
+
+    def _compare(self, completion: Completion) -> float | None:
+        name, answers = self.source.function, self._references(completion.record)
+        if not answers:
+            return None
+        text = completion.text if completion.reply is None or name == "regex" else completion.reply
+        self.start()
+        try:
+            timeout_s = min(self._timeout_s, COMPARISON_TIMEOUT_S)
+            return self._ask(timeout_s, arguments={"completions": [text], "answers": answers})[0]
+        except RewardError:
+            if self._is_closed:
+                raise
+            return 0.0
 
     def close(self) -> None:
         """End the process and its children. A call of `score` that is waiting raises RewardError."""
+        self._is_closed = True
+        self._end_process()
+
+    def _end_process(self) -> None:
         with self._lock:
-            process, self._process, self._is_closed = self._process, None, True
+            process, self._process = self._process, None
         if process is None:
             return
         with contextlib.suppress(psutil.Error):
@@ -136,26 +185,25 @@ class Reward:
         with contextlib.suppress(OSError), process:  # closes its pipes, and waits
             process.kill()
 
-    def _ask(self, **request: Any) -> list[float | None]:
+    def _ask(self, timeout_s: float, **request: Any) -> list[float | None]:
         process, reply = self._process, Future[bytes]()
         if process is None:
             raise self._failure("was stopped")
-        line = json.dumps({**request, "timeout_s": self._timeout_s}).encode() + b"\n"
+        line = json.dumps({**request, "timeout_s": timeout_s}).encode() + b"\n"
         # pipes have no timeouts on all platforms
         threading.Thread(target=_exchange, args=(process.stdin, process.stdout, line, reply), daemon=True).start()
-        if not wait([reply], self._timeout_s).done:
-            raise self._failure(f"did not return within {self._timeout_s:g} s")
+        if not wait([reply], timeout_s).done:
+            raise self._failure(f"did not return within {timeout_s:g} s")
         if not reply.result().endswith(b"\n"):
             raise self._failure("ended its process")
         found = json.loads(reply.result())
         if "error" in found:
-            raise self._failure("failed", found["error"])
+            raise RewardRaised(f"the reward {self.source.name} failed", why=found["error"], do=_CORRECT_IT)
         return list(found["rewards"])
 
     def _failure(self, what: str, why: str = "") -> RewardError:
-        self.close()
-        do = "correct that row of the data" if self.source.path is None else "correct the function"
-        return RewardError(f"the reward {self.source.name} {what}", why=why, do=f"{do}; --check tries it out")
+        self._end_process()
+        return RewardError(f"the reward {self.source.name} {what}", why=why, do=_CORRECT_IT)
 
 
 def _exchange(requests: IO[bytes], replies: IO[bytes], line: bytes, reply: Future[bytes]) -> None:
@@ -167,7 +215,7 @@ def _exchange(requests: IO[bytes], replies: IO[bytes], line: bytes, reply: Futur
         reply.set_result(b"")
 
 
-def _trl_arguments(completions: Sequence[Completion]) -> dict[str, list[Any]]:
+def _trl_arguments(completions: Sequence[Completion], step: int, steps: int) -> dict[str, Any]:
     """The keyword arguments that TRL's GRPOTrainer passes: lists of messages for rows with those, otherwise strings."""
     records = [one.record for one in completions]
     columns = dict.fromkeys(name for record in records for name in record["row"])
@@ -176,7 +224,11 @@ def _trl_arguments(completions: Sequence[Completion]) -> dict[str, list[Any]]:
         "prompts": [record["asked"] for record in records],
         "completions": [
             text if isinstance(record["asked"], str) else [{"role": "assistant", "content": text}]
-            for record, text, _ in completions
+            for record, text, *_ in completions
         ],
         "completion_ids": [list(one.ids) for one in completions],
+        "trainer_state": {
+            "global_step": step, "max_steps": steps, "epoch": step / steps, "num_train_epochs": 1, "log_history": [],
+            "is_local_process_zero": True, "is_world_process_zero": True,
+        },
     }

@@ -11,8 +11,14 @@ from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.data.examples.post_training import AnswerEncoder
-from swarm.data.rewards.reward import Completion, Reward, RewardSource
+from swarm.data.rewards.answers import opens_thought, without_thought
+from swarm.data.rewards.reward import Completion, Reward, RewardRaised, RewardSource
 from swarm.model.objectives.sampling import sample_answers
+
+MAX_ROWS_NAMED = 5
+FAILURES_AT_FIRST, FAILURES_LATER = 3, 32
+"""If a function fails for this many prompts in a row, before or after its first success, the fault is its own"""
+PROMPT_END_TOKENS = 12
 
 
 class Prompt(NamedTuple):
@@ -35,11 +41,14 @@ class RolloutSampler:
 
     def __init__(
         self, run: RunConfig, tokenizer: PreTrainedTokenizerBase, source: RewardSource, *,
-        warn: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] = lambda text: None, swarm_tokens: Callable[[], int] = lambda: 0,
     ) -> None:
         self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
         self._encoder = AnswerEncoder(tokenizer, warn=warn)
         self._longest_prompt = run.train.sequence_length - self._phase.max_answer_tokens
+        self._train, self._swarm_tokens = run.train, swarm_tokens
+        self._left_out: set[str] = set()
+        self._failures, self._max_failures = 0, FAILURES_AT_FIRST
         self.end: int = tokenizer.eos_token_id
         self._stops = {self.end, self._encoder.template.end_of_turn() or self.end}
 
@@ -49,8 +58,8 @@ class RolloutSampler:
         for record in map(json.loads, records):
             if (encoded := self._encoder.prompt(record)) is None:
                 continue
-            if not record["answer"] and self.reward.source.path is None:
-                self._encoder.warn_once(f"rows without an answer are left out: --reward {self._phase.reward} needs it")
+            if problem := self.reward.problem(record):
+                self._leave_out(record, problem)
             elif len(encoded.prompt) > self._longest_prompt:
                 self._encoder.warn_once(
                     f"prompts of more than {self._longest_prompt:,} tokens are left out. To use them, raise "
@@ -75,8 +84,8 @@ class RolloutSampler:
             )
         ]
         answers = [(prompt, answer) for prompt, group in zip(prompts, groups, strict=True) for answer in group]
-        completions = [Completion(prompt.record, self._text(answer.ids), answer.ids) for prompt, answer in answers]
-        scored = zip(answers, completions, self.reward.score(completions) if answers else [], strict=True)
+        completions = [self._completion(prompt, answer.ids) for prompt, answer in answers]
+        scored = zip(answers, completions, self._score(completions, size) if answers else [], strict=True)
         rollouts = [
             Rollout(prompt, tuple(answer.ids), completion.text, answer.nats, reward)
             for (prompt, answer), completion, reward in scored
@@ -86,8 +95,52 @@ class RolloutSampler:
     def close(self) -> None:
         self.reward.close()
 
-    def _text(self, ids: list[int]) -> str:
-        return str(self._tokenizer.decode(ids[:-1] if ids[-1] in self._stops else ids, skip_special_tokens=True))
+    def _completion(self, prompt: Prompt, ids: list[int]) -> Completion:
+        written = ids[:-1] if ids[-1] in self._stops else ids
+        text = str(self._tokenizer.decode(written, skip_special_tokens=True))
+        return Completion(prompt.record, text, ids, decode_reply(self._tokenizer, prompt.ids, written))
+
+    def _score(self, completions: list[Completion], size: int) -> list[float | None]:
+        """If the function raises, each group of `size` is scored alone, and those for which it raises get None."""
+        step_tokens = self._train.sequence_length * self._train.batch_sequences
+        step, steps = self._swarm_tokens() // step_tokens, max(1, self._train.total_tokens // step_tokens)
+        try:
+            rewards = self.reward.score(completions, step=step, steps=steps)
+        except RewardRaised as error:
+            if len(completions) > size:
+                groups = (completions[first : first + size] for first in range(0, len(completions), size))
+                return [reward for group in groups for reward in self._score(group, size)]
+            self._failures += 1
+            if self._failures >= self._max_failures:
+                raise
+            self._leave_out(completions[0].record, f"it raised {error.why}")
+            return [None] * size
+        self._failures, self._max_failures = 0, FAILURES_LATER
+        return rewards
+
+    def _leave_out(self, record: dict[str, Any], problem: str) -> None:
+        name = " ".join(question_of(record).split())[:60]
+        if len(self._left_out) < MAX_ROWS_NAMED:
+            self._left_out.add(name)
+            self._encoder.warn_once(f"--reward {self._phase.reward} leaves out the row {name!r}: {problem}")
+        elif name not in self._left_out:
+            self._encoder.warn_once(f"--reward {self._phase.reward} leaves out further rows that it cannot score")
+
+
+def question_of(record: dict[str, Any]) -> str:
+    """The last message of a row's prompt."""
+    asked = record["asked"]
+    return asked if isinstance(asked, str) else str(asked[-1]["content"])
+
+
+def decode_reply(tokenizer: PreTrainedTokenizerBase, prompt: Sequence[int], ids: Sequence[int]) -> str:
+    """The text of an answer without its thought, whose tags may be special tokens and may begin in the prompt."""
+    opening = "<think>" if opens_thought(str(tokenizer.decode(list(prompt[-PROMPT_END_TOKENS:])))) else ""
+    reply = without_thought(opening + str(tokenizer.decode(list(ids))))
+    for token in set(ids):
+        if not tokenizer.decode([token], skip_special_tokens=True):
+            reply = reply.replace(str(tokenizer.decode([token])), "")
+    return reply.strip()
 
 
 def has_signal(group: Sequence[Rollout]) -> bool:

@@ -1,96 +1,83 @@
-"""The process that computes rewards, and the built-in reward functions.
+"""The process that computes rewards.
 
 It reads one JSON request per line and writes one JSON reply per line. The first request names the function; each later
-one has the keyword arguments of a call. It runs as a script and needs only the standard library, so it starts quickly.
+one has the keyword arguments of a call. It runs as a script and imports no large library, so it starts quickly.
 """
 
 from __future__ import annotations
 
 import asyncio
 import faulthandler
+import importlib.util
 import inspect
 import json
 import math
 import os
-import re
 import sys
 import traceback
 import types
 from collections.abc import Callable
-from decimal import Decimal
+from pathlib import Path
 from typing import Any
 
-_NUMBER = re.compile(r"(?:(?<![\w)])-)?(?:\d{1,3}(?:,\d{3})+(?!\d)|\d+)(?:\.\d+)?")
+Function = Callable[..., Any]
 
 
-def exact_reward(completion: str, answer: str) -> float:
-    """1 if the texts are equal, ignoring case, spacing, enclosing quotes and a final period."""
-    def normalised(text: str) -> str:
-        return " ".join(text.casefold().split()).removesuffix(".").strip("\"'").removesuffix(".")
+def _load_builtin(name: str) -> Function:
+    sys.path[0] = str(Path(__file__).parents[3])
+    from swarm.data.rewards.answers import BUILTIN_FUNCTIONS
 
-    return float(normalised(completion) == normalised(answer))
+    def score(completions: list[str], answers: list[str]) -> list[float]:
+        return [max(BUILTIN_FUNCTIONS[name](text, answer) for answer in answers) for text in completions]
 
-
-def number_reward(completion: str, answer: str) -> float:
-    """1 if the last number in the completion equals the last number in the answer."""
-    found, wanted = ([Decimal(n.replace(",", "")) for n in _NUMBER.findall(text)] for text in (completion, answer))
-    if not wanted:
-        raise ValueError(f"the answer {answer[:60]!r} contains no number")
-    return float(found[-1:] == wanted[-1:])
+    return score
 
 
-def regex_reward(completion: str, answer: str) -> float:
-    """1 if the whole completion matches the answer, which is a regular expression."""
-    try:
-        return float(re.fullmatch(answer, completion.strip(), re.DOTALL) is not None)
-    except re.error as error:
-        raise ValueError(f"the answer {answer[:60]!r} is not a regular expression: {error}") from None
-
-
-def json_reward(completion: str, answer: str) -> float:
-    """The share of fields, of either object, that are equal in both. Other JSON values must be equal as a whole."""
-    try:
-        wanted = json.loads(answer)
-    except ValueError:
-        raise ValueError(f"the answer {answer[:60]!r} is not JSON") from None
-    try:
-        found = json.loads(re.sub(r"\A```(?:json)?|```\Z", "", completion.strip()))
-    except (ValueError, RecursionError):
-        return 0.0
-    if not (wanted and isinstance(wanted, dict) and isinstance(found, dict)):
-        return float(found == wanted)
-    return sum(key in found and found[key] == value for key, value in wanted.items()) / len(wanted | found)
-
-
-BUILTIN_FUNCTIONS = {"exact": exact_reward, "number": number_reward, "regex": regex_reward, "json": json_reward}
-
-
-def _load(name: str, path: str | None, source: str) -> Callable[..., Any]:
-    if path is None:
-        return lambda completions, answers: list(map(BUILTIN_FUNCTIONS[name], completions, answers))
-    module = sys.modules["reward_file"] = types.ModuleType("reward_file")
-    module.__file__, sys.path[0] = path, os.path.dirname(path)
+def _load_file(name: str, path: str, source: str) -> list[Function]:
+    """`name` is a function, or a list of functions like TRL's `reward_funcs`."""
+    sys.path[0], stem = os.path.dirname(path), Path(path).stem
+    # processes that the function spawns import its module by name
+    spec = None if stem in sys.modules or "." in stem else importlib.util.find_spec(stem)
+    module = types.ModuleType(stem if spec is not None and spec.origin == path else "reward_file")
+    module.__file__, sys.modules[module.__name__] = path, module
     # these are the bytes whose digest was checked; the file may have changed since
     exec(compile(source.encode("latin-1"), path, "exec", dont_inherit=True), vars(module))
-    function: Callable[..., Any] | None = getattr(module, name, None)
-    if not callable(function):
+    found: Any = getattr(module, name, None)
+    functions = list(found) if isinstance(found, (list, tuple)) else [found]
+    if not functions or not all(map(callable, functions)):
         raise NameError(f"the file defines no function {name}")
-    return function
+    return functions
 
 
-def _call(function: Callable[..., Any], arguments: dict[str, Any]) -> list[float | None]:
+def _score(functions: list[Function], arguments: dict[str, Any], loop: asyncio.AbstractEventLoop) -> list[float | None]:
+    """The sum of the functions that apply to each completion."""
+    if "trainer_state" in arguments:
+        state = types.SimpleNamespace(**arguments["trainer_state"])
+        arguments = {**arguments, "trainer_state": state, "log_extra": _ignore, "log_metric": _ignore}
+    rewards = zip(*(_call(function, arguments, loop) for function in functions), strict=True)
+    applying = ([value for value in values if not math.isnan(value)] for values in rewards)
+    return [sum(values) if values else None for values in applying]
+
+
+def _ignore(*args: object, **kwargs: object) -> None:
+    """Stands in for the logging functions that TRL passes."""
+
+
+def _call(function: Function, arguments: dict[str, Any], loop: asyncio.AbstractEventLoop) -> list[float]:
+    """NaN where the function does not apply."""
     count, parameters = len(arguments["completions"]), inspect.signature(function).parameters
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         arguments = {name: value for name, value in arguments.items() if name in parameters}
     result = function(**arguments)
-    result = asyncio.run(result) if inspect.iscoroutine(result) else result
+    result = loop.run_until_complete(result) if inspect.isawaitable(result) else result
     result = result.tolist() if hasattr(result, "tolist") else result
+    result = list(result) if isinstance(result, (map, types.GeneratorType)) else result
     if not isinstance(result, (list, tuple)) or len(result) != count:
         raise ValueError(f"it must return a list of {count} numbers, one per completion, and returned {result!r:.80}")
     for value in result:
-        if value is not None and not (hasattr(value, "__float__") and math.isfinite(value)):
+        if value is not None and (not hasattr(value, "__float__") or math.isinf(value)):
             raise ValueError(f"a reward must be a finite number or None, and it returned {value!r:.80}")
-    return [None if value is None else float(value) for value in result]
+    return [math.nan if value is None else float(value) for value in result]
 
 
 def _describe(error: BaseException, path: str | None) -> str:
@@ -102,18 +89,20 @@ def main() -> None:
     requests, replies = os.fdopen(os.dup(0)), os.fdopen(os.dup(1), "w")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # what the function prints must not become a reply
-    function, path = None, None
+    functions: list[Function] = []
+    path, loop = None, asyncio.new_event_loop()  # one loop, since semaphores and clients are bound to their first
+    asyncio.set_event_loop(loop)
     for line in requests:
         request = json.loads(line)
         # ends a function that hangs even if the peer was killed meanwhile
         faulthandler.dump_traceback_later(2 * request["timeout_s"], exit=True)
         try:
-            if function is None:
-                path = request["path"]
-                function = _load(request["name"], path, request["source"])
+            if not functions:
+                name, path = request["name"], request["path"]
+                functions = [_load_builtin(name)] if path is None else _load_file(name, path, request["source"])
                 reply: dict[str, Any] = {"rewards": []}
             else:
-                reply = {"rewards": _call(function, request["arguments"])}
+                reply = {"rewards": _score(functions, request["arguments"], loop)}
         except BaseException as error:
             reply = {"error": _describe(error, path)}
         faulthandler.cancel_dump_traceback_later()

@@ -1,8 +1,9 @@
-"""Built-in rewards, and reward files: which ones run, and what happens when they fail."""
+"""Reward processes: which functions run, and what happens when they fail."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import threading
 
 import psutil
@@ -10,28 +11,15 @@ import pytest
 import torch
 
 from swarm.config import PeerConfig
-from swarm.config.data import BUILTIN_REWARDS
 from swarm.data.rewards.reward import Completion, Reward, RewardError, RewardSource
-from swarm.data.rewards.worker import BUILTIN_FUNCTIONS
+from swarm.data.rewards.rollouts import RolloutSampler
+from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, SwarmError
 from swarm.participant.post_training import prepare_reward
 from swarm.participant.run_choice import join_command_note
-from tests.unit.post_training.support import run_of
+from tests.unit.post_training.support import run_of, trained_model
 
 ANSWERS = [Completion({"asked": "Q", "answer": "a", "row": {"level": n}}, text, [7]) for n, text in enumerate("ab")]
-
-
-@pytest.mark.parametrize(("name", "completion", "answer", "reward"), [
-    ("exact", ' "nina  Simone".\n', "Nina Simone", 1), ("exact", "It is Nina Simone", "Nina Simone", 0),
-    ("number", "2 + 3 makes $1,200.0.", "so 3\n#### 1200", 1), ("number", "1200 or 5", "1200", 0),
-    ("number", "none", "0", 0), ("number", "it is -4", "4", 0), ("number", "pages 3-4", "4", 1),
-    ("number", "1,2,3", "3", 1), ("regex", " ab12\n", r"[a-z]+\d+", 1), ("regex", "ab12!", r"[a-z]+\d+", 0),
-    ("json", '```json\n{"b": 2, "a": 1}\n```', '{"a": 1, "b": 2}', 1), ("json", "{", "{}", 0),
-    ("json", '{"a": 1, "b": 3, "c": 0, "d": 0}', '{"a": 1, "b": 2}', 0.25), ("json", "[1]", "[1]", 1),
-])
-def test_builtin_rewards(name, completion, answer, reward):
-    assert tuple(BUILTIN_FUNCTIONS) == BUILTIN_REWARDS
-    assert BUILTIN_FUNCTIONS[name](completion, answer) == reward
 
 
 def source_of(folder, code):
@@ -55,13 +43,14 @@ def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbours(t
 
 @pytest.mark.parametrize(("body", "message"), [
     ("return [1 / 0]", r"ZeroDivisionError.*\(line 2\)"), ("return 1.0", "list of 2 numbers"),
-    ("return [1.0]", "list of 2 numbers"), ("return [1, float('nan')]", "finite number"),
+    ("return [1.0]", "list of 2 numbers"), ("return [1, float('inf')]", "finite number"),
     ("return ['1', '2']", "finite number"), ("import os; os._exit(3)", "ended its process"),
     ("raise SystemExit", "SystemExit"), ("return (", "SyntaxError"), ("pass\ndel score", "no function score"),
 ])
 def test_a_failing_function_is_reported(tmp_path, body, message):
-    with pytest.raises(RewardError) as caught:
-        Reward(source_of(tmp_path, f"def score(**kwargs):\n    {body}\n")).score(ANSWERS)
+    reward = Reward(source_of(tmp_path, f"def score(**kwargs):\n    {body}\n"))
+    with pytest.raises(RewardError) as caught, contextlib.closing(reward):
+        reward.score(ANSWERS)
     assert caught.match(message) and caught.match("mine.py:score")
 
 
@@ -77,6 +66,79 @@ def test_a_hanging_function_is_ended_by_its_deadline_or_by_close(tmp_path, is_cl
     with pytest.raises(RewardError, match="ended its process|was stopped" if is_closed else "did not return within"):
         reward.score(ANSWERS)
     assert not [child for child in psutil.Process().children() if child not in before and is_running(child)]
+
+
+TRL_FUNCTIONS = """
+import asyncio, concurrent.futures, multiprocessing
+LIMIT = asyncio.Semaphore(1)
+
+def progress(completions, trainer_state, log_metric, log_extra, **kwargs):
+    log_metric("calls", 1), log_extra("text", completions)
+    return [trainer_state.global_step / trainer_state.max_steps, float("nan")]
+
+async def judge(text):
+    async with LIMIT:
+        return await asyncio.sleep(0, 10)
+
+class Judged:
+    async def __call__(self, completions, **kwargs):
+        return await asyncio.gather(*map(judge, completions))
+
+def hundred(text):
+    return 100
+
+def pooled(completions, **kwargs):
+    with concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return list(pool.map(hundred, completions))
+
+score = [progress, Judged(), pooled]
+"""
+
+
+def test_functions_written_for_trl_run_unchanged_and_a_list_of_them_is_summed(tmp_path):
+    with contextlib.closing(Reward(source_of(tmp_path, TRL_FUNCTIONS))) as reward:
+        assert [reward.score(ANSWERS, step=step, steps=4) for step in (1, 2)] == [[110.25, 110], [110.5, 110]]
+
+
+def test_a_comparison_that_hangs_earns_nothing_and_the_next_one_works():
+    texts = ["a" * 60 + "!", "aa"]
+    with contextlib.closing(Reward(RewardSource("regex"), timeout_s=1.0)) as reward:
+        assert reward.score([Completion({"answer": "(a+)+"}, text, []) for text in texts]) == [0, 1]
+
+
+def test_any_answer_of_a_list_is_right():
+    with contextlib.closing(Reward(RewardSource("exact"))) as reward:
+        record = {"answer": '["NYC", "New York"]'}
+        assert reward.score([Completion(record, text, []) for text in ("new york", "NYC.", "York")]) == [1, 1, 0]
+
+
+def sample(source, answers):
+    """The rewards of one greedy answer for each row, and the warnings."""
+    run, warnings = run_of("grpo", reward="exact", max_answer_tokens=2), []
+    records = [
+        json.dumps({"prompt": f"Q{n}", "completion": "", "asked": f"Q{n}", "answer": answer, "row": {"n": answer}})
+        for n, answer in enumerate(answers)
+    ]
+    with contextlib.closing(RolloutSampler(run, byte_tokenizer(), source, warn=warnings.append)) as sampler:
+        groups = sampler.sample(trained_model(run).model, sampler.read_prompts(records), generator=None, at_once=4)
+    return [rollout.reward for (rollout,) in groups], warnings
+
+
+@pytest.mark.parametrize(("name", "good", "bad", "problem"), [
+    ("number", "12345", "many", "its answer 'many' contains no number"), ("json", "[1, 2]", "{", "is not JSON"),
+    ("regex", "right", "(", "is not a regular expression"), ("exact", "right", "", "it has no answer"),
+])
+def test_a_row_that_a_builtin_reward_cannot_use_is_left_out_and_named(name, good, bad, problem):
+    rewards, (warning,) = sample(RewardSource(name), [good, bad, good])
+    assert rewards == [0, 0] and "the row 'Q1'" in warning and problem in warning
+
+
+def test_a_function_that_fails_for_one_row_loses_that_row_and_one_that_always_fails_is_an_error(tmp_path):
+    source = source_of(tmp_path, "def score(n, **kwargs):\n    return [int(text) for text in n]\n")
+    rewards, (warning,) = sample(source, ["x", "2", "3"])
+    assert rewards == [None, 2, 3] and "the row 'Q0'" in warning and "ValueError" in warning
+    with pytest.raises(RewardError, match="ValueError"):
+        sample(source, ["x", "y", "z"])
 
 
 def is_running(process):

@@ -1,0 +1,168 @@
+"""The comparison of a model's answer with a reference, for rewards, validation and `swarm evaluate`.
+
+Both texts are read in the same way: a thought is skipped, and a final answer that is marked as such takes the place of
+the whole text. Mathematics is compared in math_answers.py.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import unicodedata
+from collections.abc import Callable
+from typing import Any
+
+from swarm.data.rewards.math_answers import find_math, is_same_math, parse_number
+
+THOUGHT_TOKENS = 1_024
+"""Room for the thought of a reasoning model, beyond that for its answer"""
+
+_THOUGHT = r"(?:[\w:]*think\w*|thought|reasoning)"
+_THOUGHT_START = re.compile(rf"<{_THOUGHT}>|\[THINK\]|<\|begin_of_thought\|>|<\|channel\|>analysis")
+_THOUGHT_END = re.compile(rf"</{_THOUGHT}>|\[/THINK\]|<\|end_of_thought\|>|<\|channel\|>final<\|message\|>")
+_ANSWER_TAGS = re.compile(r"<(answer|solution)>((?:(?!<\1>).)*?)</\1>", re.DOTALL | re.IGNORECASE)
+_BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
+_ANSWER_LINE = re.compile(
+    r"(?:^|\s)####[ \t]*(.+)\s*\Z"  # only in the last line, since it is also a heading in Markdown
+    r"|(?:\banswer is\b|\bfinal answer[*_]*:|(?:^|(?<=[.!] ))[*_# ]*answer[*_]*:)(?:[*_]*:)?(?:\*\*(?=\s))?\s*(.+)",
+    re.IGNORECASE | re.MULTILINE,
+)
+_ENCLOSED = re.compile(
+    r"\*{1,2}([^*]+)\*{1,2}|`([^`]+)`|\"(.+)\"|'(.+)'|\u201c(.+)\u201d|\u2018(.+)\u2019|\$([^$]+)\$"
+    r"|\\text(?:bf)?\{([^{}]+)\}|\(([a-z])\)|([a-z])\)|(.*[^.!])[.!\u3002]"
+)
+_CHOICE = re.compile(r"[*(]*([A-J])[.):]\** (?!.*\b[A-J][.):] ).+")
+"""A letter with the text of its option, as in "B. Paris", and no further option"""
+_CODE_BLOCK = re.compile(r"```\w*\s*(.*?)```", re.DOTALL)
+
+
+def without_thought(text: str) -> str:
+    """What follows the thought with which a reasoning model begins. Empty if the thought does not end."""
+    rest = _THOUGHT_END.split(text)[-1].strip()
+    return "" if _THOUGHT_START.match(rest) else rest
+
+
+def opens_thought(prompt: str) -> bool:
+    """Whether the chat template has begun the model's thought for it."""
+    return any(match.end() == len(prompt.rstrip()) for match in _THOUGHT_START.finditer(prompt))
+
+
+def may_think(prompt: str, template: str) -> bool:
+    """Whether a model with this chat template thinks before it answers this rendered prompt."""
+    is_switched_off = any(match.end() == len(prompt.rstrip()) for match in _THOUGHT_END.finditer(prompt))
+    return opens_thought(prompt) or (_THOUGHT_END.search(template) is not None and not is_switched_off)
+
+
+def marked_answer(text: str) -> str | None:
+    """The last answer in `<answer>` tags, in `\\boxed{}`, after `####` or after "the answer is"; None without one."""
+    if tagged := _ANSWER_TAGS.findall(text):
+        inner: str = tagged[-1][1].strip()
+        return marked_answer(inner) or inner
+    for box in reversed([*_BOX.finditer(text)]):
+        depth = 1
+        for brace in re.finditer(r"(?<!\\)[{}]", text[box.end() :]):
+            depth += 1 if brace[0] == "{" else -1
+            if not depth:
+                return text[box.end() : box.end() + brace.start()].strip()
+    found = None
+    while lines := _ANSWER_LINE.findall(text):
+        found = text = "".join(lines[-1]).strip()
+    return found
+
+
+def final_answer(text: str) -> str:
+    """The marked answer of a text, or else all that follows its thought."""
+    reply = without_thought(text)
+    return marked_answer(reply) or reply
+
+
+def normalize(text: str) -> str:
+    """The text without differences in case, spacing, enclosing quotes or emphasis, and a final period."""
+    text = " ".join(unicodedata.normalize("NFC", text).casefold().split())
+    while match := _ENCLOSED.fullmatch(text):
+        text = match[match.lastindex or 0].strip()
+    return text.replace("\u2019", "'")
+
+
+def exact_reward(completion: str, answer: str) -> float:
+    """1 if the final answers are the same text, the same letter of a choice, or the same plain number."""
+    found, wanted = final_answer(completion), final_answer(answer)
+    if re.fullmatch("[a-j]", normalize(wanted)) and (choice := _CHOICE.fullmatch(found)):
+        found = choice[1]
+    found, wanted = normalize(found), normalize(wanted)
+    if found == wanted:
+        return float(found != "")
+    number = parse_number(wanted)
+    is_code = any(re.match(r"0\d|\d+/|\d+e", text) for text in (found, wanted))  # a postal code, a date or an id
+    return float(number is not None and not is_code and number == parse_number(found))
+
+
+def number_reward(completion: str, answer: str) -> float:
+    """1 if the final numbers or formulas have the same value."""
+    found, wanted = _final_math(completion), _final_math(answer)
+    if wanted is None:
+        raise ValueError("contains no number or formula")
+    return float(found is not None and (is_same_math(found, wanted) or normalize(found) == normalize(wanted)))
+
+
+def _final_math(text: str) -> str | None:
+    reply = without_thought(text)
+    marked = marked_answer(reply)
+    if marked is None:
+        return find_math(reply, is_marked=False)
+    return find_math(marked, is_marked=True) or (marked if _BOX.search(reply) else None)
+
+
+def regex_reward(completion: str, answer: str) -> float:
+    """1 if the whole completion, with or without its thought, matches the answer, which is a regular expression."""
+    try:
+        pattern = re.compile(answer, re.DOTALL)
+    except (re.error, OverflowError, RecursionError) as error:
+        raise ValueError(f"is not a regular expression: {error}") from None
+    return float(any(pattern.fullmatch(text) for text in (completion.strip(), without_thought(completion))))
+
+
+def json_reward(completion: str, answer: str) -> float:
+    """The share of fields, of either object, that are equal in both. Other JSON values must be equal as a whole."""
+    wanted = _read_json(answer)
+    try:
+        found = _read_json(completion)
+    except ValueError:
+        return 0.0
+    if not (wanted and isinstance(wanted, dict) and isinstance(found, dict)):
+        return float(_is_same_json(found, wanted))
+    return sum(key in found and _is_same_json(found[key], wanted[key]) for key in wanted) / len(wanted | found)
+
+
+def _read_json(text: str) -> Any:
+    reply = without_thought(text)
+    for candidate in (text, reply, *_CODE_BLOCK.findall(reply)[-1:], marked_answer(reply) or ""):
+        try:
+            return json.loads(candidate)
+        except (ValueError, RecursionError):
+            continue
+    raise ValueError("is not JSON")
+
+
+def _is_same_json(found: Any, wanted: Any) -> bool:
+    """Unlike in Python, `true` is not 1."""
+    if isinstance(found, dict) and isinstance(wanted, dict):
+        return found.keys() == wanted.keys() and all(_is_same_json(found[key], wanted[key]) for key in wanted)
+    if isinstance(found, list) and isinstance(wanted, list):
+        return len(found) == len(wanted) and all(map(_is_same_json, found, wanted))
+    return bool(found == wanted) and isinstance(found, bool) == isinstance(wanted, bool)
+
+
+BUILTIN_FUNCTIONS: dict[str, Callable[[str, str], float]] = {
+    "exact": exact_reward, "number": number_reward, "regex": regex_reward, "json": json_reward,
+}
+"""Each takes (completion, answer), and raises ValueError for an answer that it cannot use"""
+
+
+def reference_problem(reward: str, answer: str) -> str:
+    """Why a built-in reward cannot use a row's answer, as in "is not JSON". Empty if it can."""
+    try:
+        BUILTIN_FUNCTIONS[reward]("", answer)
+    except ValueError as error:
+        return str(error)
+    return ""
