@@ -53,6 +53,13 @@ OBJECTIVES = ("causal", "answers", "prefix", "ul2", "ul2r")
 MAX_SHOTS, MAX_GROUP_SIZE = 64, 256
 BUILTIN_REWARDS = ("exact", "number", "regex", "json")
 REWARD_FILE = re.compile(r"[^\x00-\x1f]+\.py:[A-Za-z_]\w*")
+COLUMN_PARTS = (
+    "messages", "system", "prompt", "context", "choices", "history", "tools", "reasoning", "answer", "chosen",
+    "rejected", "label",
+)  # fmt: skip
+"""The parts of a row whose column a source can name"""
+FORMAT_4_KEYS = ("eval_files", "columns", "system_prompt")
+"""The keys of a source that older peers do not know"""
 REWARD_CHOICES = "exact, number, regex, json, or FILE.py:FUNCTION"
 
 
@@ -76,10 +83,13 @@ class DataConfig:
     """Column or key that holds the text"""
     held_out_percent: float = 4.0
     """Percent of the documents that no peer trains on, so that they can measure the model. Chosen by the hash of their
-    names"""
+    content"""
     all_files: bool = False
     """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
     that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+    eval_files: list[str] = field(default_factory=list)
+    """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`. Needs
+    format 4"""
 
 
 @dataclass(frozen=True)
@@ -119,18 +129,45 @@ class SourceConfig:
     """Largest number of solved examples before the question in a task"""
     held_out_percent: float = 1.0
     """Percent of the documents or examples that no peer trains on, so that they can measure the model. Chosen by the
-    hash of their names"""
+    hash of their text or prompt"""
     all_files: bool = False
     """Also read what folders and patterns leave out: credentials, files named in `.gitignore`, dependencies, and links
     that lead outside. It does not apply to the folder that a joining peer names with `--data`"""
+    eval_files: list[str] = field(default_factory=list)
+    """Files, folders or glob patterns to [validate on](data.md#validation-data), in place of `held_out_percent`. Needs
+    format 4"""
+    columns: dict[str, str] = field(default_factory=dict)
+    """The [column of each part](data.md#naming-columns) of a chat, pair or prompt whose name is not a usual one, such
+    as `{answer: meta.result}`. Needs format 4"""
+    system_prompt: str = ""
+    """System message for the chats, pairs and prompts that have none. Needs format 4"""
+
+    is_legacy = False  # not a key: see `LegacySource`
+
+    def __eq__(self, other: object) -> bool:
+        """Sources are compared by their settings."""
+        return isinstance(other, SourceConfig) and vars(self) == vars(other)
 
 
 class ConcatenatedSource(SourceConfig):
     """The `data` of a run without phases. Its documents are joined in the order of their names, over all patterns."""
 
-    def __eq__(self, other: object) -> bool:
-        """Sources are compared by their settings."""
-        return isinstance(other, SourceConfig) and vars(self) == vars(other)
+
+class LegacySource(SourceConfig):
+    """A source of a run before format 4. Its peers may run an earlier release, and its checkpoints hold positions in
+    the rows. So its rows are read and held out by the rules of that release."""
+
+    is_legacy = True
+
+
+class LegacyConcatenatedSource(ConcatenatedSource, LegacySource):
+    pass
+
+
+def source_to_read(source: DataConfig | SourceConfig, *, run_format: int, is_concatenated: bool) -> SourceConfig:
+    """The source as the class that tells readers which rules apply."""
+    kinds = (SourceConfig, ConcatenatedSource) if run_format >= 4 else (LegacySource, LegacyConcatenatedSource)
+    return kinds[is_concatenated](**vars(source))
 
 
 @dataclass(frozen=True)
@@ -165,6 +202,15 @@ def check_data(data: DataConfig) -> None:
     need(0 < data.held_out_percent <= 50, "data.held_out_percent must be over 0 and at most 50")
 
 
+def check_later_keys(sources: dict[str, SourceConfig]) -> None:
+    """`sources`: those of `RunConfig.named_sources`. Raises ConfigError that names the key."""
+    for name, source in sources.items():
+        for key in FORMAT_4_KEYS:
+            need(not (source.is_legacy and getattr(source, key)), f"{key} of {name} needs format 4")
+        is_local = source.hub is None and not source.stdlib
+        need(is_local or not source.eval_files, f"eval_files of {name} is only for a source of local files")
+
+
 def check_sources(sources: dict[str, SourceConfig]) -> None:
     """Raises ConfigError that names the key."""
     for name, source in sources.items():
@@ -179,6 +225,8 @@ def check_sources(sources: dict[str, SourceConfig]) -> None:
         need(not (source.stdlib and source.streaming), f"{at}.stdlib cannot be streamed")
         need(0 <= source.shots <= MAX_SHOTS, f"{at}.shots must be 0 to {MAX_SHOTS}")
         need(0 < source.held_out_percent <= 50, f"{at}.held_out_percent must be over 0 and at most 50")
+        unknown = [part[:60] for part in source.columns if part not in COLUMN_PARTS]
+        need(not unknown, f"{at}.columns has no part {', '.join(unknown)}", f"the parts are {', '.join(COLUMN_PARTS)}")
 
 
 def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *, total_tokens: int) -> None:

@@ -14,6 +14,7 @@ import functools
 import hashlib
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -21,14 +22,15 @@ from typing import Any
 from swarm.config.access import MAX_TICKET_BYTES, AccessConfig
 from swarm.config.averaging import LATER_AVERAGING, AveragingConfig, WireBits, check_averaging
 from swarm.config.data import (
-    ConcatenatedSource,
     DataConfig,
     PhaseConfig,
     SourceConfig,
     check_data,
+    check_later_keys,
     check_phases,
     check_post_training,
     check_sources,
+    source_to_read,
 )
 from swarm.config.lora import LoraConfig
 from swarm.config.peer import MAX_FRAGMENTS
@@ -212,9 +214,11 @@ class RunConfig:
 
     def named_sources(self) -> dict[str, SourceConfig]:
         """All sources by name. `data` is read as one source with the name "data"."""
-        if self.data is None:
-            return self.sources
-        return {"data": (SourceConfig if self.phases else ConcatenatedSource)(**dataclasses.asdict(self.data))}
+        sources: Mapping[str, DataConfig | SourceConfig] = self.sources if self.data is None else {"data": self.data}
+        return {
+            name: source_to_read(source, run_format=self.format, is_concatenated=not self.is_mixture)
+            for name, source in sources.items()
+        }
 
     def with_sources(self, sources: dict[str, SourceConfig], **changes: Any) -> RunConfig:
         """This run with `sources` in place of its text. They may be derived from `named_sources`."""
@@ -256,8 +260,9 @@ def canonical_json(run: RunConfig) -> bytes:
             for key in keys:
                 if document[section][key] == getattr(defaults, key):
                     del document[section][key]
-        if run.data is not None and not document["data"].get("all_files"):
-            document["data"].pop("all_files", None)
+        for key in ("all_files", "eval_files"):
+            if run.data is not None and not document["data"][key]:
+                del document["data"][key]
         document["sources"] = {name: _non_defaults(source) for name, source in run.sources.items()}
         document["phases"] = [_non_defaults(phase) for phase in run.phases]
         if run.format == 1:
@@ -346,6 +351,7 @@ def _check_run(run: RunConfig) -> None:
     if data is not None:
         check_data(data)
     check_sources(run.sources)
+    check_later_keys(run.named_sources())
     check_phases(run.phases, run.sources, total_tokens=train.total_tokens)
     check_post_training(run.phases, has_adapters=model.lora is not None, sequence_length=train.sequence_length)
     need(1 <= run.fragments <= MAX_FRAGMENTS, f"fragments must be 1 to {MAX_FRAGMENTS}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ from swarm.config.data import POST_TRAINING_FORMATS
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.stream import held_out_data as held_out_data
-from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, read_split, tokenise_parts
+from swarm.data.stream.concatenated_stream import held_out_windows, join_tokens, tokenise_parts
 from swarm.data.stream.row_source import SampleSource
 from swarm.data.text.tokenizer import text_bytes
 from swarm.errors import ConfigError
@@ -83,18 +83,11 @@ def held_out_tokens(
     run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, files: LocalFiles | None, cache: Path | None = None,
     max_chars: float = math.inf,
 ) -> torch.Tensor:
-    """The held-out documents of a run with `data`, end to end. Reading stops after `max_chars` of them. Raises
-    ConfigError."""
-    def parts() -> Iterator[tuple[str, bool]]:
-        chars = 0
-        for text in read_split(SampleSource("data", run.named_sources()["data"], cache=cache, files=files)):
-            if text.is_held_out:
-                yield text.sample.text, text.is_first
-                chars += len(text.sample.text)
-                if chars >= max_chars:
-                    return
-
-    return join_tokens(tokenise_parts(parts(), tokenizer))
+    """The held-out documents of a run with `data`, end to end. If they are longer than `max_chars`, a sample of
+    them. Raises ConfigError."""
+    source = SampleSource("data", run.named_sources()["data"], cache=cache, files=files)
+    held = held_out_data.sample_held_out(source, chars=max_chars)
+    return join_tokens(tokenise_parts(((found.sample.text, found.is_first) for found in held), tokenizer))
 
 
 def losses(

@@ -6,6 +6,7 @@ Credentials and similar files are excluded (file_filter.py)."""
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -77,6 +78,10 @@ class LocalFiles:
         files = sorted(found.values())
         self.count(path for _, path in files)
         return files
+
+    def find_eval(self, patterns: Sequence[str], *, all_files: bool = False) -> list[tuple[str, Path]]:
+        """As `find`, for the `eval_files` of a run."""
+        return self.find(patterns, all_files=all_files)
 
     def find_folder(self, name: str) -> Path | None:
         """The folder with this name, or None if it does not exist."""
@@ -199,6 +204,14 @@ class FilesBelow(LocalFiles):
             "you can also hold others (--fragments A:B), or only help people to connect (--role rendezvous)",
         )
 
+    def find_eval(self, patterns: Sequence[str], *, all_files: bool = False) -> list[tuple[str, Path]]:
+        """A peer may lack these files. It then trains without validation."""
+        found = []
+        for pattern in patterns:
+            with contextlib.suppress(ConfigError):
+                found += self.find([pattern], all_files=all_files)
+        return found
+
     def may_read(self, path: Path) -> bool:
         is_named = self._only is None or path.resolve() == self._only.resolve()
         return super().may_read(path) and is_named and self._is_inside(path)
@@ -217,9 +230,9 @@ class FilesBelow(LocalFiles):
     def _match(self, pattern: str, may_enter: Callable[[Path], bool]) -> tuple[Path, Iterable[Path]]:
         top, matches = super()._match(pattern, may_enter)
         found, ending = list(islice(filter(self.may_read, matches), MAX_FILES + 1)), Path(pattern).suffix
-        if not found and self._only is not None and len(self._patterns) == 1:
+        if not found and self._only is not None and self._patterns == [pattern]:
             return self._only.parent, [self._only]
-        is_one_file = len(self._patterns) == 1 and ending and not split_pattern(pattern)[1]
+        is_one_file = self._patterns == [pattern] and ending and not split_pattern(pattern)[1]
         if found or self._folder is None or not is_one_file or self._leads_inside(pattern):
             return top, found
         return self._folder, match_paths(self._folder, f"*{ending}", may_enter)
@@ -238,7 +251,9 @@ class FilesBelow(LocalFiles):
         assert self._folder is not None
         if self._leads_inside(pattern):
             return str(self._folder), os.path.relpath(os.path.expanduser(pattern), self._folder)
-        return str(self._folder), str(Path(*_names(pattern)[self._num_shared :]))
+        names, shared = _names(pattern), self._num_shared
+        is_elsewhere = names[:shared] != _names(self._patterns[0])[:shared] if self._patterns else False
+        return str(self._folder), str(Path(*(names[-1:] if is_elsewhere else names[shared:])))
 
 
 def no_such_folder(folder: Path) -> ConfigError:

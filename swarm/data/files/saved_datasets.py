@@ -35,6 +35,13 @@ def keep_data_files(found: Sequence[tuple[str, Path]], split: str) -> list[tuple
     return [(name, path) for name, path in found if has_rows(path)]
 
 
+def splits_of(found: Sequence[tuple[str, Path]]) -> set[str]:
+    """The splits that all saved data sets among these (name, path) pairs have."""
+    listed = [_load(path).get("splits") for _, path in found if path.name == SPLITS]
+    splits = [{*map(str, names)} for names in listed if isinstance(names, list)]
+    return set.intersection(*splits) if splits else set()
+
+
 def _has_split(path: Path, split: str) -> bool:
     splits = _load(path).get("splits")
     if isinstance(splits, list) and split not in splits:

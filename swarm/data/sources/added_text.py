@@ -19,6 +19,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.shared.chunk_store import ChunkStore
 from swarm.data.shared.manifest import MAX_FILE_DIGESTS, SharedSource, TextChunk
 from swarm.data.sources.chunk_writer import SampleSpool, file_digest, sample_content, shared_pieces
+from swarm.data.sources.held_out_split import content_key
 from swarm.data.sources.shards import Shard
 from swarm.errors import ConfigError
 
@@ -35,7 +36,7 @@ class NewText:
     known_files: int = 0
     known_samples: int = 0
     held_out_lines: int = 0
-    """lines of plain text that were removed because only the held-out text has them"""
+    """rows whose prompt is held out, and lines of plain text that only the held-out text has"""
 
 
 def write_new_text(folder: Path, shards: list[Shard], store: ChunkStore, *, source: str, key: str) -> NewText:
@@ -51,6 +52,9 @@ def write_new_text(folder: Path, shards: list[Shard], store: ChunkStore, *, sour
             for piece in (piece for sample in shard.samples() if sample.text for piece in shared_pieces(sample)):
                 if piece in known:
                     found.known_samples += 1
+                    continue
+                if piece.prompt and content_key(piece) in known.held_out_prompts:
+                    found.held_out_lines += 1
                     continue
                 lines = piece.text.splitlines(keepends=True)
                 kept = [line for line in lines if piece.prompt or line.strip() not in known.held_out_lines]
@@ -75,6 +79,7 @@ class _KnownText:
         self.files = {digest for text in texts for digest in text.files}
         held_out = list(_samples(store, [first.held_out] if first.held_out else []))
         self.held_out_lines = {line for sample in held_out for line in _long_lines(sample)}
+        self.held_out_prompts = {content_key(sample) for sample in held_out if sample.prompt}
         hashes = array("Q", map(_hash, held_out))
         for sample in _samples(store, [chunk for text in texts for chunk in text.train]):
             hashes.append(_hash(sample))

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO
 
-from swarm.config import RunConfig, SourceConfig
+from swarm.config import RunConfig
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
 from swarm.data.base.text_stream import empty_source
@@ -38,7 +38,7 @@ from swarm.data.shared.manifest import (
     TextManifest,
     file_sources,
 )
-from swarm.data.sources.held_out_split import split_samples
+from swarm.data.sources.held_out_split import HeldOutRule, content_key, split_samples
 from swarm.data.sources.shards import Shard, find_shards
 from swarm.errors import ConfigError
 from swarm.units import format_bytes, printable
@@ -60,7 +60,8 @@ def write_shared_text(
     sources = {}
     for name, source in file_sources(run).items():
         shards = find_shards(source, files=files, warn=warn)
-        found = _write_source(folder, shards, source, key=f"{run.seed}/{name}", on_file=on_file)
+        rule = HeldOutRule.of(source, files=files, warn=warn)
+        found = _write_source(folder, shards, rule, key=f"{run.seed}/{name}", on_file=on_file, warn=warn)
         if found is None:
             raise empty_source(name)
         sources[name] = found
@@ -69,16 +70,16 @@ def write_shared_text(
 
 def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]], shared: ChunkStore) -> str:
     """The same for the text that a peer adds to a shared one, by source. Nothing of it is held out. Copies of shared
-    files and of held-out samples are left out, since training on those would spoil the measurements of all peers."""
+    files and of held-out prompts are left out, since training on those would spoil the measurements of all peers."""
     sources = {}
     for name, found in shards.items():
-        known = {(sample.prompt, sample.text) for sample in shared.held_out(name) or []}
+        known = {content_key(sample) for sample in shared.held_out(name) or []}
         copies = set(shared.manifest.sources[name].files)
         with SampleSpool(folder) as train:
             for shard in found:
                 if file_digest(shard.samples()) not in copies:
                     for sample in shard.samples():
-                        if sample.text and (sample.prompt, sample.text) not in known:
+                        if sample.text and content_key(sample) not in known:
                             train.add(sample)
             if len(train):
                 sources[name] = SharedSource(train=train.write_chunks(f"{run.seed}/{name}"), samples=len(train))
@@ -86,7 +87,8 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
 
 
 def _write_source(
-    folder: Path, shards: list[Shard], source: SourceConfig, *, key: str, on_file: Callable[[str], None]
+    folder: Path, shards: list[Shard], rule: HeldOutRule, *, key: str, on_file: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> SharedSource | None:
     digests: dict[int, str] = {}
 
@@ -103,12 +105,14 @@ def _write_source(
         return read
 
     with SampleSpool(folder) as train, SampleSpool(folder) as held_out:
-        for found in split_samples([*map(reader, range(len(shards)))], held_out_percent=source.held_out_percent):
+        for found in split_samples([*map(reader, range(len(shards)))], rule, warn):
             (held_out if found.is_held_out else train).add(found.sample)
         if not len(train):
             return None
         for number in sorted(digests):
             on_file(shards[number].name)
+        for shard in rule.eval_shards or ():
+            on_file(shard.name)
         return SharedSource(
             train=train.write_chunks(key), held_out=held_out.write_sample(key), samples=len(train),
             files=sorted(set(digests.values()))[:MAX_FILE_DIGESTS],

@@ -1,21 +1,31 @@
 """Splits text into a training set and a held-out set, on which no peer trains.
 
-The split depends only on the SHA-256 of a document's name, so all peers agree on it without communication, regardless
-of which files they have and in which order."""
+The side of a sample depends only on the SHA-256 of its prompt, or of its text if it has none. So all peers agree on it
+without communication, whichever files they have and in whatever order, and all copies of a prompt are on one side."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import NamedTuple
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
 
-from swarm.data.base.sample import Sample
+from swarm.config import SourceConfig
+from swarm.data.base.sample import CHAT, Sample
+from swarm.data.files.local_files import LocalFiles
+from swarm.data.sources.shards import Shard, find_eval_shards
 
 HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
 """The most pieces that are held out of a split document, and their minimum length."""
 LONG_DOCUMENT_CHARS = 2**26
 """Longer documents have more pieces instead of larger ones."""
+GREETING_CHARS = 24
+"""Many unrelated chats open with the same few words. A chat's prompt extends until the user has written this much."""
+
+ReadSamples = Callable[[], Iterable[Sample]]
 
 
 class SplitSample(NamedTuple):
@@ -27,34 +37,125 @@ class SplitSample(NamedTuple):
 
 def is_held_out(name: str, *, held_out_percent: float) -> bool:
     """Whether the document of that name is never trained on; the same answer on every machine."""
-    number = int.from_bytes(hashlib.sha256(name.encode("utf-8", "surrogatepass")).digest(), "big")
-    return number % 10_000 < held_out_percent * 100
+    return _is_among(_digest(name), held_out_percent)
+
+
+def content_key(sample: Sample) -> bytes:
+    """The same for samples that must be on one side: those with the same prompt, apart from case and spacing. The
+    prompt of a chat is its opening, so that a chat and its continuation stay together."""
+    prompt = _opening(json.loads(sample.text)) if sample.prompt == CHAT else sample.prompt
+    return _digest(" ".join(prompt.casefold().split()) or sample.text.strip())
+
+
+def _opening(chat: dict[str, Any]) -> str:
+    if "completion" in chat:
+        return str(chat["prompt"])
+    said, user_chars = [], 0
+    for message in chat["messages"]:
+        if message["role"] != "assistant":
+            said.append(message["content"])
+            user_chars += len(message["content"].strip()) if message["role"] == "user" else 0
+        elif user_chars >= GREETING_CHARS and message.get("weight") != 0:
+            break
+    return " ".join(said)
+
+
+def _digest(text: str) -> bytes:
+    return hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()
+
+
+def _is_among(digest: bytes, percent: float) -> bool:
+    return int.from_bytes(digest, "big") % 10_000 < percent * 100
+
+
+@dataclass(frozen=True)
+class HeldOutRule:
+    """Which samples of a source are not trained on."""
+
+    percent: float
+    by_name: bool = False
+    """For legacy sources, and for the standard library, whose files differ a little between versions of Python."""
+    eval_shards: Sequence[Shard] | None = None
+    """The validation files. If there are any, they take the place of `percent`."""
+
+    @classmethod
+    def of(
+        cls, source: SourceConfig, *, files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None
+    ) -> HeldOutRule:
+        """Raises the errors of `find_eval_shards`."""
+        shards = find_eval_shards(source, files=files, warn=warn)
+        return cls(source.held_out_percent, source.is_legacy or source.stdlib, shards)
+
+    def excludes(self, sample: Sample) -> bool:
+        """Whether a non-empty sample is held out, or is a copy of one in the validation files."""
+        if self.eval_shards is not None:
+            return content_key(sample) in self._eval_keys
+        return _is_among(_digest(sample.name) if self.by_name else content_key(sample), self.percent)
+
+    def eval_samples(self) -> Iterator[SplitSample]:
+        """The samples of the validation files."""
+        return _mark_documents([shard.samples for shard in self.eval_shards or ()], lambda *_: True)
+
+    @cached_property
+    def _eval_keys(self) -> set[bytes]:
+        return {content_key(found.sample) for found in self.eval_samples()}
 
 
 def split_samples(
-    shards: Sequence[Callable[[], Iterable[Sample]]], *, held_out_percent: float
+    shards: Sequence[ReadSamples], rule: HeldOutRule, warn: Callable[[str], None] = lambda text: None
 ) -> Iterator[SplitSample]:
-    """Assign each non-empty sample to a side by its name. Each of `shards` yields its samples when called.
+    """Assign each non-empty sample to a side. Each of `shards` yields its samples when called.
 
     If that leaves a side of plain text empty (one long file, a handful of rows), each document is split instead. Pieces
     from all over it are held out under the same name, since its end alone may be a licence or an index."""
-    lengths = _document_chars(shards, held_out_percent)
+    if rule.eval_shards is not None:
+        yield from rule.eval_samples()
+        yield from _without_copies(shards, rule, warn)
+    elif (lengths := _document_chars(shards, rule)) is not None:
+        yield from _split_documents(shards, lengths, rule.percent)
+    elif rule.by_name or not all(found.is_held_out for found in _mark_documents(shards, rule.excludes)):
+        yield from _mark_documents(shards, rule.excludes)
+    else:  # as with many answers to a single prompt
+        yield from _mark_documents(shards, lambda sample: False)
+
+
+def _mark_documents(shards: Sequence[ReadSamples], holds_out: Callable[[Sample], bool]) -> Iterator[SplitSample]:
+    """The parts of a long document, which have the same name, follow its first one."""
+    for read in shards:
+        last, is_held = None, False
+        for sample in read():
+            if sample.text:
+                is_first, last = sample.name != last, sample.name
+                is_held = holds_out(sample) if is_first or sample.prompt else is_held
+                yield SplitSample(sample, is_held, is_first)
+
+
+def _without_copies(
+    shards: Sequence[ReadSamples], rule: HeldOutRule, warn: Callable[[str], None]
+) -> Iterator[SplitSample]:
+    copies = total = 0
+    for found in _mark_documents(shards, rule.excludes):
+        copies, total = copies + found.is_held_out, total + 1
+        if not found.is_held_out:
+            yield found
+    if copies:
+        warn(f"left out {copies:,} of {total:,} training rows, whose prompt or text is also in the validation data")
+
+
+def _split_documents(
+    shards: Sequence[ReadSamples], lengths: Counter[tuple[int, str]], percent: float
+) -> Iterator[SplitSample]:
     done: Counter[tuple[int, str]] = Counter()
     last = None
     for number, read in enumerate(shards):
         for sample in read():
-            if lengths is None:
-                sides = [(sample.text, is_held_out(sample.name, held_out_percent=held_out_percent))]
-            else:
-                key = number, sample.name
-                length = lengths.get(key, LONG_DOCUMENT_CHARS)
-                sides = list(_cut_pieces(sample.text, start=done[key], length=length, percent=held_out_percent))
-                done[key] += len(sample.text)
-            for text, is_held in sides:
+            key = number, sample.name
+            length = lengths.get(key, LONG_DOCUMENT_CHARS)
+            for text, is_held in _cut_pieces(sample.text, start=done[key], length=length, percent=percent):
                 if text:
-                    document = (number, sample.name, is_held)
-                    yield SplitSample(sample._replace(text=text), is_held, document != last)
-                    last = document
+                    yield SplitSample(sample._replace(text=text), is_held, (key, is_held) != last)
+                    last = key, is_held
+            done[key] += len(sample.text)
 
 
 def _cut_pieces(text: str, *, start: int, length: int, percent: float) -> Iterator[tuple[str, bool]]:
@@ -72,21 +173,18 @@ def _cut_pieces(text: str, *, start: int, length: int, percent: float) -> Iterat
         at = end
 
 
-def _document_chars(
-    shards: Sequence[Callable[[], Iterable[Sample]]], held_out_percent: float
-) -> Counter[tuple[int, str]] | None:
+def _document_chars(shards: Sequence[ReadSamples], rule: HeldOutRule) -> Counter[tuple[int, str]] | None:
     """The length of each document by (shard, name) if documents must be split; None if whole ones are held out, which
     the first samples show. Reading stops at a very long document, so that training need not wait for its end."""
     chars: Counter[tuple[int, str]] = Counter()
     sides = set()
     for number, read in enumerate(shards):
-        for sample in read():
-            if sample.text:
-                sides.add(is_held_out(sample.name, held_out_percent=held_out_percent))
-                if len(sides) == 2 or sample.prompt:
-                    return None
-                chars[number, sample.name] += len(sample.text)
-                if chars[number, sample.name] > LONG_DOCUMENT_CHARS:
-                    del chars[number, sample.name]
-                    return chars
+        for sample, is_held, _ in _mark_documents([read], rule.excludes):
+            sides.add(is_held)
+            if len(sides) == 2 or sample.prompt:
+                return None
+            chars[number, sample.name] += len(sample.text)
+            if chars[number, sample.name] > LONG_DOCUMENT_CHARS:
+                del chars[number, sample.name]
+                return chars
     return chars

@@ -8,24 +8,25 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from swarm.config import SourceConfig
-from swarm.config.data import ConcatenatedSource
+from swarm.config.data import FORMAT_4_KEYS, ConcatenatedSource
 from swarm.data.base.sample import Sample
 from swarm.data.files.file_content import ending
 from swarm.data.files.file_offsets import FilePosition, KnownOffsets
 from swarm.data.files.local_files import LocalFiles
+from swarm.data.files.named_splits import NamedPath, SplitFiles, divide_files
 from swarm.data.files.saved_datasets import keep_data_files
 from swarm.data.files.stdlib import standard_library
 from swarm.data.files.task_files import task_paths
 from swarm.data.files.text_cache import TextCache, stamp_of
 from swarm.data.files.text_documents import is_long_document
 from swarm.data.sources.file_samples import ROW_READERS, read_samples
-from swarm.data.sources.left_out import LeftOut
+from swarm.data.sources.left_out import MAX_SHOWN, LeftOut
 from swarm.data.text.cell_values import Note
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError
@@ -80,17 +81,40 @@ def find_shards(
             hub.check_leads_to_hub(source)
         parts = hub.find_parts(source, cache)
         found = [ShardFile(name, stamp, partial(_from_beginning, read)) for name, stamp, read in parts]
-        max_tried: int | None = hub.MAX_TRIED
-    else:
-        found = [
-            ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
-            for name, path in find_paths(source, files, warn)
-        ]
-        max_tried = None
+        return _as_shards(found, source, cache=None, warn=warn, max_tried=hub.MAX_TRIED)
+    return _as_shards(_local_files(find_paths(source, files, warn), source), source, cache=cache, warn=warn)
+
+
+def find_eval_shards(
+    source: SourceConfig, *, warn: Callable[[str], None] = lambda text: None, files: LocalFiles | None = None
+) -> list[Shard] | None:
+    """The validation files of a source: its `eval_files`, or else those of its `files` that are named so. None if it
+    holds out a part of its own samples instead. Arguments and errors are those of `find_shards`."""
+    if source.is_legacy or source.stdlib or source.hub is not None:
+        return None
+    files, source = files or LocalFiles(), replace(source, streaming=False)
+    if source.eval_files:
+        paths = _eval_paths(source, files)
+    elif not (paths := [path for split in _divided_files(source, files) for path in split.validation]):
+        return None
+    return _as_shards(_local_files(paths, source), source, cache=None, warn=lambda text: warn(f"validation: {text}"))
+
+
+def _local_files(paths: list[NamedPath], source: SourceConfig) -> list[ShardFile]:
+    return [
+        ShardFile(name, stamp_of(path), partial(read_samples, path, name, source), _first_rows(path, source))
+        for name, path in paths
+    ]
+
+
+def _as_shards(
+    found: list[ShardFile], source: SourceConfig, *, cache: Path | None, warn: Callable[[str], None],
+    max_tried: int | None = None,
+) -> list[Shard]:
     left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
     store = None
-    if source.streaming and source.hub is None and cache is not None:
-        store = TextCache(cache, settings=[asdict(source)], content=[file.stamp for file in found])
+    if source.streaming and cache is not None:
+        store = TextCache(cache, settings=[cache_settings(source)], content=[file.stamp for file in found])
     offsets = KnownOffsets(store)
 
     def samples_near(index: int, count: int) -> tuple[int, Iterator[Sample]]:
@@ -107,6 +131,11 @@ def find_shards(
     ]
 
 
+def cache_settings(source: SourceConfig) -> dict[str, object]:
+    """What the caches of a source depend on. Those of a legacy source keep their names, since they can be large."""
+    return {key: value for key, value in vars(source).items() if not (source.is_legacy and key in FORMAT_4_KEYS)}
+
+
 def _from_beginning(
     read: Callable[[Note], Iterator[Sample | ConfigError]], position: FilePosition, note: Note
 ) -> Iterator[Sample | ConfigError]:
@@ -116,22 +145,59 @@ def _from_beginning(
 def find_paths(
     source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None
 ) -> list[tuple[str, Path]]:
-    """(name, path) of the files of a source on this machine. The arguments are those of `find_shards`."""
-    found: list[tuple[str, Path]] = []
+    """(name, path) of the training files of a source on this machine. The arguments are those of `find_shards`."""
+    splits = _divided_files(source, files, warn)
+    validation = {path.resolve() for _, path in _eval_paths(source, files)}
+    found = [file for split in splits for file in split.train if not validation or file[1].resolve() not in validation]
+    if validation and not found:
+        raise ConfigError(
+            "all training files are validation files as well", why="a run never trains on those",
+            do="name other files with --eval-data (eval_files), or leave it out to hold out a part of the data",
+        )
+    unused = [name for split in splits for name, _ in split.test]
+    if source.eval_files:
+        unused += [name for split in splits for name, path in split.validation if path.resolve() not in validation]
+    if unused := [name for name in unused if not any(path.match(name) for path in validation)]:
+        warn(f"not trained on, and kept for `swarm evaluate --data`: {_some(unused)}")
+    tables = [name for name, path in found if ending(path) in ROW_READERS] if source.is_legacy else []
+    tests = [name for name in tables if _TEST_SPLIT.search(name)]
+    if tests and any("train" in name for name in tables):
+        warn(f"{tests[0]} is trained on as well: to keep it for testing, name only the training files")
+    return list(dict.fromkeys(found))
+
+
+def _divided_files(
+    source: SourceConfig, files: LocalFiles, warn: Callable[[str], None] = lambda text: None
+) -> list[SplitFiles]:
+    splits = []
     for patterns in [source.files] if isinstance(source, ConcatenatedSource) else [[one] for one in source.files]:
         folder = files.find_folder(patterns[0]) if source.format == "natural-instructions" else None
         if folder is not None:
             tasks = task_paths(folder, files.may_read)
             files.count(tasks)
-            found += [(path.stem, path) for path in tasks]
+            splits.append(SplitFiles([(path.stem, path) for path in tasks], [], []))
+            continue
+        matches = files.find(patterns, all_files=source.all_files, warn=warn)
+        matches = [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
+        if source.is_legacy:
+            splits.append(SplitFiles(keep_data_files(matches, source.split), [], []))
         else:
-            matches = keep_data_files(files.find(patterns, all_files=source.all_files, warn=warn), source.split)
-            found += [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
-    tables = [name for name, path in found if ending(path) in ROW_READERS]
-    tests = [name for name in tables if _TEST_SPLIT.search(name)]
-    if tests and any("train" in name for name in tables):
-        warn(f"{tests[0]} is trained on as well: to keep it for testing, name only the training files")
-    return list(dict.fromkeys(found))
+            splits.append(divide_files(matches, source.split))
+    return splits
+
+
+def _eval_paths(source: SourceConfig, files: LocalFiles) -> list[NamedPath]:
+    """A folder that has several splits stands for its validation split."""
+    if not source.eval_files:
+        return []
+    found = files.find_eval(source.eval_files, all_files=source.all_files)
+    split = divide_files(found)
+    is_each_named = len(found) == len(source.eval_files)
+    return found if is_each_named else split.validation or split.test or split.train
+
+
+def _some(names: list[str]) -> str:
+    return ", ".join(names[:MAX_SHOWN]) + (f" and {len(names) - MAX_SHOWN:,} more" if len(names) > MAX_SHOWN else "")
 
 
 def _first_rows(path: Path, source: SourceConfig) -> int:

@@ -7,7 +7,6 @@ text in independent orders without coordination.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from itertools import chain
@@ -19,7 +18,7 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import DataConfig, RunConfig
-from swarm.config.data import ConcatenatedSource
+from swarm.config.data import LegacyConcatenatedSource
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import Ids
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
@@ -299,13 +298,14 @@ def read_split(samples: SampleSource) -> Iterator[SplitSample]:
 def load_documents(
     data: DataConfig | None, *, cache: Path | None = None, files: LocalFiles | None = None
 ) -> tuple[Dataset, Dataset]:
-    """(train, held_out) in memory, with the columns `name` and `text`. Raises the errors of `read_split`."""
+    """(train, held_out) in memory, with the columns `name` and `text`. Documents are held out by their names, as in
+    runs before format 4. Raises the errors of `read_split`."""
     from datasets import Dataset, Features, Value
 
     if data is None:
         raise ConfigError("this run has `sources` instead of `data`", do="use a run with `data` here")
     sides: tuple[list[list[str]], list[list[str]]] = ([], [])
-    samples = SampleSource("data", ConcatenatedSource(**dataclasses.asdict(data)), cache=cache, files=files)
+    samples = SampleSource("data", LegacyConcatenatedSource(**vars(data)), cache=cache, files=files)
     for sample, is_held_out, is_first in read_split(samples):
         if is_first:
             sides[is_held_out].append([sample.name])

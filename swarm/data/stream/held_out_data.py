@@ -1,13 +1,15 @@
 """The validation data of each source: rows for measuring the loss, and questions for measuring accuracy.
 
-It is the same on every machine. Sample names decide what is held out (held_out_split.py), and the run's seed decides
-the order and the prompt templates.
+It is the same on every machine. held_out_split.py decides what is held out. A measurement takes a random sample of
+all of that, and the run's seed decides the order and the prompt templates.
 """
 
 from __future__ import annotations
 
+import hashlib
+import heapq
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -16,7 +18,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.config.data import CHAT_FORMATS
+from swarm.config.data import CHAT_FORMATS, ConcatenatedSource
 from swarm.data.base.batch import Batch
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.base.seeded_rng import seeded_rng
@@ -24,13 +26,20 @@ from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.few_shot import SampleGroup, group_samples, labels_of, render_prompt_and_answer
 from swarm.data.examples.row_packing import to_batch
 from swarm.data.files.local_files import LocalFiles
-from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.files.text_documents import split_text
+from swarm.data.sources.chunk_writer import sample_content
+from swarm.data.sources.held_out_split import SplitSample
+from swarm.data.stream.concatenated_stream import read_split
 from swarm.data.stream.row_source import SampleSource, make_read_settings, pack_rows
 from swarm.data.text.special_tokens import SpecialTokens
 
 MAX_ROWS_PER_SOURCE = 64
 STREAMED_SHARDS, STREAMED_SAMPLES = 8, 2_500
 """For a streamed source: how many shards, and how many leading samples of each, are searched for held-out samples"""
+SEARCHED_CHARS = 2**29
+"""Of a longer source, only so much is searched for held-out samples: about ten seconds of reading"""
+PIECE_CHARS = 2**13
+"""A long document is sampled in pieces, so that it cannot fill a measurement alone"""
 
 
 @dataclass(frozen=True)
@@ -59,13 +68,9 @@ def held_out_rows(
         wanted = objective or [phase.objective for phase in run.all_phases() if name in phase.mixture][-1]
         rng, settings = seeded_rng(f"{run.seed}/held out/{name}/{wanted}"), make_read_settings(run, source, tokenizer)
         enough = 2 * sequences * settings.room_chars  # a row may be padded, and a document longer than one
-        samples, chars = [], 0
         downloads = cache if source.hub is not None else None  # places in streamed files belong to the trainer
-        for sample in _held(SampleSource(name, source, cache=downloads, files=files)):
-            samples.append(sample)
-            chars += len(sample.prompt) + len(sample.text)
-            if chars > enough and len(samples) > sequences:
-                break
+        stock = SampleSource(name, source, cache=downloads, files=files)
+        samples = [found.sample for found in sample_held_out(stock, count=sequences + 1, chars=enough + 1)]
         chosen = group_samples(samples, rng, shots=source.shots, room_chars=settings.room_chars)
         length = run.train.sequence_length
         examples = make_example_maker(source.format, wanted, tokenizer, special, length=length).make(chosen, rng)
@@ -84,7 +89,7 @@ def held_out_questions(
     found = {}
     for name, source in run.named_sources().items():
         stock = SampleSource(name, source, cache=cache, files=files)
-        samples = [sample for sample in _held(stock) if sample.prompt not in ("", CHAT)]
+        samples = [sample for sample, *_ in _held(stock) if sample.prompt not in ("", CHAT)]
         if not samples:
             continue
         tasks: dict[str, list[Sample]] = {}
@@ -104,21 +109,67 @@ def held_out_questions(
 def held_out_chats(
     run: RunConfig, *, most: int = 200, files: LocalFiles | None = None, cache: Path | None = None
 ) -> dict[str, list[dict[str, Any]]]:
-    """Map each chat source to its first `most` held-out chats (see chat_rows.py). Raises as `held_out_rows`."""
+    """Map each chat source to at most `most` held-out chats (see chat_rows.py). Raises as `held_out_rows`."""
     sources = (
         SampleSource(name, source, files=files, cache=cache if source.hub is not None else None)
         for name, source in run.named_sources().items() if source.format in CHAT_FORMATS
     )
-    found = {one.name: [json.loads(sample.text) for sample in islice(_held(one), most)] for one in sources}
+    found = {one.name: [json.loads(held.sample.text) for held in sample_held_out(one, count=most)] for one in sources}
     return {name: chats for name, chats in found.items() if chats}
 
 
-def _held(samples: SampleSource) -> Iterator[Sample]:
-    """The held-out samples; of a streamed source only those near the beginning of its first shards."""
-    if samples.is_shared or not samples.source.streaming:
-        yield from samples.held_out()
-        return
-    for shard in samples.shards()[:STREAMED_SHARDS]:
-        for sample in islice(shard.samples(), STREAMED_SAMPLES):
-            if sample.text and is_held_out(sample.name, held_out_percent=samples.source.held_out_percent):
-                yield sample
+def sample_held_out(source: SampleSource, *, count: int = 0, chars: float = 0) -> list[SplitSample]:
+    """A random sample of the held-out set, in the order of its files: the fewest samples that are at least `count` and
+    have at least `chars` characters, or all. Exact copies count once. Raises the errors of `SampleSource.shards`.
+
+    The samples with the lowest hashes are chosen, so the choice does not depend on their order. A legacy source gives
+    its first ones, to keep the results of its run comparable."""
+    is_legacy = source.source.is_legacy
+    chosen: list[tuple[int, int, SplitSample]] = []
+    ranks, size = set[int](), 0
+    for index, found in enumerate(_held(source) if is_legacy else _in_pieces(_held(source))):
+        rank = index if is_legacy else int.from_bytes(hashlib.sha256(sample_content(found.sample)).digest(), "big")
+        if rank in ranks:
+            continue
+        ranks.add(rank)
+        heapq.heappush(chosen, (-rank, index, found))
+        size += _chars(found)
+        while len(chosen) > count and size - _chars(chosen[0][2]) >= chars:
+            highest, _, dropped = heapq.heappop(chosen)
+            ranks.remove(-highest)
+            size -= _chars(dropped)
+        if is_legacy and len(chosen) >= count and size >= chars:
+            break
+    return [found for _, _, found in sorted(chosen, key=lambda entry: entry[1])]
+
+
+def _chars(found: SplitSample) -> int:
+    return len(found.sample.prompt) + len(found.sample.text)
+
+
+def _in_pieces(held: Iterable[SplitSample]) -> Iterator[SplitSample]:
+    for sample, _, is_first in held:
+        for number, text in enumerate([sample.text] if sample.prompt else split_text(sample.text, PIECE_CHARS)):
+            yield SplitSample(sample._replace(text=text), True, is_first and not number)
+
+
+def _held(samples: SampleSource) -> Iterator[SplitSample]:
+    """The held-out samples; of a streamed source only those near the beginning of some shards."""
+    source = samples.source
+    if not samples.is_shared and samples.rule().eval_shards is not None:
+        yield from samples.rule().eval_samples()
+    elif samples.is_shared or not source.streaming:
+        searched = 0
+        for found in read_split(samples) if isinstance(source, ConcatenatedSource) else samples.split():
+            if found.is_held_out:
+                yield found
+            searched += _chars(found)
+            if searched > SEARCHED_CHARS and found.is_held_out and not source.is_legacy:
+                return
+    else:
+        shards = samples.shards()
+        step = 1 if source.is_legacy else max(1, len(shards) // STREAMED_SHARDS)
+        for shard in shards[::step][:STREAMED_SHARDS]:
+            for sample in islice(shard.samples(), STREAMED_SAMPLES):
+                if sample.text and samples.rule().excludes(sample):
+                    yield SplitSample(sample, True, True)

@@ -24,8 +24,8 @@ from swarm.data.examples.row_packing import PackedRow, Packer
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.text_cache import TextCache
 from swarm.data.shared.shared_files import SharedFiles
-from swarm.data.sources.held_out_split import SplitSample, split_samples
-from swarm.data.sources.shards import Shard, find_shards
+from swarm.data.sources.held_out_split import HeldOutRule, SplitSample, split_samples
+from swarm.data.sources.shards import Shard, cache_settings, find_shards
 from swarm.data.stream.sample_reader import (
     ChunkCursor,
     PartialTextReader,
@@ -65,6 +65,7 @@ class SampleSource:
         self.warn = lambda text: warn(prefix + text)
         self._lock = threading.Lock()
         self._shards: list[Shard] | None = None
+        self._rule: HeldOutRule | None = None
         self._train: list[Sample] | SampleFile | TextCopy | None = None
 
     @property
@@ -77,9 +78,16 @@ class SampleSource:
         with self._lock:
             return self._found()
 
+    def rule(self) -> HeldOutRule:
+        """Raises ConfigError for validation files that are missing."""
+        if self._rule is None:
+            self._rule = HeldOutRule.of(self.source, files=self._files, warn=self.warn)
+        return self._rule
+
     def check_first_sample(self) -> None:
         """Raises ConfigError if no sample fits the source's format, and the errors of `shards`."""
-        any(next(shard.samples(), None) for shard in self.shards())
+        for shards in (self.shards(), self.rule().eval_shards or ()):
+            any(next(shard.samples(), None) for shard in shards)
 
     def train(self) -> list[Sample] | SampleFile | TextCopy:
         """The training samples of a source that is not streamed. Long text is kept in a cache file.
@@ -100,16 +108,16 @@ class SampleSource:
         """All samples in their order, each with its side; of a shared source only the held-out ones."""
         if isinstance(self._files, SharedFiles) and self.is_shared:
             return (SplitSample(sample, is_held_out=True, is_first=True) for sample in self._files.held_out(self.name))
-        return split_samples([shard.samples for shard in self._found()], held_out_percent=self.source.held_out_percent)
+        return split_samples([shard.samples for shard in self._found()], self.rule(), self.warn)
 
     def text_cache(self, folder: Path, *settings: object) -> TextCache:
         """The cache of files that are derived from this source. `settings`: what else they depend on."""
-        stamps = [shard.stamp for shard in self._found()]
-        return TextCache(folder, settings=[self.name, dataclasses.asdict(self.source), *settings], content=stamps)
+        stamps = [shard.stamp for shard in (*self._found(), *(self.rule().eval_shards or ()))]
+        return TextCache(folder, settings=[self.name, cache_settings(self.source), *settings], content=stamps)
 
     def open_reader(self, key: str, settings: ReadSettings) -> SampleReader:
         if self.source.streaming:
-            return StreamingReader(self.shards(), key=key, settings=settings)
+            return StreamingReader(self.shards(), self.rule(), key=key, settings=settings)
         text = self.train()
         if isinstance(text, TextCopy):
             return PartialTextReader(text, key=key, settings=settings)
@@ -179,8 +187,7 @@ def make_read_settings(run: RunConfig, source: SourceConfig, tokenizer: PreTrain
     """How to read a source for rows of the run's sequence length."""
     chars = 1 if is_byte_tokenizer(tokenizer) else CHARS_A_TOKEN
     settings = ReadSettings(
-        chunk_chars=CHUNK_TOKENS * chars, room_chars=run.train.sequence_length * chars, shots=source.shots,
-        held_out_percent=source.held_out_percent,
+        chunk_chars=CHUNK_TOKENS * chars, room_chars=run.train.sequence_length * chars, shots=source.shots
     )
     if source.format == "text":
         return settings

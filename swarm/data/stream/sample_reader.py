@@ -26,7 +26,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng, shuffled_numbers
 from swarm.data.examples.few_shot import SampleGroup, group_samples
 from swarm.data.files.text_cache import CachedFile
-from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.sources.held_out_split import HeldOutRule
 from swarm.data.sources.shards import FIRST_ROWS, Shard
 
 _NUMBER = 8
@@ -86,7 +86,6 @@ class ReadSettings:
     """longest group, in characters: about the length of a row"""
     shots: int
     """largest number of solved examples in a group"""
-    held_out_percent: float
     open_shards: int = 4
     """streamed: number of shards that are read at a time, one row of each in turn"""
     window_rows: int = 2**62
@@ -137,8 +136,8 @@ class ShuffledReader:
 class StreamingReader:
     """Reads shards that are larger than memory, or that come from the hub."""
 
-    def __init__(self, shards: Sequence[Shard], *, key: str, settings: ReadSettings) -> None:
-        self._shards, self._key, self._settings = shards, key, settings
+    def __init__(self, shards: Sequence[Shard], rule: HeldOutRule, *, key: str, settings: ReadSettings) -> None:
+        self._shards, self._rule, self._key, self._settings = shards, rule, key, settings
         self._at: ChunkCursor | None = None
         """the position that the open shards have reached; None: they must be opened again"""
         self._open: list[Iterator[Sample]] = []
@@ -158,7 +157,7 @@ class StreamingReader:
                 sample = next(shard, None)
                 if sample is None:
                     self._open.remove(shard)
-                elif sample.text and not is_held_out(sample.name, held_out_percent=settings.held_out_percent):
+                elif sample.text and not self._rule.excludes(sample):
                     samples.append(sample)
                     chars += len(sample.prompt) + len(sample.text)
         if self._open and row < end:

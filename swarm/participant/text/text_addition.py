@@ -59,7 +59,8 @@ class TextAddition:
 
     def read(self, pattern: str, *, all_files: bool, warn: Callable[[str], None]) -> NewText:
         """Read files like those of the source, with its format and columns. Raises ConfigError and DiskFull."""
-        source = dataclasses.replace(file_sources(self._run)[self._source], files=[pattern], all_files=all_files)
+        source = file_sources(self._run)[self._source]
+        source = dataclasses.replace(source, files=[pattern], eval_files=[], all_files=all_files)
         self._shards = find_shards(source, files=LocalFiles(), warn=warn)
         try:
             any(next(shard.samples(), None) for shard in self._shards)

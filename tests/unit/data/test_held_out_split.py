@@ -19,7 +19,7 @@ from swarm.data.base.sample import Sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.files.stdlib import standard_library
 from swarm.data.sources import held_out_split
-from swarm.data.sources.held_out_split import is_held_out, split_samples
+from swarm.data.sources.held_out_split import HeldOutRule, is_held_out, split_samples
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream.concatenated_stream import load_documents
 from swarm.errors import ConfigError
@@ -36,7 +36,7 @@ def read_all(data: DataConfig) -> dict[str, str]:
 
 
 def sides(samples: list[Sample], *, held_out_percent: float) -> tuple[list[Sample], list[Sample]]:
-    found = list(split_samples([lambda: samples], held_out_percent=held_out_percent))
+    found = list(split_samples([lambda: samples], HeldOutRule(held_out_percent, by_name=True)))
     return [one.sample for one in found if not one.is_held_out], [one.sample for one in found if one.is_held_out]
 
 
@@ -360,7 +360,7 @@ def test_pieces_from_all_over_a_single_document_are_held_out(monkeypatch, long_c
 
     def held_out(size):
         parts = [Sample("book", text[at:at + size]) for at in range(0, len(text), size)]
-        found = list(held_out_split.split_samples([lambda: parts], held_out_percent=4))
+        found = list(held_out_split.split_samples([lambda: parts], HeldOutRule(4, by_name=True)))
         assert "".join(one.sample.text for one in found) == text
         return "".join(one.sample.text for one in found if one.is_held_out)
 

@@ -12,7 +12,7 @@ import pytest
 
 from swarm.config import SourceConfig
 from swarm.data.sources import hub
-from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.sources.held_out_split import HeldOutRule, is_held_out
 from swarm.data.sources.shards import find_shards
 from swarm.data.stream import row_source
 from swarm.data.stream.mixture import Mixture, open_mixture
@@ -136,10 +136,11 @@ def test_files_that_come_back_are_read_again(tmp_path: Path) -> None:
 def test_a_pass_shows_each_good_row_once_wherever_it_is_taken_up_again(tmp_path: Path) -> None:
     lines = [CUT if number % 20 == 7 else good(number) for number in range(300)]
     source = SourceConfig(files=[str(write(tmp_path / "a.jsonl", lines))], streaming=True)
-    layout = ReadSettings(chunk_chars=1000, room_chars=100, shots=0, held_out_percent=1.0)
+    layout = ReadSettings(chunk_chars=1000, room_chars=100, shots=0)
     mark, found = ChunkCursor(), []
     while mark.pass_number == 0:
-        packs, mark = StreamingReader(find_shards(source), key="k", settings=layout).read(mark)  # as after a restart
+        restarted = StreamingReader(find_shards(source), HeldOutRule(1.0, by_name=True), key="k", settings=layout)
+        packs, mark = restarted.read(mark)
         found += [sample.name for pack in packs for sample in pack.samples]
     there = [f"a.jsonl#{number}" for number in range(300) if number % 20 != 7]
     assert sorted(found) == sorted(name for name in there if not is_held_out(name, held_out_percent=1.0))

@@ -42,7 +42,7 @@ from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError, DiskFull
 from tests.unit.data.task_sets import run_over
 
-SETTINGS = ReadSettings(chunk_chars=2_000, room_chars=100, shots=0, held_out_percent=1.0)
+SETTINGS = ReadSettings(chunk_chars=2_000, room_chars=100, shots=0)
 LINES = [f"line {number} of a na\u00efve \u6f22\u5b57 book\n" for number in range(3_000)]
 
 

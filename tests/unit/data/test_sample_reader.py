@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
-from swarm.data.sources.held_out_split import is_held_out
+from swarm.data.sources.held_out_split import HeldOutRule, is_held_out
 from swarm.data.sources.shards import Shard
 from swarm.data.stream import sample_reader
 from swarm.data.stream.sample_reader import (
@@ -22,7 +22,8 @@ from swarm.data.stream.sample_reader import (
     StreamingReader,
 )
 
-LAYOUT = ReadSettings(chunk_chars=200, room_chars=100, shots=2, held_out_percent=10.0)
+LAYOUT = ReadSettings(chunk_chars=200, room_chars=100, shots=2)
+RULE = HeldOutRule(10.0, by_name=True)
 
 
 def documents(number: int, name: str = "d") -> list[Sample]:
@@ -69,7 +70,9 @@ def test_a_pass_over_what_is_kept_shows_each_sample_once_in_an_order_of_its_own(
     assert all(len(block) == 10 for _, block in blocks_of_pass(one)), "blocks of 200 characters"
 
 
-@pytest.mark.parametrize("make", [kept, lambda: StreamingReader(Counted(30, 7, 50).shards, key="k", settings=LAYOUT)])
+@pytest.mark.parametrize(
+    "make", [kept, lambda: StreamingReader(Counted(30, 7, 50).shards, RULE, key="k", settings=LAYOUT)]
+)
 def test_a_block_follows_from_its_mark_alone(make) -> None:
     blocks = blocks_of_pass(make()) + blocks_of_pass(make(), 1)
     other = make()
@@ -89,7 +92,7 @@ def test_readers_sources_and_phases_have_orders_of_their_own() -> None:
 @given(sizes=st.lists(st.integers(0, 60), min_size=1, max_size=9), number=st.integers(0, 3))
 def test_a_pass_over_a_stream_shows_each_sample_once(sizes: list[int], number: int) -> None:
     counted = Counted(*sizes)
-    found = names(blocks_of_pass(StreamingReader(counted.shards, key="k", settings=LAYOUT), number))
+    found = names(blocks_of_pass(StreamingReader(counted.shards, RULE, key="k", settings=LAYOUT), number))
     everything = [sample.name for n, size in enumerate(sizes) for sample in documents(size, f"s{n}")]
     assert sorted(found) == sorted(name for name in everything if not is_held_out(name, held_out_percent=10.0))
 
@@ -98,7 +101,8 @@ def test_streams_begin_at_rows_of_their_own(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(sample_reader, "FIRST_ROWS", 400)
     firsts = set()
     for reader in range(12):
-        packs, _ = StreamingReader(Counted(500).shards, key=f"0/{reader}/pile/0", settings=LAYOUT).read(ChunkCursor())
+        one = StreamingReader(Counted(500).shards, RULE, key=f"0/{reader}/pile/0", settings=LAYOUT)
+        packs, _ = one.read(ChunkCursor())
         firsts.add(min(int(sample.name.split("#")[1]) for pack in packs for sample in pack.samples))
     assert len(firsts) > 8
 
@@ -106,7 +110,7 @@ def test_streams_begin_at_rows_of_their_own(monkeypatch: pytest.MonkeyPatch) -> 
 def test_a_stream_reads_no_more_than_the_block_needs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sample_reader, "FIRST_ROWS", 1)
     counted = Counted(1000, 1000, 1000, 1000, 1000, 1000)
-    one = StreamingReader(counted.shards, key="k", settings=LAYOUT)
+    one = StreamingReader(counted.shards, RULE, key="k", settings=LAYOUT)
     mark = ChunkCursor()
     for _ in range(5):
         _, mark = one.read(mark)
@@ -117,7 +121,7 @@ def test_a_stream_reads_no_more_than_the_block_needs(monkeypatch: pytest.MonkeyP
 def test_of_many_tasks_a_pass_reads_a_window_each(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sample_reader, "FIRST_ROWS", 90)
     layout = dataclasses.replace(LAYOUT, open_shards=2, window_rows=30)
-    one = StreamingReader(Counted(100, 20, 100, 100, 100).shards, key="k", settings=layout)
+    one = StreamingReader(Counted(100, 20, 100, 100, 100).shards, RULE, key="k", settings=layout)
     found = [blocks_of_pass(one, number) for number in range(2)]
     for blocks in found:
         of_shards = [name.split("#")[0] for name in names(blocks)]
@@ -125,7 +129,7 @@ def test_of_many_tasks_a_pass_reads_a_window_each(monkeypatch: pytest.MonkeyPatc
         assert max(map(of_shards.count, of_shards)) <= 30 and len(set(names(blocks))) == len(of_shards)
         assert {mark.shard for mark, _ in blocks} == {0, 2, 4}
     assert len(set(names(found[0])) & set(names(found[1]))) < 80, "another pass, another window"
-    few = blocks_of_pass(StreamingReader(Counted(100, 100).shards, key="k", settings=layout))
+    few = blocks_of_pass(StreamingReader(Counted(100, 100).shards, RULE, key="k", settings=layout))
     assert len(names(few)) > 160, "what is open at once is read whole"
 
 
@@ -138,8 +142,8 @@ def test_what_breaks_off_is_read_again_from_its_mark() -> None:
                 raise EOFError("gone")
             yield sample
 
-    whole = blocks_of_pass(StreamingReader([Shard("s", samples)], key="k", settings=LAYOUT))
-    one, found, mark = StreamingReader([Shard("s", samples)], key="k", settings=LAYOUT), [], ChunkCursor()
+    whole = blocks_of_pass(StreamingReader([Shard("s", samples)], RULE, key="k", settings=LAYOUT))
+    one, found, mark = StreamingReader([Shard("s", samples)], RULE, key="k", settings=LAYOUT), [], ChunkCursor()
     while mark.pass_number == 0:
         fails[0] = not fails[0]
         try:
@@ -152,7 +156,7 @@ def test_what_breaks_off_is_read_again_from_its_mark() -> None:
 
 
 def test_what_is_held_out_is_never_in_a_stream() -> None:
-    found = names(blocks_of_pass(StreamingReader(Counted(3000).shards, key="k", settings=LAYOUT)))
+    found = names(blocks_of_pass(StreamingReader(Counted(3000).shards, RULE, key="k", settings=LAYOUT)))
     assert 2600 < len(found) < 2800
     assert not [name for name in found if is_held_out(name, held_out_percent=10.0)]
 

@@ -1,0 +1,59 @@
+"""Tells the training, validation and test files of a data set apart by their names."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from swarm.data.files.file_content import ending
+from swarm.data.files.saved_datasets import keep_data_files, splits_of
+
+VALIDATION_NAMES = ("validation", "valid", "val", "validate", "eval", "evaluation", "dev")
+TABLES = (".jsonl", ".ndjson", ".json", ".csv", ".tsv", ".parquet", ".arrow", ".xlsx")
+TEXTS = (".txt", ".raw", ".tokens")
+_SPLIT = f"(train|training|test|testing|{'|'.join(VALIDATION_NAMES)})"
+_WORD = re.compile(rf"(?<![a-z]){_SPLIT}(?![a-z])")
+_COMPONENT = re.compile(rf"(?:^|[/.]){_SPLIT}(?=[/.])")
+_WHOLE_NAME = re.compile(rf"{_SPLIT}[-_0-9of]*\.[^/]*")
+
+NamedPath = tuple[str, Path]
+
+
+class SplitFiles(NamedTuple):
+    train: list[NamedPath]
+    validation: list[NamedPath]
+    test: list[NamedPath]
+
+
+def divide_files(found: Sequence[NamedPath], split: str = "train") -> SplitFiles:
+    """Divide the files that one pattern matches. `split`: the one to train on, of a saved data set.
+
+    A name such as dev_notes.csv marks a split only beside a file that is named as the training split. Files that are
+    all of one split were chosen on purpose, and are trained on. Raises the errors of `keep_data_files`."""
+    rows = keep_data_files(found, split)
+    if saved := splits_of(found):
+        names = [name for name in VALIDATION_NAMES if name in saved and name != split]
+        others = [file for name in names[:1] for file in keep_data_files(found, name)]
+        return SplitFiles(rows, sorted({*others} - {*rows}), [])
+    marks = [_split_of(name) for name, _ in rows]
+    if "train" not in marks:
+        marks = [_split_of(name) if _WHOLE_NAME.fullmatch(name.lower()) else "" for name, _ in rows]
+        if not any(ending(path) in TABLES + TEXTS for mark, (_, path) in zip(marks, rows, strict=True) if not mark):
+            return SplitFiles(rows, [], [])
+    train, validation, test = (
+        [file for file, mark in zip(rows, marks, strict=True) if mark in wanted]
+        for wanted in (("", "train"), ("validation",), ("test",))
+    )
+    return SplitFiles(train, validation, test)
+
+
+def _split_of(name: str) -> str:
+    """"train", "validation", "test" or "". The last word decides, as in train_data/test.csv. Titles of documents have
+    such words by chance, so only a whole component of their path counts."""
+    kind = ending(Path(name))
+    words = (_WORD if kind in TABLES else _COMPONENT).findall(name.lower()) if kind in TABLES + TEXTS else []
+    if not words:
+        return ""
+    return "validation" if words[-1] in VALIDATION_NAMES else str(words[-1]).removesuffix("ing")
