@@ -10,7 +10,7 @@ from typing import Any
 
 from swarm.api.handle import PeerHandle
 from swarm.api.process import PeerProcess
-from swarm.api.rows import PathLike, Rows, store_rows
+from swarm.api.rows import PathLike, Rows, store_rows, store_splits
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.new_run.early_checks import check_early
@@ -33,6 +33,7 @@ def start(
     Args:
         model: A folder with a transformers model, or its id on the Hugging Face hub.
         data: A file, folder or pattern; or rows: a list of dicts or strings, a `datasets.Dataset` or a DataFrame.
+            Of a `DatasetDict`, `train` is trained on and `validation` validated on. `eval_data=` takes a path or rows.
         lora: Train LoRA adapters instead of all weights.
         progress: Show the steps of the start, warnings and a progress bar on stderr.
         **options: Any option of `swarm peer`, such as `share_text=True`, `epochs=2`, `run="run.yaml"` or `home="a"`.
@@ -81,14 +82,18 @@ def _launch(words: list[str], options: dict[str, Any], data: PathLike | Rows | N
 
 
 def _peer_config(words: list[str], options: dict[str, Any], data: PathLike | Rows | None) -> PeerConfig:
-    def parse(path: PathLike | None) -> PeerConfig:
-        return parse_peer_config([*words, *keyword_arguments({**options, "data": path}), "--ui=json"], os.environ)
-
-    if data is None or isinstance(data, (str, os.PathLike)):
-        config = parse(data)
-    else:  # the options first: a mistake in them should not wait for a large data set
-        config = parse("rows")
-        config = dataclasses.replace(config, data=str(store_rows(data, config.home)))
+    texts: dict[str, Any] = {"data": data, "eval_data": options.get("eval_data")}
+    rows = {key: text for key, text in texts.items() if text is not None and not isinstance(text, (str, os.PathLike))}
+    # the options first: a mistake in them should not wait for a large data set
+    arguments = keyword_arguments(options | texts | dict.fromkeys(rows, "rows"))
+    config = parse_peer_config([*words, *arguments, "--ui=json"], os.environ)
+    if "data" in rows:
+        train, validation = store_splits(rows["data"], config.home)
+        config = dataclasses.replace(config, data=str(train))
+        if validation is not None and config.model is not None and config.eval_data is None:
+            config = dataclasses.replace(config, eval_data=str(validation))
+    if "eval_data" in rows:
+        config = dataclasses.replace(config, eval_data=str(store_rows(rows["eval_data"], config.home)))
     if config.device == "all":
         raise ConfigError(
             'device="all" is not an option of the Python API', why="a handle controls one peer",

@@ -11,14 +11,24 @@ import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
+from swarm.data.files.named_splits import VALIDATION_NAMES
 from swarm.errors import ConfigError, HomeError, one_line
 
 PathLike = str | os.PathLike[str]
 Rows = Iterable[Mapping[str, Any]] | Iterable[str]
 ROWS_FOLDER = "rows"
 _EXPECTED = 'pass a path, a datasets.Dataset, or a list such as [{"prompt": "...", "completion": "..."}]'
+
+
+def store_splits(data: Rows | Mapping[str, Rows], home: str) -> tuple[Path, Path | None]:
+    """The files of the training rows and of the validation rows. `data`: rows, or a `DatasetDict`, whose other splits
+    are not read. Raises as `store_rows`."""
+    if not isinstance(data, Mapping) or "train" not in data:
+        return store_rows(cast(Rows, data), home), None
+    validation = next((data[name] for name in VALIDATION_NAMES if name in data), None)
+    return store_rows(data["train"], home), None if validation is None else store_rows(validation, home)
 
 
 def store_rows(rows: Rows, home: str) -> Path:
@@ -49,7 +59,7 @@ def _json_lines(rows: Any) -> Iterator[bytes]:
     if isinstance(rows, Mapping):
         raise ConfigError(
             "data is a dictionary", why=f"its keys are {', '.join(map(str, list(rows)[:5]))}",
-            do=f'of a DatasetDict, pass one split, such as data["train"]; otherwise {_EXPECTED}',
+            do=f'a DatasetDict needs a split "train", or pass one split of it; otherwise {_EXPECTED}',
         )
     if isinstance(rows, bytes) or not isinstance(rows, Iterable):
         raise ConfigError(f"data is of type {type(rows).__name__}", do=_EXPECTED)

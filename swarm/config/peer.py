@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 MAX_FRAGMENTS = 256
 MODEL_OPTIONS = (
     "lora", "chat", "learning_rate", "epochs", "text_field", "prompt_field", "expected_peers", "expected_upload",
-    "rank", "sequence_length", "batch_size", "seed", "set", "new_data",
+    "rank", "sequence_length", "batch_size", "seed", "set", "new_data", "eval_data", "column", "system_prompt",
 )
 """Options that only have a meaning together with `model`."""
 SHARING_OPTIONS = ("private", "share_text", "all_files")
@@ -141,6 +141,12 @@ class PeerConfig:
     """`KEY=VALUE` for other keys of the new run's config; only with `model`"""
     new_data: bool = False
     """Start a new run if the data has changed since the same command started one; only with `model`"""
+    eval_data: str | None = None
+    """File, folder or pattern on which the new run is validated; only with `model`. Default: a part of `data`"""
+    column: list[str] = field(default_factory=list)
+    """`PART=NAME`: the column that holds a part of each row; only with `model`"""
+    system_prompt: str | None = None
+    """System message for the rows that have none; only with `model`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

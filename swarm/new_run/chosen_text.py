@@ -8,7 +8,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.data.files.local_files import LocalFiles, split_pattern
+from swarm.data.files.named_splits import divide_files
 from swarm.errors import ConfigError
+
+MAX_EVAL_FILES_NAMED = 8
+"""A run config has little room."""
 
 
 @dataclass(frozen=True)
@@ -25,8 +29,8 @@ class ChosenText:
     """Same as the run config key `all_files`"""
 
 
-def choose_text(data: str, *, all_files: bool = False) -> ChosenText:
-    """Raises ConfigError for a path that does not exist or has no text."""
+def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -> ChosenText:
+    """`option` names `data` in errors. Raises ConfigError for a path that does not exist or has no text."""
     path, files = Path(data).expanduser().absolute(), LocalFiles()
     try:
         found = files.find([str(path)], all_files=all_files)
@@ -35,7 +39,7 @@ def choose_text(data: str, *, all_files: bool = False) -> ChosenText:
             raise
         raise ConfigError(
             f"there is no file in {data}" if path.is_dir() else f"there is no file or folder {data}", why=error.why,
-            do="check --data: it is the text that the new run trains on",
+            do=f"check {option}: it is the text that the new run {'trains' if option == '--data' else 'validates'} on",
         ) from None
     num_bytes = sum(file.stat().st_size for _, file in found)
     if not num_bytes:
@@ -43,6 +47,17 @@ def choose_text(data: str, *, all_files: bool = False) -> ChosenText:
     fixed, _ = split_pattern(str(path))
     name, paths = run_name(fixed.name.partition(".")[0]), tuple(file for _, file in found)
     return ChosenText(name, with_tilde(str(path)), files.summary(), num_bytes, paths, all_files)
+
+
+def choose_eval_files(text: ChosenText, eval_data: str | None) -> list[str]:
+    """The run's `eval_files`: the value of --eval-data, or else the validation files among those of `text`.
+
+    Readers would find the latter by their names. But a peer that has only the training files must know of them, or it
+    would validate on rows that the others train on. Raises ConfigError."""
+    if eval_data is not None:
+        return [choose_text(eval_data, all_files=text.all_files, option="--eval-data").pattern]
+    found = divide_files(LocalFiles().find([text.pattern], all_files=text.all_files)).validation
+    return [with_tilde(str(path)) for _, path in found] if len(found) <= MAX_EVAL_FILES_NAMED else []
 
 
 def run_name(text: str) -> str:

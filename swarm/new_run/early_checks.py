@@ -24,6 +24,8 @@ def check_early(config: PeerConfig) -> str:
     if config.model is not None:
         assert config.data is not None, "parse_peer_config asks for it"
         check_model_path(config.model)
+        if config.eval_data is not None:
+            choose_text(config.eval_data, all_files=config.all_files, option="--eval-data")
         return warn_of_little_text(choose_text(config.data, all_files=config.all_files).num_bytes)
     if config.data is not None and not Path(config.data).expanduser().exists():
         raise no_such_folder(Path(config.data))

@@ -115,7 +115,8 @@ def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
         text, options_of(config, text).model, lora=config.lora, chat=config.chat,
         expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
         epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
-        memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config),
+        memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config), eval_data=config.eval_data,
+        columns=dict(named.split("=", 1) for named in config.column), system_prompt=config.system_prompt or "",
     )
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text), size

@@ -23,6 +23,7 @@ ALPHA_PER_RANK = 2
 _SET_BY_OPTION = {
     "model.source": "--model", "model.config": "--model", "data.files": "--data", "data.all_files": "--all-files",
     "share_text": "--share-text", "access.join": "--private", "phases.reward": "--reward",
+    "data.eval_files": "--eval-data", "data.columns": "--column", "data.system_prompt": "--system-prompt",
 }
 _FILLED_IN = ("digest", "digests", "nonce", "extras_bytes", "access.owner", "sources")
 

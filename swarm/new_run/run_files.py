@@ -56,6 +56,9 @@ class RunOptions:
     batch_size: int | None = None
     seed: int | None = None
     set: list[str] = dataclasses.field(default_factory=list, hash=False)
+    eval_data: str | None = None
+    column: list[str] = dataclasses.field(default_factory=list, hash=False)
+    system_prompt: str | None = None
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""
@@ -99,6 +102,8 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     if config.reward is not None:
         reward = RewardSource.read(config.reward)
         values["reward"] = f"{reward.name} {reward.digest}".strip()
+    if config.eval_data is not None:
+        values["eval_data"] = _normalised(os.path.abspath(os.path.expanduser(config.eval_data)))
     return dataclasses.replace(RunOptions(**values), model=_normalised(model), data=_normalised(text.pattern))
 
 
@@ -178,7 +183,7 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
         and all(source.all_files == options.all_files for source in sources.values())
         and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
-        and options.reward is None and not options.set
+        and options.reward is None and not (options.set or options.eval_data or options.column or options.system_prompt)
         and (options.rank, options.sequence_length, options.batch_size, options.seed) == (None,) * 4
         and all(options.text_field in (None, source.text_field) for source in sources.values())
         and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())

@@ -33,7 +33,7 @@ from swarm.forecast.needs import costs_of
 from swarm.model.architecture import architecture, max_positions
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
-from swarm.new_run.chosen_text import ChosenText
+from swarm.new_run.chosen_text import ChosenText, choose_eval_files
 from swarm.new_run.overrides import with_settings
 from swarm.new_run.post_training import (
     PAIRS_PER_STEP,
@@ -96,7 +96,8 @@ def choose_settings(
     text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM,
     learning_rate: float | None = None, epochs: float | None = None, text_field: str | None = None,
     prompt_field: str | None = None, memory_bytes: int | None = None, reward: str | None = None,
-    given: Mapping[str, Any] | None = None,
+    given: Mapping[str, Any] | None = None, eval_data: str | None = None, columns: dict[str, str] | None = None,
+    system_prompt: str = "",
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
     default all of its GPU, or else of its main memory. `reward`: the value of --reward. `given`: values that the user
@@ -105,11 +106,14 @@ def choose_settings(
     given = given or {}
     source = None if reward is None else RewardSource.read(reward)
     may_use_pairs = lora and not chat and text_field is None
-    chat, field = chat or prompt_field is not None, text_field or DataConfig.text_field
+    chat, field = chat or bool(prompt_field or columns or system_prompt), text_field or DataConfig.text_field
     data = DataConfig(
-        files=[text.pattern], text_field=field, held_out_percent=HELD_OUT_PERCENT, all_files=text.all_files
+        files=[text.pattern], text_field=field, held_out_percent=HELD_OUT_PERCENT, all_files=text.all_files,
+        eval_files=choose_eval_files(text, eval_data),
     )
-    chats = SourceConfig(format="chat", prompt_field=prompt_field, **asdict(data))
+    chats = SourceConfig(
+        format="chat", prompt_field=prompt_field, columns=columns or {}, system_prompt=system_prompt, **asdict(data)
+    )
     run = with_objective(RunConfig(
         name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model,
         format=SPOKEN_FORMATS[1],

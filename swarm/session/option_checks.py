@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from swarm.config import PeerConfig
-from swarm.config.data import BUILTIN_REWARDS, REWARD_CHOICES, REWARD_FILE
+from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REWARD_FILE
 from swarm.config.hours import parse_hours
 from swarm.config.peer import MODEL_OPTIONS, SHARING_OPTIONS, TRACKERS
 from swarm.errors import ConfigError
@@ -87,6 +87,9 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(config.epochs is None or 0 < config.epochs <= 1000, "epochs", "must be over 0 and at most 1000")
     for key in ("text_field", "prompt_field"):
         need(getattr(config, key) != "", key, "must be the name of a column or key")
+    for part, equals, _ in (named_column.partition("=") for named_column in config.column):
+        why = f"got {part!r}; the parts are {', '.join(COLUMN_PARTS)}"
+        need(bool(equals) and part in COLUMN_PARTS, "column", "must be PART=NAME, such as answer=meta.result", why=why)
     need(
         config.prompt_field is None or config.prompt_field != config.text_field, "prompt_field",
         "must differ from --text-field", why=f"both are {config.text_field!r}",

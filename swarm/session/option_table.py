@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from swarm.config import PeerConfig
+from swarm.config.data import COLUMN_PARTS
 from swarm.units import parse_bytes, parse_count, parse_number, parse_rate
 
 _MADDR = "MADDR"
@@ -52,6 +53,12 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         ),
         "text_field": ("NAME", "column or key that holds the text; with --prompt-field, the answer"),
         "prompt_field": ("NAME", "column or key that holds the prompt, which is excluded from the loss"),
+        "column": (
+            "PART=NAME", "column of a part of each row, such as system=meta.rules or rejected=worse. The parts: "
+            f"{', '.join(COLUMN_PARTS)}",
+        ),
+        "system_prompt": ("TEXT", "system message for the rows that have none"),
+        "eval_data": ("FILE", "file, folder or pattern to validate on (default: a held-out part of --data)"),
         "all_files": ("", "also read credentials, files in .gitignore, dependencies, and symlinks that lead outside"),
         "expected_upload": ("RATE", "upload speed of the slowest peer (default: 10mbit)"),
         "expected_peers": ("N", "has no effect on new runs: training adapts to the number of peers"),

@@ -24,6 +24,7 @@ def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
 
 ALL_RUN_KEYS = _run_keys(RunConfig) | {
     "epochs": "train.total_tokens", "prompt_field": "sources.NAME.prompt_field", "batch_size": "train.batch_sequences",
+    "eval_data": "data.eval_files", "column": "sources.NAME.columns", "system_prompt": "sources.NAME.system_prompt",
     # the names that other trainers use
     "max_steps": "train.total_tokens", "max_length": "train.sequence_length", "max_seq_length": "train.sequence_length",
     "lora_alpha": "model.lora.alpha", "target_modules": "model.lora.targets", "warmup_steps": "train.warmup_tokens",

@@ -114,7 +114,7 @@ def test_streams_give_what_is_kept(p3: Any) -> None:
 def test_an_objective_that_the_vocabulary_has_no_room_for(p3: Any) -> None:
     run = run_over({"one": p3})
     with pytest.raises(ConfigError, match="no room"):
-        RowSource(SampleSource("one", run.named_sources()["one"]), "ul2", run, BYTES, SpecialTokens.of(BYTES, 257), key="k")
+        RowSource(SampleSource("one", run.sources["one"]), "ul2", run, BYTES, SpecialTokens.of(BYTES, 257), key="k")
 
 
 def test_encoding_equals_the_tokenizer_s() -> None:
@@ -128,6 +128,6 @@ def test_encoding_equals_the_tokenizer_s() -> None:
     assert tokenise_texts([], words) == []
     run = run_over({"one": {"stdlib": True}})
     room = {
-        tokenizer: make_read_settings(run, run.named_sources()["one"], tokenizer).room_chars for tokenizer in (words, BYTES)
+        tokenizer: make_read_settings(run, run.sources["one"], tokenizer).room_chars for tokenizer in (words, BYTES)
     }
     assert room == {words: 3 * 64, BYTES: 64}
