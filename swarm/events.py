@@ -207,6 +207,8 @@ class Complete(Event):
     summary: list[str]
     next_steps: dict[str, str]
     """Maps each suggested next step to its command"""
+    result: dict[str, Any] | None = None
+    """The scorecard: original against trained, sample answers and contributors"""
 
 
 @dataclass(frozen=True)

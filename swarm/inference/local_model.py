@@ -45,6 +45,11 @@ class LocalModel:
         # a long prompt would otherwise get logits at every position
         self._skips_logits = "logits_to_keep" in accepted and self._vocabulary >= LARGE_VOCABULARY
 
+    @property
+    def module(self) -> Any:
+        """The transformers model."""
+        return self._model
+
     def loss(
         self, batch: Batch, *, on_progress: Callable[[int, int], None] = lambda done, total: None
     ) -> tuple[float, int]:

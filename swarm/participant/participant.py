@@ -240,7 +240,9 @@ class Participant:
             setup = set_up_training(
                 self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
                 may_move=self.config.fragment_span is None and not self.run.averaging.method.is_lockstep,
-                sampler=post_training.sampler_of(self.run, self.reward, self.entry.base_folder, self.bus.emit),
+                sampler=post_training.sampler_of(
+                    self.run, self.reward, self.entry.base_folder, self.bus.emit, self.swarm_tokens
+                ),
                 may_read_text=self.entry.files.problem() is None, on_step=self._stepped,
                 fetch_base=self._builder.fetch_base, emit=self.bus.emit,
             )

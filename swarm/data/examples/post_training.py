@@ -14,6 +14,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.data.examples.answer_rows import Continuation, pack_groups, packed_length
 from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.row_packing import PackedRow
+from swarm.data.text.chat_rows import is_learnt
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
 from swarm.errors import ConfigError, one_line
@@ -48,6 +49,11 @@ class AnswerEncoder:
             return self._encode({**record, "completion": answer}, given=0)
         messages = [*record["messages"][:-1], {"role": "assistant", "content": answer}]
         return self._encode({**record, "messages": messages}, given=len(messages) - 1)
+
+    def last_answer(self, chat: dict[str, Any]) -> Continuation | None:
+        """The last answer of a chat, after all that precedes it. None, with a warning, if it cannot be used."""
+        answers = [index for index, one in enumerate(chat.get("messages", ())) if is_learnt(one)]
+        return self._encode(chat, given=answers[-1] if answers else 0)
 
     def _encode(self, chat: dict[str, Any], *, given: int) -> Continuation | None:
         """`given`: the number of messages that belong to the prompt."""

@@ -1,0 +1,74 @@
+"""The scorecard of a model: its scores beside those of the original, a few answers of both, and who trained it.
+
+A peer stores one in the run's folder when the run is complete (evaluation/score_keeper.py). It may come from another
+peer, so its size is bounded and its texts are not safe to print.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import Field
+
+from swarm.config import MAX_FRAGMENTS
+from swarm.host.home import atomic_write
+from swarm.network.wire.records import Strict
+
+SCORECARD_FILE = "scorecard.json"
+MAX_TEXT_CHARS, MAX_SAMPLES, MAX_CONTRIBUTORS = 500, 3, 21
+Text = Annotated[str, Field(max_length=MAX_TEXT_CHARS)]
+Count = Annotated[int, Field(ge=0, le=2**63)]
+Verdict = Literal["better", "worse", "within noise", ""]
+
+
+class ComparedScore(Strict):
+    name: Text
+    before: float | None = None
+    """None if the original model was not measured"""
+    after: float
+    rows: Count
+    is_share: bool = False
+    """Whether the values are shares of the rows, from 0 to 1"""
+    verdict: Verdict = ""
+
+
+class ComparedAnswers(Strict):
+    prompt: Text
+    expected: Text = ""
+    before: Text | None = None
+    after: Text
+
+
+class Contributor(Strict):
+    peer_id: Text | None
+    """None stands for all others"""
+    name: Text
+    tokens: Count
+    share: Annotated[float, Field(ge=0, le=1)]
+
+
+class Scorecard(Strict):
+    tokens: Count = 0
+    """Tokens that the measured weights were trained on"""
+    digests: Annotated[list[Text], Field(max_length=MAX_FRAGMENTS)] = []
+    """Of the measured weights, by fragment"""
+    measured_by: Text = ""
+    scores: Annotated[list[ComparedScore], Field(max_length=16)] = []
+    """The most telling one first"""
+    samples: Annotated[list[ComparedAnswers], Field(max_length=MAX_SAMPLES)] = []
+    warnings: Annotated[list[Text], Field(max_length=16)] = []
+    contributors: Annotated[list[Contributor], Field(max_length=MAX_CONTRIBUTORS)] = []
+
+
+def read_scorecard(folder: Path) -> Scorecard | None:
+    """The scorecard in a run's folder. None if there is none, or if the file is damaged."""
+    try:
+        return Scorecard.model_validate_json((folder / SCORECARD_FILE).read_bytes())
+    except (OSError, ValueError):
+        return None
+
+
+def write_scorecard(folder: Path, card: Scorecard) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / SCORECARD_FILE, card.model_dump_json(indent=1).encode())
