@@ -10,8 +10,8 @@
     scripts/faults.py --long --without one-history    the same without one safeguard, until a schedule fails
     scripts/faults.py --seed 42          one, with a log of what happened
 
-After each it is checked that all peers agree (I1), that every token is in one commit, in its peer's drift, or died with
-a process (I2), and that no peer waits for ever (I3), whichever peers died (I5). A failure is printed with its seed.
+After each it is checked that all peers agree (I1), that no commit has stale work, counts a token twice or changes a
+complete model (I2), and that no peer waits for ever (I3), whichever peers died (I5). A failure shows its seed.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Sum:
         lost = 100 * self.tokens_lost / max(1, self.tokens_trained)
         return "\n".join([
             f"{self.played} schedules, {self.simulated_s / 3600:.1f} simulated hours, {self.commits} commits",
-            f"{self.tokens_trained} tokens trained; {self.tokens_lost} ({lost:.1f} %) died with killed processes",
+            f"{self.tokens_trained} tokens trained; {self.tokens_lost} ({lost:.1f} %) died or were stale",
             f"after the last fault, until every peer had a new commit: {spread(self.going_on_s)}",
             f"then, until all that was learnt was in commits that all have: {spread(self.settling_s)}",
             f"failed: {len(self.failed)}",
@@ -176,7 +176,7 @@ def play_with_log(seed: int, *, places: int, protected: bool, liar: bool, long: 
     outcome = _outcome(seed, places=places, protected=protected, liar=liar, long=long, notes=True)
     print(outcome.schedule.text())
     print("\n".join(outcome.log))
-    print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens died")
+    print(f"{outcome.problem or 'all holds'}; {outcome.tokens_lost} of {outcome.tokens_trained} tokens were lost")
     return 1 if outcome.problem else 0
 
 

@@ -22,8 +22,8 @@ from swarm.averaging.scheduler import TICK_S, RoundScheduler
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies, Store
-from swarm.averaging.state import outer_step
-from swarm.averaging.state.course import NO_CHANGES, Changes
+from swarm.averaging.state import finality, outer_step
+from swarm.averaging.state.course import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
@@ -49,7 +49,6 @@ class Averager:
         """True once this peer has the swarm's state and takes part in rounds"""
         self.rate_factor = 1.0
         """factor on this peer's learning rate while it recovers from a divergence"""
-        self.commit_applied = asyncio.Condition()
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
         self._trained_tokens = 0
@@ -119,6 +118,7 @@ class Averager:
             self._fragments[index].applier.start_is_valid = ok
 
     async def stop(self) -> None:
+        self.is_serving = False
         tasks = [task for task in [self._tick_task, *self.context.tasks] if task is not None]
         for task in tasks:
             task.cancel()
@@ -207,32 +207,28 @@ class Averager:
 
     def changes(self) -> Changes:
         """The owner's newest changes that this peer knows of, even if no commit has them yet."""
-        heard = self.context.amendments.newest
-        known = [heard.changes if heard else NO_CHANGES, *(state.course.changes for state in self.states())]
-        return max(known, key=lambda changes: changes.number)
+        return self.context.amendments.newest_changes(self.states())
 
     def total_tokens(self) -> int:
         """The length of the run, with `changes`."""
-        return self.changes().total_tokens or self.context.run.train.total_tokens
+        return finality.total_tokens(self.context.run, self.changes())
 
     def is_complete(self) -> bool:
-        """Whether the run has all its tokens or was stopped, and no rollback waits for this peer's next round."""
+        """Whether the run has all its tokens or was stopped, and this peer is not about to get a rollback."""
         states = self._followed_states()
         if any(state.course.is_rolled_back_by(self.context.amendments.next_for(state)) for state in states):
+            return False
+        if states and any(map(self._scheduler.may_follow_rollback, self._ready())):
             return False
         return self.changes().is_stopped or self.swarm_tokens() >= self.total_tokens()
 
     async def wait_until_committed(self, *, deadline_s: float) -> bool:
-        """Wait until everything that this peer trained is in commits. Returns False on timeout."""
-        async def nothing_pending() -> None:
-            async with self.commit_applied:
-                await self.commit_applied.wait_for(lambda: not any(self.pending()))
-
-        try:
-            await asyncio.wait_for(nothing_pending(), deadline_s)
-        except asyncio.TimeoutError:
-            return False
-        return True
+        """Wait until everything that this peer trained is in commits or discarded. Returns False on timeout."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + deadline_s
+        while any(self.pending()) and clock() < deadline:
+            await asyncio.sleep(TICK_S / 4)
+        return not any(self.pending())
 
     async def announce(self) -> None:
         """Notify the next openers immediately that there is something to average. Peers do so in `sync` runs, and when
@@ -321,13 +317,10 @@ class Averager:
         self.context.colleagues.on_commit(self.context.run, fragment.ledger.state)
         self._scheduler.on_commit(fragment, commit)
         self.standby.on_commit(fragment.roster_watch, commit)
-        self.context.spawn(self._notify_settled())
-
-    async def _notify_settled(self) -> None:
-        async with self.commit_applied:
-            self.commit_applied.notify_all()
 
     def _on_status(self, peer_id: str, status: Status) -> None:
+        if not self.is_serving:
+            return
         if status.caught and any(fragment.applier.knows(peer_id) for fragment in self._fragments.values()):
             self.context.reputation.on_accused(peer_id, status.caught)  # strangers could cost all peers many checks
         self._scheduler.on_status(peer_id, status)

@@ -33,6 +33,8 @@ TICK_S, DORMANT_TICK_S = 0.2, 1.0
 MIN_PATIENCE_S = 3.0
 OPENING_RETRY_S = 0.5
 """delay before a failed proposal is retried"""
+FOLLOW_ROLLBACK_S = 15.0
+"""how long a peer tries to follow a history that may have the owner's rollback before it opens that round itself"""
 TIMED_ROUNDS = 16
 """rounds whose time is remembered"""
 
@@ -77,7 +79,10 @@ class RoundScheduler:
             for fragment in list(self._fragments.values()):
                 try:
                     fragment.applier.voters.poll(loop.time())
-                    self._maybe_open(fragment, statuses, loop.time())
+                    if fragment.applier.is_final():
+                        self._discard_surplus(fragment)
+                    else:
+                        self._maybe_open(fragment, statuses, loop.time())
                 except Exception:  # a bug of ours in one round must not end all rounds
                     log.exception("fragment %d: cannot decide whether to open a round", fragment.index)
             tick_s = DORMANT_TICK_S if self._standby.is_dormant() else TICK_S
@@ -196,6 +201,14 @@ class RoundScheduler:
             return order
         return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
 
+    def _discard_surplus(self, fragment: FragmentAverager) -> None:
+        """A final fragment is still trained until the others are final too. Its working weights return to the global
+        ones in place of each round, so that the others are trained to fit those."""
+        self._schedule(fragment).due_since = None
+        at_once = self._lockstep or self._is_ending(fragment)
+        if fragment.ledger.pending_tokens >= (1 if at_once else self._context.run.averaging.tokens_per_round):
+            fragment.applier.discard_surplus()
+
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
         crowd_factor = policy.crowd_factor(len(fragment.ledger.state.contributor_history) or len(statuses) + 1)
         is_crowd = crowd_factor > 1 or fragment.ledger.state.course.roster is not None
@@ -220,6 +233,8 @@ class RoundScheduler:
         leaders = self._leaders(holders, statuses)
         if self._me not in leaders or self._waits_for_downloads(fragment, now - schedule.due_since):
             return
+        if now - schedule.due_since < FOLLOW_ROLLBACK_S and self.may_follow_rollback(fragment):
+            return
         order = self._turns(fragment, leaders)
         patience_s = max(MIN_PATIENCE_S * crowd_factor, 3 * schedule.usual_round_s(1.0))
         if now - schedule.due_since >= order.index(self._me) * patience_s and now >= schedule.retry_at:
@@ -230,6 +245,16 @@ class RoundScheduler:
             able = fragment.applier.proven([p for p in leaders if directory.maddrs(p) and unlinked.may_reduce(p, now)])
             reducers = [p for p in leaders if p == self._me or p in able]
             self._context.spawn(self._open(fragment, [*holders, *others], reducers, at_least))
+
+    def may_follow_rollback(self, fragment: FragmentAverager) -> bool:
+        """Whether this peer's state lacks the owner's newest rollback, and a holder in another history may have it.
+        Following that holder is better than a second rollback, after which discarded tokens would count."""
+        applier = fragment.applier
+        return fragment.ledger.state.course.is_rolled_back_by(self._context.amendments.newest) and any(
+            (tip := status.tip(fragment.index)) is not None and not applier.history.includes(tip.version, tip.digest)
+            and (applier.knows(peer_id) or self._context.run.trusts(peer_id))
+            for peer_id, status in self._context.directory.alive().items()
+        )
 
     def _may_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
         """What seats require of an opener. The last rounds of a run need no pause, since peers wait for them to

@@ -25,7 +25,7 @@ import torch
 from benches import table as tables
 from swarm.config.averaging import MAX_SEATS
 from swarm.errors import ConfigError
-from swarm.testing.faults.books import BROKEN
+from swarm.testing.faults.harm import BROKEN
 from swarm.testing.faults.loop import Step, StepLoop, play, running
 from swarm.testing.large.swarm import LargeSwarm
 

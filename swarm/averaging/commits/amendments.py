@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import replace
 
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.state.contributor_history import with_votes_of
-from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.course import NO_CHANGES, Amendment, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
@@ -38,6 +38,11 @@ class KnownAmendments:
         amendment.check(self._run)
         self.newest = amendment
         return True
+
+    def newest_changes(self, states: Iterable[GlobalState]) -> Changes:
+        """The owner's newest changes, whether one of these states has them or not."""
+        known = [self.newest.changes if self.newest else NO_CHANGES, *(state.course.changes for state in states)]
+        return max(known, key=lambda changes: changes.number)
 
     def check_proposal(self, proposal: RoundProposal, base: GlobalState) -> None:
         """Raises BadMessage if the proposal has an amendment that is not the owner's, or not newer than `base`'s."""

@@ -12,10 +12,12 @@ import hashlib
 import logging
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
 
+from swarm.averaging.commits import fork_choice
 from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.context import Context, ignore_exception
 from swarm.averaging.commits.history import COMMITS_AT_ONCE, CommitHistory, Reconciliation
@@ -23,10 +25,12 @@ from swarm.averaging.commits.messages import Commit, Part, RoundProposal
 from swarm.averaging.commits.oversized import OversizedResult, check_sizes
 from swarm.averaging.commits.own_share import OwnShare
 from swarm.averaging.commits.result_sources import sources_of_part
+from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, Voters
-from swarm.averaging.state import outer_step, standing
+from swarm.averaging.state import finality, outer_step, standing
+from swarm.averaging.state.contribution import KeptShares
 from swarm.averaging.state.course import NO_CHANGES
-from swarm.averaging.state.global_state import GlobalState, outranks
+from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.roster import Roster
@@ -85,6 +89,7 @@ class Applier:
         """hash of a commit whose results no peer had, and when that was"""
         self._amended = NO_CHANGES, context.run
         self._own_share = OwnShare(context.run, fragment=fragment, emit=context.emit)
+        self._drift_age = DriftAge(ledger)
         self._lock = asyncio.Lock()
 
     @property
@@ -98,6 +103,17 @@ class Applier:
             run = state.course.changes.applied_to(self._context.run)
             self._amended = state.course.changes, run
         return run
+
+    def is_final(self) -> bool:
+        """Whether this peer's state is the fragment's last one, as far as it can act on the owner's amendments."""
+        state = self.ledger.state
+        return finality.is_final(self._context.run, state, self._context.amendments.next_for(state))
+
+    def discard_surplus(self) -> None:
+        """Discard what was trained on the final version."""
+        self.ledger.discard_stale_work()
+        self._drift_age.reset()
+        self._context.schedule_at_boundary(self.ledger.write_pending_updates)
 
     def knows(self, peer_id: str) -> bool:
         """Whether that peer is a known contributor to this peer's state, or one through which this peer joined."""
@@ -170,11 +186,7 @@ class Applier:
             replaces = previous is not None and version == state.version and base == previous.digest
             if replaces:
                 assert mine is not None and previous is not None
-                ours = Candidate(mine.signers, state.tokens, state.digest)
-                counted = commit.counted_tokens(self.run_at(previous), previous)
-                progress = sum(outer_step.progress_of_commit(self._context.run, counted).values())
-                other = Candidate(commit.signers, previous.tokens + progress, "")
-                if commit.hash == self._worse or not self.voters.prefers(previous, ours, other):
+                if commit.hash == self._worse or not self._may_replace(mine, commit, previous):
                     return False
                 state = previous
             elif version != state.version + 1 or base != state.digest:
@@ -184,12 +196,15 @@ class Applier:
             ):
                 log.info("fragment %d: version %d has no majority of its contributors", self.fragment, version)
                 return False
+            if finality.is_final(self._context.run, state, commit.opening.amendment) and (
+                self._progress_of(commit, state) >= finality.max_closing_tokens(self._context.run, state)
+            ):
+                return False
             if not commit.opening.has_right_bits(self.run_at(state), state.tokens):
                 raise BadMessage("a commit of a round with other bits a value")
             if not commit.opening.has_right_seating(self._context.run, state):
                 raise BadMessage("a commit of a round with another roster")
             self._context.amendments.check_proposal(commit.opening, state)
-            share = commit.contributions.get(self._context.keypair.peer_id)
             async with self._context.applying:
                 try:
                     earlier = await self._context.amendments.rollback_target(commit.opening, state, source)
@@ -211,16 +226,7 @@ class Applier:
                 ):
                     self._worse = commit.hash
                     return False
-                kept = () if share is None else commit.kept_of(self._context.keypair.peer_id)
-                taken = self._own_share.leaving_drift(kept) if kept else ()
-
-                def move() -> None:
-                    if replaces:
-                        self.ledger.undo_commit()
-                    proposal_id = commit.opening.id if share is None else share.opening
-                    self.ledger.apply(new_state, proposal_id, included=bool(kept), kept=taken)
-
-                await self._change(move)
+                kept = await self._install(commit, new_state, replaces=replaces)
             if replaces:
                 self.voters.on_history_switched()
             self.history.add(commit, new_state.digest)
@@ -228,6 +234,40 @@ class Applier:
         self._on_applied(commit)
         self._emit_round(commit, clock() - began, counted=self._own_share.record(kept))
         return True
+
+    def _progress_of(self, commit: Commit, base: GlobalState) -> int:
+        counted = commit.counted_tokens(self.run_at(base), base)
+        return sum(outer_step.progress_of_commit(self._context.run, counted).values())
+
+    def _may_replace(self, mine: Commit, other: Commit, base: GlobalState) -> bool:
+        """Whether the `other` commit that follows `base` may be better than this peer's newest one. As in
+        fork_choice.py, votes undo neither a rollback nor the end of the run."""
+        state, tokens = self.ledger.state, base.tokens + self._progress_of(other, base)
+        changes = other.opening.amendment.changes if other.opening.amendment else base.course.changes
+        total = finality.total_tokens(self._context.run, self._context.amendments.newest_changes([state]))
+        if (changes.rollback_number, tokens >= total) < (state.course.changes.rollback_number, state.tokens >= total):
+            return False
+        return self.voters.prefers(
+            base, Candidate(mine.signers, state.tokens, state.digest), Candidate(other.signers, tokens, "")
+        )
+
+    async def _install(self, commit: Commit, state: GlobalState, *, replaces: bool) -> KeptShares:
+        """Move the ledger to the `state` that a commit has made. Returns the shares of this peer's contribution in
+        it."""
+        me, run = self._context.keypair.peer_id, self.run_at(state)
+        share = commit.contributions.get(me)
+        kept = () if share is None else commit.kept_of(me)
+        taken = self._own_share.leaving_drift(kept) if kept else ()
+
+        def move() -> int:
+            if replaces:
+                self.ledger.undo_commit()
+            proposal_id = commit.opening.id if share is None else share.opening
+            self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken)
+            return self._drift_age.on_commit(run, included=bool(kept), replaces=replaces)
+
+        await self._change(move)
+        return kept
 
     def prepare(self, proposal: RoundProposal, index: int, data: bytes, result_hash: str) -> None:
         """Decode a result while the others are still on their way. The next commit drops what it does not name."""
@@ -322,14 +362,19 @@ class Applier:
         new.digest  # noqa: B018 - hash here, in a worker thread
         return new
 
-    async def _change(self, change: Callable[[], None]) -> None:
+    async def _change(self, change: Callable[[], int]) -> None:
         """Update the ledger now, and the working weights at the next boundary. A peer with long microbatches that
-        waited for the boundary would miss the next rounds."""
+        waited for the boundary would miss the next rounds. `change` returns the stale tokens that it has discarded."""
+        def at_once() -> int:
+            with self.ledger.lock:  # no contribution may be taken before stale work is discarded
+                return change()
+
         if self.ledger.moves_weights_at_once:
-            await self._context.at_boundary(change)
-            return
-        await self._context.compute(change, num_values=self.layout.numel)
-        self._context.schedule_at_boundary(self.ledger.write_pending_updates)
+            discarded = await self._context.at_boundary(at_once)
+        else:
+            discarded = await self._context.compute(at_once, num_values=self.layout.numel)
+            self._context.schedule_at_boundary(self.ledger.write_pending_updates)
+        self._context.discards.on_discarded(discarded, asyncio.get_running_loop().time())
 
     # -- catching up ------------------------------------------------------------------------------------------------
 
@@ -382,17 +427,38 @@ class Applier:
                     return False
                 self.start_is_valid = True
                 reconciliation = reconciliation or Reconciliation()
-                absorbed, lost, kept = reconciliation.absorbed, reconciliation.lost, reconciliation.kept
-                await self._change(lambda: self.ledger.adopt(state, absorbed=absorbed, lost=lost, kept=kept))
+                await self._change(partial(self._move_to, state, reconciliation))
                 self.history.switch_history(reconciliation, state.version, state.digest)
                 self.voters.on_history_switched()
         return True
 
+    def _move_to(self, state: GlobalState, found: Reconciliation) -> int:
+        """Returns the stale tokens that were discarded."""
+        is_stale = self.is_work_stale_in(state, found)
+        self._drift_age.on_adopted(self.run_at(state), self.history, state, found)
+        self.ledger.adopt(state, absorbed=found.absorbed, lost=found.lost, kept=found.kept)
+        if not is_stale:
+            return 0
+        self._drift_age.reset()
+        return self.ledger.discard_stale_work()
+
+    def is_work_stale_in(self, state: GlobalState, found: Reconciliation) -> bool:
+        """Whether this peer discards what that downloaded state lacks of its work, instead of offering it again."""
+        return self._drift_age.is_stale_in(self.run_at(state), self.history, state, found)
+
+    def prefers_history(self, other: Manifest, found: Reconciliation) -> bool:
+        """Whether this peer leaves its history for the one that leads to `other`. `found`: how they are related."""
+        decision = fork_choice.choose(self.voters.view_of(self.history, self.ledger.state, other, found))
+        log.info(
+            "fragment %d: %s version %d (%s), by %s", self.fragment, "prefers" if decision.switches else "refuses",
+            other.version, other.digest[:6], decision.reason,
+        )
+        return decision.switches
+
     def _is_better(self, state: GlobalState, reconciliation: Reconciliation | None) -> bool:
         if reconciliation is None:  # this peer's own copy, or a fragment that was lost
             return outranks(state.tokens, state.digest, self.ledger.state)
-        tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
-        return self.voters.prefers_history(self.history, self.ledger.state, tip, reconciliation)
+        return self.prefers_history(Manifest.of(state), reconciliation)
 
     def _emit_round(self, commit: Commit, seconds: float, *, counted: float | None) -> None:
         sent, received = self._context.bytes_since_last_round()

@@ -88,6 +88,8 @@ class Reconciliation:
     """newest version that both histories share; None if it is unknown"""
     commits: tuple[Commit, ...] = ()
     """commits of the new history, from the common version (or as far back as is known) up to its tip"""
+    unattested: frozenset[str] = frozenset()
+    """signers of those commits that do not count for the tip, because too few of them confirm its digest"""
 
 
 class _Packed:

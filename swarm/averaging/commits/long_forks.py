@@ -1,8 +1,8 @@
 """Chooses between two histories of a fragment that have been apart for long.
 
-After a short fork both sides know who contributed just before it, and those peers vote (voters.py). After a long one
-they may be gone or forgotten, so the rule here uses only what both sides can see: the tokens of each history, and the
-living peers on each side.
+After a short fork both sides know who contributed just before it, and those peers vote (fork_choice.py). After a long
+one they may be gone or forgotten, so the rule here uses only what both sides can see: the tokens of each history, and
+the living peers on each side.
 
 - The history with more tokens wins, unless the other one has more than twice as many peers.
 - Token counts are claims, so a peer only follows a side on which it knows at least half as many peers as its own side
@@ -84,9 +84,14 @@ def _used_tokens(commits: Iterable[Commit]) -> dict[str, int]:
     return tokens
 
 
+def is_known(sides: Sides) -> bool:
+    """Whether this peer knows enough peers of the other side to believe what they claim."""
+    return bool(sides.known) and PEER_RATIO * len(sides.known) >= len(sides.here - sides.abstaining)
+
+
 def yields(sides: Sides, *, is_shorter: bool) -> bool:
-    """Whether this peer moves to the other history. `is_shorter`: its own history has fewer tokens."""
-    if not sides.known or PEER_RATIO * len(sides.known) < len(sides.here - sides.abstaining):
+    """Whether this peer moves to the other history. `is_shorter`: its own history has the lower rank."""
+    if not is_known(sides):
         return False
     defenders = (sides.here | sides.worked_here) - sides.there
     return is_shorter or len(sides.there - sides.abstaining) > PEER_RATIO * len(defenders)

@@ -12,9 +12,7 @@ A state with a roster (averaging/state/roster.py) names its voters. A commit tha
 regardless of which peers are alive. One with fewer signatures is judged as above, and only by a peer that is linked to
 the committee.
 
-Two histories meet after a network partition. If the fork is short, the side with more signers among the last
-contributors before it wins; only a tie is decided by tokens, and then by the lower digest. For longer forks see
-long_forks.py.
+Two histories meet after a network partition. `view_of` describes them, and fork_choice.py chooses.
 
 A peer that does not yet see all live peers can make a commit that they refuse. Their next commit normally turns this
 into a short fork. If they have stopped training there is none, so the peer returns to their version and offers its
@@ -30,11 +28,13 @@ from dataclasses import dataclass, replace
 
 from swarm.averaging.commits import long_forks
 from swarm.averaging.commits.context import Context
+from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weigh
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
-from swarm.averaging.state import policy, standing
+from swarm.averaging.state import finality, policy, scaling, staleness, standing
 from swarm.averaging.state.contributor_history import recent_contributors
-from swarm.averaging.state.global_state import GlobalState, outranks
-from swarm.averaging.state.rules import rules_of
+from swarm.averaging.state.course import Changes
+from swarm.averaging.state.global_state import GlobalState, Manifest
+from swarm.averaging.state.rules import rules_of, rules_of_format
 from swarm.network.wire.records import Status, Tip
 
 ABSTAIN_S = 30.0
@@ -43,10 +43,6 @@ ASLEEP_S = 3.0
 KEPT_CONFIRMED = 8
 REFUSAL_S = 10.0
 """voters that stay at an earlier version for this long have refused the commits since"""
-
-
-def weigh(weights: Mapping[str, float], peers: Iterable[str]) -> float:
-    return math.fsum(weights.get(peer_id, 0.0) for peer_id in set(peers))
 
 
 class Voters:
@@ -151,39 +147,55 @@ class Voters:
 
     # -- two histories ----------------------------------------------------------------------------------------------
 
-    def prefers_history(self, own: CommitHistory, state: GlobalState, tip: Tip, found: Reconciliation) -> bool:
-        """Whether this peer moves from `state` to the history that leads to `tip`. `found`: how they are related."""
-        if self.is_newcomer or state.digest == tip.digest or self.decides_by_tokens():
-            return outranks(tip.tokens, tip.digest, state)
-        if own.includes(tip.version, tip.digest):
-            return self.is_outvoted_at(own, state, tip)  # peers that only lag behind are not another history
-        there = set(self._standing_at({tip.digest}))
+    def view_of(self, own: CommitHistory, state: GlobalState, other: Manifest, found: Reconciliation) -> ForkView:
+        """What this peer, which is at `state`, sees of the history that leads to `other`. `found`: how they are
+        related."""
+        run, newest, holders = self._context.run, self._context.amendments.newest, self._holders()
+        is_ancestor = own.includes(other.version, other.digest)
+        common = other.version if is_ancestor else found.common
+        there = self.standing_at({other.digest})
         if 2 * len(there.intersection(self.newest_committee)) > len(self.newest_committee):
-            self._confirmed.append(tip.digest)
-        if tip.digest in self._confirmed and outranks(tip.tokens, tip.digest, state):
-            return True  # while this peer stood by, all whom it knew may have been replaced
-        if found.common is None:
-            if not state.tokens:
-                return self._follows_from_start(state, there)
-            if not state.contributor_history:  # made anew a moment ago (averaging/spares/rebuild.py)
-                return outranks(tip.tokens, tip.digest, state)
-            return self._prefers_after_long_fork(own, state, tip, found)
-        theirs = there.union(*(commit.signers for commit in found.commits))
-        if found.common == state.version:
-            return self.accept(state, theirs, is_half_enough=True)  # they have gone on, so this half yields
-        voters = own.contributors_at(found.common)
-        is_long = max(state.version, tip.version) - found.common > long_forks.SHORT_FORK_VERSIONS
-        if is_long or (found.common and not voters):
-            return self._prefers_after_long_fork(own, state, tip, found)
-        commits = [commit for number in range(found.common + 1, state.version + 1) if (commit := own.commit(number))]
-        ours = set(self._standing_at({state.digest})).union({self._me}, *(commit.signers for commit in commits))
-        weights = self._weights(voters)
-        if not weigh(weights, theirs):
-            if weigh(weights, ours):
-                return False
-            weights = {}  # all who counted are gone, and the survivors must find together
-        return _rank(weights, Candidate(theirs, tip.tokens, tip.digest)) > _rank(
-            weights, Candidate(ours, state.tokens, state.digest)
+            self._confirmed.append(other.digest)  # while this peer stood by, all whom it knew may have been replaced
+        here = self._standing_at({state.digest})
+        if common is None:
+            voters, theirs = {}, there
+            ours = {peer_id for peer_id, status in here.items() if self._fragment not in status.abstains}
+        else:
+            signers = {peer_id for commit in found.commits for peer_id in commit.signers} - found.unattested
+            voters, theirs = own.contributors_at(common), there | signers
+            versions = range(common + 1, min(state.version, common + long_forks.SHORT_FORK_VERSIONS) + 1)
+            ours = {self._me, *here}.union(*(commit.signers for number in versions if (commit := own.commit(number))))
+        is_rebuilt = common is None and state.tokens > 0 and not state.contributor_history
+        is_final = finality.is_final(run, state, newest)
+        changes = self._context.amendments.newest_changes([state])
+        return ForkView(
+            own=self._branch(Manifest.of(state), changes, ours), other=self._branch(other, changes, theirs),
+            common=common, sides=self._sides(own, state, other, found), weights=self._weights(voters),
+            remembers_voters=bool(voters) or not common,
+            has_votes=not (self.is_newcomer or self.decides_by_tokens() or is_rebuilt),
+            is_invite_only=run.access is not None and run.access.join == "invite",
+            is_owner_there=run.access is not None and run.access.owner in there,
+            has_older_peers=not rules_of(run).has_final_versions and not all(
+                rules_of_format(status.formats[1]).has_final_versions for status in holders.values()
+            ),
+            closing_tokens=finality.max_closing_tokens(run, state) if is_final else None,
+            fresh_tokens=staleness.max_fresh_tokens(run),
+            is_outvoted=is_ancestor and self.is_outvoted_at(own, state, other.tip),
+            is_confirmed=other.digest in self._confirmed,
+            has_half_of_votes=common == state.version and self.accept(state, theirs, is_half_enough=True),
+        )
+
+    def _branch(self, state: Manifest, changes: Changes, supporters: set[str]) -> Branch:
+        """`changes`: the newest that the owner is known to have signed. A manifest can claim any rollback."""
+        run, total = self._context.run, finality.total_tokens(self._context.run, changes)
+        last = scaling.last_contributions(state.contributor_history)
+        rollback = min(state.course.changes.rollback_number, changes.rollback_number)
+        rollback_tokens = state.course.rollback_tokens if rollback else 0
+        return Branch(
+            state.version, state.tokens, state.digest, rollback, rollback_tokens,
+            is_finished=rollback_tokens < total <= state.tokens and rollback == changes.rollback_number,
+            finisher=(run.access is not None and run.access.owner in last, max(last, default="")),
+            supporters=supporters,
         )
 
     def is_outvoted_at(self, own: CommitHistory, state: GlobalState, tip: Tip) -> bool:
@@ -207,18 +219,7 @@ class Voters:
             self._outvoted = state.digest, tip.digest, self._looked_at
         return self._looked_at - self._outvoted[2] >= REFUSAL_S
 
-    def _follows_from_start(self, state: GlobalState, there: Collection[str]) -> bool:
-        """This peer has no commit yet, and cannot trace the other history back to the run's start."""
-        weights = self._weights({})
-        here = [peer_id for peer_id, s in self._standing_at({state.digest}).items() if self._fragment not in s.abstains]
-        if not weights:
-            return len(there) > len(here) + 1
-        # this peer's own vote does not make a tie: it could then neither follow nor get a majority for a commit
-        return weigh(weights, there) > weigh(weights, here)
-
-    def _prefers_after_long_fork(
-        self, own: CommitHistory, state: GlobalState, tip: Tip, found: Reconciliation
-    ) -> bool:
+    def _sides(self, own: CommitHistory, state: GlobalState, tip: Manifest, found: Reconciliation) -> long_forks.Sides:
         holders, common = self._holders(), found.common or 0
         there = self.standing_at({tip.digest, *(commit.opening.base for commit in found.commits[1:])})
         here = {
@@ -226,10 +227,10 @@ class Voters:
             if (at := status.tip(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
         }
         if not there and not here and found.commits:
-            # Rounds can be faster than the comparison, so that all have moved on from `tip`. Signers do not vouch for
-            # its digest, so they count only for a peer that is alone in its history.
+            # Rounds can be faster than the comparison, so that all have moved on from `tip`. Signers are weaker
+            # evidence than statuses, so they count only for a peer that is alone in its history.
             there = {
-                peer_id for peer_id in holders.keys() & found.commits[-1].signers
+                peer_id for peer_id in holders.keys() & found.commits[-1].signers - found.unattested
                 if (at := holders[peer_id].tip(self._fragment)) and at.version > tip.version
             }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
@@ -242,7 +243,7 @@ class Voters:
             abstaining=abstaining | ({self._me} if self.abstains() else set()),
         )
         idle = long_forks.idle_keys(run, state, found, {*sides.here, *sides.worked_here, *there} - {self._me})
-        return long_forks.yields(sides.without(idle), is_shorter=outranks(tip.tokens, tip.digest, state))
+        return sides.without(idle)
 
     # -- who is where -----------------------------------------------------------------------------------------------
 
@@ -266,7 +267,7 @@ class Voters:
 
 @dataclass(frozen=True)
 class Candidate:
-    """A commit or a history, and who has signed it."""
+    """A commit, and who has signed it."""
 
     signers: Collection[str]
     tokens: int
@@ -274,7 +275,5 @@ class Candidate:
 
 
 def _rank(weights: Mapping[str, float], candidate: Candidate) -> tuple[float, int, int]:
-    """More weight counts first, then more tokens, then the lower digest. Where nobody has contributed before, all
-    signers weigh the same."""
-    weight = weigh(weights, candidate.signers) if weights else float(len(set(candidate.signers)))
-    return weight, candidate.tokens, -int(candidate.digest or "0", 16)
+    """More votes count first, then more tokens, then the lower digest."""
+    return votes_of(weights, candidate.signers), candidate.tokens, -int(candidate.digest or "0", 16)

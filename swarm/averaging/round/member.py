@@ -31,7 +31,7 @@ from swarm.averaging.round import admission
 from swarm.averaging.round.deadlines import OpenerPatience
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
 from swarm.averaging.round.subgroup import SubgroupLeader
-from swarm.averaging.state import policy
+from swarm.averaging.state import finality, policy
 from swarm.averaging.state.contribution import OfferedContribution
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.codec import compress
@@ -103,6 +103,8 @@ class Member:
         if not proposal.has_right_seating(self._context.run, state):
             return "that round has a different roster"
         self._context.amendments.check_proposal(proposal, state)
+        if proposal.rules.has_final_versions and self._is_final(proposal):
+            return "the run is complete"
         lowest, newest = self._context.run.lowest_format, self._context.run.newest_format
         if not lowest <= proposal.format <= newest:
             return f"a round of format {proposal.format}: this peer takes part in formats {lowest} to {newest}"
@@ -118,6 +120,9 @@ class Member:
             return f"{BUSY_REASON} with the round of another fragment: no memory for both"
         order = admission.opener_order(state, [current, proposal.round_opener])
         return None if order[0] == proposal.round_opener else f"{BUSY_REASON} with the round of {current[-6:]}"
+
+    def _is_final(self, proposal: RoundProposal) -> bool:
+        return finality.is_final(self._context.run, self._applier.ledger.state, proposal.amendment)
 
     def _distrusts(self, proposal: RoundProposal) -> str | None:
         """Why this peer does not take part in another's proposal, whatever its rank."""
@@ -285,7 +290,7 @@ class Member:
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
             self._context.schedule_at_boundary(ledger.write_pending_updates)
             ledger.trained(int(proposal.opener == self._me))  # a commit needs a contributor
-        if ledger.pending_tokens == 0:
+        if ledger.pending_tokens == 0 or self._is_final(proposal):
             self._push_all(current, proposal, 0, dict.fromkeys(range(len(proposal.parts)), b""))
             return 0
         take = partial(self._copy_drift, proposal, current)

@@ -130,6 +130,12 @@ class Course(Strict):
         """What holds now."""
         return self.amendments[-1].changes if self.amendments else NO_CHANGES
 
+    @property
+    def rollback_tokens(self) -> int:
+        """The tokens of the version that the newest rollback has made; 0 if there was none."""
+        number = self.changes.rollback_number
+        return next((one.tokens for one in self.amendments if number and one.changes.rollback_number == number), 0)
+
     def is_rolled_back_by(self, amendment: Amendment | None) -> bool:
         return amendment is not None and amendment.changes.rollback_number > self.changes.rollback_number
 

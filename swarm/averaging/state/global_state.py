@@ -20,6 +20,7 @@ import torch
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
 from swarm.averaging.state.course import NO_COURSE, Course
 from swarm.averaging.state.credit import Credit
+from swarm.network.wire.records import Tip
 
 STATE_CHUNK_BYTES = 256 * 1024
 HASH_BYTES = 32
@@ -72,6 +73,25 @@ class Ranked(Protocol):
 
     @property
     def digest(self) -> str: ...
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """A state without its tensors. Its digest covers all other fields."""
+
+    version: int
+    tokens: int
+    digest: str
+    contributor_history: ContributorHistory = ()
+    course: Course = NO_COURSE
+
+    @classmethod
+    def of(cls, state: GlobalState) -> Manifest:
+        return cls(state.version, state.tokens, state.digest, state.contributor_history, state.course)
+
+    @property
+    def tip(self) -> Tip:
+        return Tip(version=self.version, digest=self.digest, tokens=self.tokens)
 
 
 def outranks(tokens: int, digest: str, state: Ranked) -> bool:

@@ -66,7 +66,7 @@ def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[
     """Hold the ledger's lock while `method` runs."""
     @functools.wraps(method)
     def locked(ledger: Ledger, /, *args: P.args, **options: P.kwargs) -> T:
-        with ledger._lock:
+        with ledger.lock:
             return method(ledger, *args, **options)
 
     return locked
@@ -80,7 +80,7 @@ class Ledger:
         self.pending_tokens = 0
         """trained here, and in no commit yet"""
         self.num_discards = 0
-        """times that the drift was discarded; the inner optimizer starts again after each"""
+        """calls of `discard_drift`; the inner optimizer starts again after each"""
         self.moves_weights_at_once = isinstance(work, GradientAccumulator)
         """working weights change together with the ledger: the next step of a `sync` run begins with its newest
         version"""
@@ -90,7 +90,8 @@ class Ledger:
         self.weights_lock = threading.RLock()
         """held while working weights are written, so that no contribution has half of an inner step. AdamW of a large
         fragment takes seconds on a CPU: only `contribute` and `write_pending_updates` wait for it"""
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
+        """held by each method; a caller holds it to make several changes at once"""
         self._tokens_lock = threading.Lock()
         """separate from the ledger's lock, so that an inner step does not wait for its arithmetic"""
         self._work = work
@@ -125,7 +126,7 @@ class Ledger:
             self._count(tokens)
             return
         assert gradients is not None, "a sync run averages gradients"
-        with self._lock:
+        with self.lock:
             self._work.add(gradients, tokens)
             self._count(tokens)
 
@@ -135,7 +136,7 @@ class Ledger:
 
     def write_pending_updates(self) -> None:
         """Write to the working weights what commits have changed. Call it between two microbatches."""
-        with self.weights_lock, self._lock:
+        with self.weights_lock, self.lock:
             self._work.write_pending_updates()
 
     def contribute(
@@ -148,7 +149,7 @@ class Ledger:
         snapshot = torch.zeros_like(self.state.weights)
         with ExitStack() as books:
             with self.weights_lock:  # the next inner step waits for this, so nothing but the copy is done here
-                books.enter_context(self._lock)
+                books.enter_context(self.lock)
                 check()
                 tokens = min(self.pending_tokens, max_tokens)
                 self._work.snapshot(snapshot)
@@ -245,9 +246,16 @@ class Ledger:
 
     @_alone
     def discard_drift(self) -> None:
-        """Give up all that is in no commit, and continue from the global weights: the one exception to I2."""
+        """Give up all that is in no commit, and the inner optimizer's state with it: they may have diverged."""
+        self.discard_stale_work()
+        self.num_discards += 1
+
+    @_alone
+    def discard_stale_work(self) -> int:
+        """Give up all that is in no commit, and continue from the global weights. Returns its tokens."""
+        tokens = self.pending_tokens
         self._work.discard(self.state.weights)
-        self._count(-self.pending_tokens)
+        self._count(-tokens)
         self._feedback = None
         self._unsettled.clear()
         self._contributions.clear()
@@ -255,7 +263,7 @@ class Ledger:
         self._passed_over.clear()
         if self._applied is not None:
             self._applied = replace(self._applied, contribution=None, feedback_before=None)
-        self.num_discards += 1
+        return tokens
 
     def _contribution_to(self, proposal_id: str) -> Contribution | None:
         """The contribution to a proposal. It may have been passed over: a peer can come back to a history that it
@@ -307,7 +315,7 @@ class Ledger:
         """Move to a downloaded state, and keep the drift. `absorbed` and `lost` name proposals to which this peer has
         contributed: `absorbed` are in the history of that state and not in this one; `lost` are in this one and not in
         that one, since the swarm was partitioned and the other side has trained more. What is lost goes back into the
-        drift, and so into the next round. `kept`: as in `apply`, by proposal."""
+        drift, unless the caller discards it as stale. `kept`: as in `apply`, by proposal."""
         kept = kept or {}
         if self._applied is not None and self._applied.proposal_id in lost:
             self.undo_commit()  # the newest commit can be undone exactly, with its feedback
@@ -342,7 +350,7 @@ class Ledger:
 
     def unfinished(self) -> UnfinishedWork:
         """What is pending in a `local` run, for `resume` in another process. Call it once rounds have stopped."""
-        with self.weights_lock, self._lock:
+        with self.weights_lock, self.lock:
             self._work.snapshot(snapshot := torch.zeros_like(self.state.weights))
             drift = self._work.pseudo_gradient(self.state.weights, snapshot)
             still_open = open_contributions(self._unsettled.values(), self._absorbed, self.pending_tokens)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from swarm.config import RunConfig
 
@@ -25,6 +25,8 @@ class FormatRules:
     """the run can return to earlier weights, by an amendment or after it has diverged"""
     has_seats: bool = False
     """only a bounded number of peers train a fragment at a time (roster.py)"""
+    has_final_versions: bool = False
+    """no commit follows the one that ends the run, unless the owner continues it (finality.py)"""
 
 
 FORMAT_RULES = {
@@ -35,9 +37,12 @@ FORMAT_RULES = {
         is_amendable=True, allows_rollback=True, has_seats=True,
     ),
 }
-FORMAT_RULES[4] = FORMAT_RULES[3]
+FORMAT_RULES[4] = replace(FORMAT_RULES[3], has_final_versions=True)
 _SYNC_RULES = {
-    number: FormatRules(signs_work=rules.signs_work, is_protected=rules.is_protected, is_amendable=rules.is_amendable)
+    number: FormatRules(
+        signs_work=rules.signs_work, is_protected=rules.is_protected, is_amendable=rules.is_amendable,
+        has_final_versions=rules.has_final_versions,
+    )
     for number, rules in FORMAT_RULES.items()
 }
 """`sync` runs want the exact mean of all gradients, and have neither drift nor a contributor history"""

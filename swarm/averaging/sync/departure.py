@@ -72,6 +72,9 @@ class Departures:
                     else f"Its part of the previous model is saved in {path}"
                 )
             cause = "the swarm was split" if certain else "the swarm may have been split"
+            if applier.is_work_stale_in(new, found):
+                self._context.discards.on_reported(asyncio.get_running_loop().time())
+                where = f"What this side trained since the split is discarded: adding it would harm the model. {where}"
             self._context.emit(Warning(
                 f"{cause}, and this peer continues with the other side: fragment {left.fragment} goes from"
                 f" version {left.version} ({left.tokens} tokens) to {new.version} ({new.tokens} tokens). {where}"
@@ -95,7 +98,8 @@ class Departures:
 
     def on_refused(self, applier: Applier, tip: Tip, found: Reconciliation) -> None:
         """This peer stays in its history although others have the one that leads to `tip`."""
-        if self._has_reported_refusal or tip.tokens <= applier.ledger.state.tokens or not found.commits:
+        state = applier.ledger.state
+        if self._has_reported_refusal or tip.tokens <= state.tokens or not found.commits or applier.is_final():
             return
         now = asyncio.get_running_loop().time()
         first, last = self._refused_since.get(applier.fragment, (now, now))

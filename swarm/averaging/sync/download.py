@@ -22,12 +22,12 @@ from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.course import NO_COURSE, Course
 from swarm.averaging.state.credit import Credit, agreed_credit
-from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, chunk_length, digest_of, num_chunks
+from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
 from swarm.averaging.sync.ask_credit import ask_credit
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire import records
-from swarm.network.wire.records import MAX_TOKENS, Tip
+from swarm.network.wire.records import MAX_TOKENS
 
 LEASE_S = 30.0
 """a donor keeps an old version this long after the last request for it"""
@@ -168,11 +168,11 @@ async def download(
     return state
 
 
-async def newest_tip(
+async def newest_manifest(
     endpoint: Endpoint, fragment: int, donor: str, *, numel: int, num_buffers: int,
     maddrs: Callable[[str], list[str]] = lambda peer_id: [],
-) -> Tip:
-    """The tip that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
+) -> Manifest:
+    """The state that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
     replaced already."""
     total = num_chunks(numel, num_buffers)
     header, hashes = await endpoint.call(
@@ -180,7 +180,7 @@ async def newest_tip(
     )
     version, tokens, contributors, course = _check_manifest(header, hashes, total)
     digest = digest_of(fragment, version, tokens, hashes, contributors, course)
-    return Tip(version=version, digest=digest, tokens=tokens)
+    return Manifest(version, tokens, digest, contributors, course)
 
 
 async def _manifest(

@@ -3,11 +3,11 @@
 Two histories of a fragment arise when the swarm was split, or when this peer missed some commits that no peer still
 has. The peer has the tip of the new history and walks back from there, commit by commit, until it finds a digest of
 its own past: up to that version both are the same. On the way it sees which of its contributions are in the new
-history. Those that are only in its own commits are lost with them, and must go back into the drift.
+history. Those that are only in its own commits are lost with them, and go back into the drift unless stale.
 
 A peer that has followed the new history all the time can answer, whether it can give the state or not; a peer that has
-only downloaded the state cannot. If all peers say that they cannot answer, everything older counts as common to both: a
-token that is lost is better than one that is counted twice. If some peer does not answer, it is asked again for a
+only downloaded the state cannot. If all peers say that they cannot answer, the age of this peer's work is unknown, so
+it is discarded. If some peer does not answer, it is asked again for a
 while, because a guess would lose tokens. The same holds for peers that have been silent for long: after a network
 failure, links come back one by one, and often to a newcomer first. And if the donors themselves have left that history,
 there is no use in switching to it.
@@ -22,7 +22,8 @@ from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.sync.tips import peers_with_tip
+from swarm.averaging.state.staleness import STALE_VERSIONS
+from swarm.averaging.sync.tips import MAX_TIP_QUERIES, peers_with_tip
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 
@@ -41,6 +42,8 @@ async def reconcile_with(
     oldest = min(needed, default=tip.version + 1)
     if not applier.voters.decides_by_tokens():  # who counts is decided at the newest common version
         oldest = min(oldest, tip.version - history.KEPT_COMMITS)
+    elif applier.ledger.pending_tokens:  # the drift is kept only if the common version is known and recent
+        oldest = min(oldest, tip.version - STALE_VERSIONS)
     commits: dict[int, Commit] = {}
     may_retry = waited_s < UNANSWERED_RETRY_S
     version, digest, can_tell = tip.version, tip.digest, True
@@ -70,19 +73,42 @@ async def reconcile_with(
     absorbed = [key for key, made in outstanding.items() if made > version and has(key, made)]
     kept = {key: commits[outstanding[key]].kept_of(me) for key in absorbed}
     is_related = applier.history.includes(version, digest)
-    following = applier.ledger.state.version + 1
-    is_far = following <= tip.version - min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
-    if not is_related and following <= version and (is_far or commits):
-        # this peer left in the middle of a round, too long ago for any peer to remember whether that round had it
-        absorbed += [key for key, made in outstanding.items() if made == following][-1:]
     # after a return to this history, older contributions could not be found again, and would count twice
     older = max(version, applier.ledger.state.version - history.KEPT_COMMITS)
+    since = tuple(commits[number] for number in sorted(commits) if number > version)
     return Reconciliation(
         known=frozenset(recent), absorbed=tuple(absorbed), kept=kept,
         lost=tuple(key for key, made in recent.items() if made > older and not has(key, made)),
-        common=version if is_related else None,
-        commits=tuple(commits[number] for number in sorted(commits) if number > version),
+        common=version if is_related else None, commits=since,
+        unattested=await _unattested_signers(context, applier, tip, since, donors=donors),
     )
+
+
+async def _unattested_signers(
+    context: Context, applier: Applier, tip: Tip, commits: Sequence[Commit], *, donors: Sequence[str]
+) -> frozenset[str]:
+    """The known signers of `commits`, if their signatures must not count for `tip`.
+
+    A signature covers the base of a commit and not the state that it makes, so anybody can present real commits with
+    an invented state. Over authenticated links, most live signers must therefore say that they have had this state.
+    If all of them are gone, the word of one known peer is enough."""
+    def is_known(peer_id: str) -> bool:
+        return applier.knows(peer_id) or peer_id in context.colleagues
+
+    if applier.voters.decides_by_tokens() or any(map(context.run.trusts, donors)):
+        return frozenset()
+    signers = frozenset(filter(is_known, {peer_id for commit in commits for peer_id in commit.signers}))
+    witnesses = [
+        peer_id for peer_id, status in context.directory.alive().items()
+        if peer_id in signers and not status.is_dormant and (at := status.tip(applier.fragment)) is not None
+        and not applier.history.includes(at.version, at.digest)
+    ][:MAX_TIP_QUERIES]
+    missing = [peer_id for peer_id in witnesses if peer_id not in donors]
+    if 2 * len(missing) >= len(witnesses):
+        knowing = await peers_with_tip(context.endpoint, context.directory, missing, fragment=applier.fragment, tip=tip)
+        missing = [peer_id for peer_id in missing if peer_id not in knowing]
+    is_attested = 2 * len(missing) < len(witnesses) if witnesses else any(map(is_known, donors))
+    return frozenset() if is_attested else signers
 
 
 async def _is_known(context: Context, fragment: int, tip: Tip, donors: Sequence[str]) -> bool:

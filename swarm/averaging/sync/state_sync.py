@@ -15,10 +15,10 @@ from collections.abc import Awaitable, Callable, Iterable
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
-from swarm.averaging.state.global_state import GlobalState, Ranked, outranks
+from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.averaging.state.rules import rules_of
 from swarm.averaging.sync.departure import Departures
-from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_tip
+from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_manifest
 from swarm.averaging.sync.reconcile import UNANSWERED_RETRY_S, reconcile_with
 from swarm.averaging.sync.tips import ATTEST_S, TIP_RETRY_S, choose_tip
 from swarm.errors import NetworkError, StateError
@@ -36,7 +36,7 @@ async def _no_copy(fragment: int, more_than: int) -> GlobalState | None:
     return None
 
 
-async def _accept(tip: Tip, donors: list[str]) -> bool:
+async def _accept(manifest: Manifest, donors: list[str]) -> bool:
     return True
 
 
@@ -102,11 +102,10 @@ class Synchroniser:
     async def download(self, applier: Applier, *, source: str | None = None) -> None:
         """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
         where its history is preferred to this peer's. Raises StateError."""
-        async def is_preferred(tip: Tip, donors: list[str]) -> bool:
-            found = await self._reconcile(applier, tip, donors)
-            state = applier.ledger.state
-            if applier.start_is_valid and not applier.voters.prefers_history(applier.history, state, tip, found):
-                self.departures.on_refused(applier, tip, found)
+        async def is_preferred(manifest: Manifest, donors: list[str]) -> bool:
+            found = await self._reconcile(applier, manifest.tip, donors)
+            if applier.start_is_valid and not applier.prefers_history(manifest, found):
+                self.departures.on_refused(applier, manifest.tip, found)
                 return False
             self._moving.add(applier.fragment)
             return True
@@ -123,11 +122,11 @@ class Synchroniser:
     async def _adopt(self, applier: Applier, found: tuple[GlobalState, list[str]] | None) -> None:
         if found is not None:
             state, donors = found
-            tip = Tip(version=state.version, digest=state.digest, tokens=state.tokens)
+            manifest = Manifest.of(state)
             adopted = False
             while not adopted:  # a round may have ended during the comparison
-                compared = await self._reconcile(applier, tip, donors)
-                if applier.voters.prefers_history(applier.history, applier.ledger.state, tip, compared):
+                compared = await self._reconcile(applier, manifest.tip, donors)
+                if applier.prefers_history(manifest, compared):
                     await self.departures.before_leaving(applier, state, compared)
                 elif applier.start_is_valid:
                     break  # `adopt` waits for a lock, and might then leave this history without a copy
@@ -166,21 +165,21 @@ class Synchroniser:
 
     async def fetch(
         self, shape: StateShape, *, better_than: Ranked | None,
-        before: Callable[[Tip, list[str]], Awaitable[bool]] = _accept, source: str | None = None,
+        before: Callable[[Manifest, list[str]], Awaitable[bool]] = _accept, source: str | None = None,
     ) -> tuple[GlobalState, list[str]] | None:
         """(state of the newest tip, peers that know the tip); None: it is no better than `better_than`, or `before`,
-        which is called with the tip and these peers before the download, has refused it. `source`: the peer whose tip
-        is wanted, from any peer. Raises StateError, and whatever `before` raises.
+        which is called with its manifest and these peers before the download, has refused it. `source`: the peer whose
+        tip is wanted, from any peer. Raises StateError, and whatever `before` raises.
         """
         problem: StateError | None = None
         failed: Counter[str] = Counter()
         for _ in range(DOWNLOAD_ATTEMPTS):
-            tip, donors = await self._choose(shape, failed, source)
-            if better_than is not None and not outranks(tip.tokens, tip.digest, better_than):
+            manifest, donors = await self._choose(shape, failed, source)
+            if better_than is not None and not outranks(manifest.tokens, manifest.digest, better_than):
                 return None
-            if not await before(tip, donors):
+            if not await before(manifest, donors):
                 return None
-            wanted = DownloadTarget(shape.fragment, tip.digest, shape.numel, shape.num_buffers)
+            wanted = DownloadTarget(shape.fragment, manifest.digest, shape.numel, shape.num_buffers)
             try:
                 return await download(
                     self._context.endpoint, wanted, donors, maddrs=self._context.directory.maddrs,
@@ -243,11 +242,12 @@ class Synchroniser:
 
     async def _choose(
         self, shape: StateShape, failed: Counter[str], source_wanted: str | None
-    ) -> tuple[Tip, list[str]]:
+    ) -> tuple[Manifest, list[str]]:
         """The newest tip of one peer, attested by a second one if there is one, and the peers that know it, that peer
         first. Of peers with the same tip, the one that has `failed` least is asked. Raises StateError."""
         index, endpoint, directory = shape.fragment, self._context.endpoint, self._context.directory
         problem = ""
+        manifests: dict[str, Manifest] = {}
 
         async def ask_best_holder() -> dict[str, Tip | None]:
             nonlocal problem
@@ -265,14 +265,15 @@ class Synchroniser:
                 )
             source = min(usual, key=lambda peer: (-usual[peer].tokens, usual[peer].digest, failed[peer]))
             try:
-                newest = await newest_tip(
+                newest = await newest_manifest(
                     endpoint, index, source, numel=shape.numel, num_buffers=shape.num_buffers, maddrs=directory.maddrs
                 )
             except NetworkError as error:
                 failed[source] += 1
                 problem = str(error)
                 return {}
-            return {peer_id: newest if peer_id == source else None for peer_id in tips}
+            manifests[newest.digest] = newest
+            return {peer_id: newest.tip if peer_id == source else None for peer_id in tips}
 
         found = await choose_tip(endpoint, directory, ask_best_holder, fragment=index, keep=True)
         if found is None:
@@ -284,4 +285,4 @@ class Synchroniser:
                 f"fragment {index}: only one peer knows version {found.tip.version}; it is used, since no peer has"
                 " more tokens"
             ))
-        return found.tip, found.peers
+        return manifests[found.tip.digest], found.peers

@@ -3,13 +3,13 @@
 With them the invariants can be checked exactly, at each commit and at the end (docs/architecture.md):
 
     I1  all peers that apply a commit get the same digest, and the same state from the same past
-    I2  of each process:  trained = in commits of the history that leads to its tip + pending,  in tokens and weights;
+    I2  no commit has stale work or follows a complete model (harm.py)
+        of each process:  trained = in commits of the history that leads to its tip + pending + discarded,  in tokens,
+        and in weights until it first discards; no token counts twice
         a commit's tokens are those that its contributors offered to that very proposal, and its result, where nothing
-        is quantised, is their average. Only a peer that changes history after a fork longer than it remembers may
-        lose tokens, and even then it counts none twice
-        no peer leaves a long history for one with fewer tokens unless more peers have worked on that, and a peer keeps
-        on its disk every history that it leaves
-        a rollback discards drifts; what is trained after it is accounted for exactly again
+        is quantised, is their average
+        no peer leaves a long history for one with fewer tokens unless more peers have worked on that, it is finished
+        or it is rolled back, and a peer keeps on its disk every history that it leaves
 
 Of peers that lie, only the offers and commits are noted.
 
@@ -44,6 +44,7 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.rules import rules_of
 from swarm.codec.quantise import BLOCK_VALUES, QuantisedVector
+from swarm.testing.faults.harm import Age, Broken, HarmChecker, check_move
 from swarm.testing.faults.loop import START_S
 from swarm.testing.faults.peer import STEP, Peer
 
@@ -53,18 +54,6 @@ FEEDBACK_ERROR = 1 / 14 / 254
 """of a contribution's largest value: 4 bits lose up to a 14th, which is kept in 8 bits. It adds up over the commits"""
 
 
-class Broken(AssertionError):
-    """An invariant does not hold."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text)
-        BROKEN.append(text)
-
-
-BROKEN: list[str] = []
-"""Violations that were raised inside the product, which may have caught them"""
-
-
 @dataclass
 class Offer:
     """What one process contributed to one proposal."""
@@ -72,6 +61,7 @@ class Offer:
     process: str
     contribution: Contribution
     tokens: int
+    age: Age
     held_back: torch.Tensor | None = None
     """what its reducers did not use, and so stayed in the drift (format 3)"""
     kept: KeptShares | None = None
@@ -111,6 +101,9 @@ class Books:
     """(process, fragment) -> the keys of `offers` at its last discard"""
     discarded_at: dict[tuple[str, int], int] = field(default_factory=dict)
     """(process, fragment) -> the version at which it last discarded its drift"""
+    stale_tokens: int = 0
+    """discarded because they were stale, or trained on a final version"""
+    harm: HarmChecker = field(default_factory=HarmChecker)
     accompanied: set[str] = field(default_factory=set)
     """peers that have applied a commit with the work of another honest peer"""
     liars: set[str] = field(default_factory=set)
@@ -119,6 +112,7 @@ class Books:
     on_step: Callable[[GlobalState, GlobalState], None] = lambda base, state: None
     """further checks of each new commit"""
     log: list[str] = field(default_factory=list)
+    _is_moving: bool = False
 
     def watch(self, peer: Peer) -> None:
         self.peers.append(peer)
@@ -130,8 +124,8 @@ class Books:
             self._watch_steps(peer, fragment.applier)
             if peer.is_honest:
                 self._watch_commits(peer, fragment.applier)
-                self._watch_moves(peer, fragment.ledger)
-                self._watch_discards(peer, fragment.ledger)
+                self._watch_moves(peer, fragment.applier)
+                self._watch_discards(peer, fragment.applier)
 
     def say(self, peer: Peer | None, text: str) -> None:
         self.note(peer.process.name if peer is not None else "", text)
@@ -145,7 +139,8 @@ class Books:
 
         def noted(proposal_id: str, version: int, **options: Any) -> OfferedContribution:
             contribution = contribute(proposal_id, version, **options)
-            self.offers[proposal_id, peer.id] = Offer(peer.account, contribution, contribution.tokens)
+            age = self.harm.age_of(peer.account, ledger.state, ledger.pending_tokens)
+            self.offers[proposal_id, peer.id] = Offer(peer.account, contribution, contribution.tokens, age)
             self.say(peer, f"offers {contribution.tokens} to {proposal_id[:6]} for version {version}")
             return contribution
 
@@ -194,37 +189,61 @@ class Books:
 
         applier._on_applied = noted
 
-    def _watch_moves(self, peer: Peer, ledger: Ledger) -> None:
-        adopt = ledger.adopt
+    def _watch_moves(self, peer: Peer, applier: Applier) -> None:
+        move_to = applier._move_to
 
-        def noted(state: GlobalState, **options: Any) -> None:
-            left = ledger.state
-            adopt(state, **options)
+        def noted(state: GlobalState, found: history.Reconciliation) -> int:
+            left, self._is_moving = applier.ledger.state, True
+            discarded = move_to(state, found)
+            self._is_moving = False
             if not peer.process.dead:
-                self._moved(peer, ledger, left)
+                self._moved(peer, applier.ledger, left)
+            return discarded
 
-        ledger.adopt = noted  # type: ignore[method-assign]
+        applier._move_to = noted  # type: ignore[method-assign]
 
-    def _watch_discards(self, peer: Peer, ledger: Ledger) -> None:
-        discard, trained, fragment = ledger.discard_drift, ledger.trained, ledger.state.fragment
+    def _watch_discards(self, peer: Peer, applier: Applier) -> None:
+        ledger, fragment = applier.ledger, applier.fragment
+        discard, discard_stale, trained = ledger.discard_drift, ledger.discard_stale_work, ledger.trained
+        is_rollback = False
 
         def noted_discard() -> None:
-            if peer.process.dead:  # its account is that of the saved drift, which its successor resumes
-                return discard()
-            rollback = peer.averager.changes().rollback_number
-            if not rollback:
-                raise Broken(f"I2: {peer.process.name} discards its drift without a rollback")
+            nonlocal is_rollback
+            if not peer.process.dead:
+                if not peer.averager.changes().rollback_number:
+                    raise Broken(f"I2: {peer.process.name} discards its drift without a rollback")
+                self.say(peer, "discards its drift")
+            is_rollback = True
             discard()
-            self.say(peer, "discards its drift")
+            is_rollback = False
+
+        def noted_stale() -> int:
+            if peer.process.dead:  # its account is that of the saved drift, which its successor resumes
+                return discard_stale()
+            if not is_rollback:
+                self._check_discard(peer, applier)
+            tokens = discard_stale()
             self.discarded_at[peer.account, fragment] = ledger.state.version
             self.discarded_offers[peer.account, fragment] = set(self.offers)
             self._write_off(peer, ledger)
+            return tokens
 
         def noted_tokens(tokens: int, gradients: Any = None) -> None:
             peer.trained_in[fragment] += tokens == 1 and not peer.process.dead  # a rollback's opener makes one up
+            self.harm.on_trained(peer.account, ledger.state, tokens)
             trained(tokens, gradients)
 
         ledger.discard_drift, ledger.trained = noted_discard, noted_tokens  # type: ignore[method-assign]
+        ledger.discard_stale_work = noted_stale  # type: ignore[method-assign]
+
+    def _check_discard(self, peer: Peer, applier: Applier) -> None:
+        """A peer that downloads a state may not know how old its work is there, and then discards it."""
+        tokens = applier.ledger.pending_tokens
+        age = self.harm.age_of(peer.account, applier.ledger.state, tokens)
+        self.say(peer, f"discards {tokens} stale tokens")
+        self.stale_tokens += tokens
+        if not (self._is_moving or applier.is_final() or age.versions):
+            raise Broken(f"I2: {peer.process.name} discards {tokens} tokens, and has missed no commit")
 
     def _write_off(self, peer: Peer, ledger: Ledger) -> None:
         """Whatever is missing now is lost for a good reason. Tokens that count twice still break `check`."""
@@ -241,9 +260,11 @@ class Books:
         self.say(peer, (
             f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits"
         ))
+        check_move(peer.around.run, name, left, new, peer.averager.changes())
+        is_decided_by_owner = new.course.rollback_tokens != left.course.rollback_tokens or peer.averager.is_complete()
         apart = sorted(ours, key=lambda commit: commit.opening.version)[1:]  # both sides may be in the first one
         if (
-            rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS
+            rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS and not is_decided_by_owner
             and new.tokens < left.tokens and len(self._workers(theirs)) <= len(self._workers(apart))
         ):
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which no more have worked on")
@@ -323,6 +344,8 @@ class Books:
         counted = Counter(before.counted if before is not None else {}) + Counter(counting)
         if state.tokens != counted.total():
             raise Broken(f"I2: version {state.version} counts {state.tokens} tokens, and has {counted.total()}")
+        ages = {offer.process: offer.age for peer_id, offer in offers.items() if peer_id not in self.liars}
+        self.harm.on_commit(peer.around.run, base, state, ages)
         if self.is_exact and not proposal.crowded:  # no feedback, and no mean of means
             self._check_results(commit, offers, [peer_id for peer_id in offers if peer.around.run.trusts(peer_id)])
         return Step(commit, proposal.base, state.digest, own, proposals, counted)

@@ -20,7 +20,7 @@ from swarm.averaging.round import reducer
 from swarm.averaging.state.contributor_history import recent_contributors
 from swarm.host.retention import FULL_RETENTION
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.books import Broken
+from swarm.testing.faults.harm import Broken
 from swarm.testing.faults.loop import running
 from swarm.testing.faults.peer import Disk, Environment, Peer
 from swarm.testing.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS

@@ -67,11 +67,20 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
     )
     if not is_crowd and not liar and format > 1 and random.Random(f"early {seed}").random() < 0.12:
         schedule = _with_early_crash(schedule)
+    if not is_crowd and not liar:
+        schedule = _with_an_end(schedule, random.Random(f"end {seed}"))
     if not is_crowd:
         return _scaled_down(schedule, random.Random(f"scale {seed}"), has_insiders=lie in LIES)
     if count < MAX_PEERS:  # all are members, and the fragment has parts for eight of them
         return replace(schedule, rows=(104,), round_s=CROWD_ROUND_S)
     return replace(schedule, places=8, kept_contributors=16, round_s=CROWD_ROUND_S)  # like 320 peers with 64 places
+
+
+def _with_an_end(schedule: Schedule, dice: random.Random) -> Schedule:
+    """Some runs are private, and some are complete before, during or soon after their faults."""
+    if schedule.format == 3 and dice.random() < 0.4:
+        schedule = replace(schedule, has_owner=True, is_private=True)
+    return replace(schedule, run_s=dice.uniform(FIRST_FAULT_S, schedule.until_s)) if dice.random() < 0.4 else schedule
 
 
 def _with_early_crash(schedule: Schedule) -> Schedule:

@@ -20,13 +20,17 @@ class Outcome:
     """of the fragment that has most"""
     tokens_trained: int = 0
     tokens_lost: int = 0
-    """died with killed processes, or stayed in a history that was left"""
+    """died with killed processes, or were discarded"""
+    tokens_stale: int = 0
+    """were discarded because they were stale, or trained on a final version"""
     left_histories: int = 0
     """times that a peer kept a history on its disk and moved to another"""
     simulated_s: float = 0.0
     going_on_s: float = 0.0
     """until the last process had a new commit, after the last fault"""
     settling_s: float = 0.0
+    warnings: list[str] = field(default_factory=list)
+    """that honest peers have shown to their users"""
     log: list[str] = field(default_factory=list)
 
 

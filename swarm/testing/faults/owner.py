@@ -8,7 +8,7 @@ from swarm.averaging.state.course import NO_CHANGES, Changes, sign_amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.books import Broken
+from swarm.testing.faults.harm import Broken
 from swarm.testing.faults.peer import Disk
 
 

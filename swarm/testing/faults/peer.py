@@ -196,7 +196,7 @@ class Peer(Endpoint):
         dice = random.Random(f"{self.id}/{self.process.name}")
         while True:
             await asyncio.sleep(self._every_s * dice.uniform(0.5, 1.5))
-            if self.training and not self.averager.changes().is_stopped:
+            if self.training and not self.averager.changes().is_stopped and not self.averager.is_complete():
                 self._step(dice)
 
     def _step(self, dice: random.Random) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -11,17 +11,32 @@ from unittest import mock
 from swarm.averaging.commits import apply, long_forks
 from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.colleagues import Colleagues
+from swarm.averaging.commits.fork_choice import Branch, ForkView
 from swarm.averaging.commits.voters import Voters
 from swarm.averaging.round.member import Member
-from swarm.averaging.state import policy, rules, standing
+from swarm.averaging.state import finality, policy, rules, staleness, standing
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.sync.departure import Departures
 
-_adopt, _distrusts = Ledger.adopt, Member._distrusts
+_adopt, _distrusts, _view_of, _branch = Ledger.adopt, Member._distrusts, Voters.view_of, Voters._branch
 
 
-def _follows_the_founder(voters: Voters, own: Any, state: Any, tip: Any, found: Any) -> bool:
-    return not voters.standing_at({tip.digest}).isdisjoint(voters._context.trusted)
+def _follows_the_founder(voters: Voters, *arguments: Any) -> ForkView:
+    view = _view_of(voters, *arguments)
+    there = view.sides.there if not view.sides.there.isdisjoint(voters._context.trusted) else set()
+    crowd = {f"key {number}" for number in range(1000 * bool(there))}
+    return replace(view, sides=replace(view.sides, there=crowd, known=crowd))
+
+
+def _without_rollbacks(voters: Voters, *arguments: Any) -> Branch:
+    return replace(_branch(voters, *arguments), rollback=0, rollback_tokens=0)
+
+
+@contextmanager
+def harmful_reunions() -> Iterator[None]:
+    """Stale work is added again, and rounds continue on a complete model."""
+    with REVERTS["stale-work"](), REVERTS["final-version"](), REVERTS["finished-history"]():
+        yield
 
 
 def _expects_all_to_reduce(member: Member, proposal: Any) -> str | None:
@@ -34,7 +49,13 @@ def _counts_the_rollback_as_a_vote(state: Any, amendment: Any, **states: Any) ->
 
 
 REVERTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
-    "no-rollback": lambda: mock.patch.object(Voters, "_prefers_after_long_fork", _follows_the_founder),
+    "stale-work": lambda: mock.patch.object(staleness, "is_stale", lambda run, base, now: False),
+    "final-version": lambda: mock.patch.object(finality, "is_final", lambda run, state, amendment: False),
+    "finished-history": lambda: mock.patch.object(
+        Voters, "_branch", lambda *arguments: replace(_branch(*arguments), is_finished=False)
+    ),
+    "rolled-back-history": lambda: mock.patch.object(Voters, "_branch", _without_rollbacks),
+    "no-rollback": lambda: mock.patch.object(Voters, "view_of", _follows_the_founder),
     "one-history": lambda: mock.patch.object(long_forks, "yields", return_value=False),
     "left-history": lambda: mock.patch.object(Departures, "before_leaving", mock.AsyncMock()),
     "few-reducers": lambda: mock.patch.object(Member, "_distrusts", _expects_all_to_reduce),

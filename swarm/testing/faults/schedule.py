@@ -131,6 +131,10 @@ class Schedule:
     has_owner: bool = False
     ends_with_stop: bool = False
     """the owner stops the run once it has recovered from all faults"""
+    is_private: bool = False
+    """the owner has invited all peers"""
+    run_s: float | None = None
+    """the whole swarm would train all tokens of the run in this time; None: it never does"""
 
     @property
     def is_exact(self) -> bool:
@@ -173,6 +177,10 @@ class Schedule:
             what.append(f"  peers keep {self.kept_commits} commits")
         if self.adaptive:
             what.append("  the run is adaptive")
+        if self.is_private:
+            what.append("  all peers are invited")
+        if self.run_s is not None:
+            what.append(f"  the run has the tokens of {self.run_s:.0f} s")
         if self.ends_with_stop:
             what.append("  in the end the owner stops the run")
         if self.liar:

@@ -1,8 +1,8 @@
 """Plays a schedule with real averagers, and checks the invariants throughout. It has four phases:
 
     faults     as scheduled; the books of each process are checked every second, and at each commit
-    recovery   partitions heal unless they are permanent; each process must reach a new commit (I3, I5)
-    settling   training stops; all that was learnt must get into commits that all peers agree on (I1, I2)
+    recovery   partitions heal unless they are permanent; each process must reach a new commit or the end (I3, I5)
+    settling   training stops; what is not stale must get into commits that all peers agree on (I1, I2)
     quiet      no task may still be waiting (I3)
 """
 
@@ -24,11 +24,13 @@ from swarm.averaging.state import contributor_history, outer_step, policy
 from swarm.averaging.state.global_state import GlobalState
 from swarm.codec import compress
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, TrainConfig
+from swarm.events import Warning
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.books import BROKEN, Books, Broken
+from swarm.testing.faults.books import Books
 from swarm.testing.faults.fragments import layouts_with, starts_of
+from swarm.testing.faults.harm import BROKEN, Broken
 from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
 from swarm.testing.faults.liar import Liar
 from swarm.testing.faults.long_schedule import MAX_PEERS
@@ -62,16 +64,20 @@ class Story:
         fragments = 1 + max(index for holds in schedule.holds for index in holds)
         is_exact, speeds = schedule.is_exact, [schedule.step_tokens / step_s for step_s in schedule.every_s]
         speed = max(speeds) if schedule.adaptive else sum(speeds)
+        total_tokens = 10**12 if schedule.run_s is None else int(schedule.run_s / fragments * sum(speeds))
+        access = AccessConfig(KEYS[0].peer_id, "invite" if schedule.is_private else "open")
         run = RunConfig(
             name="faults", fragments=fragments, format=schedule.format,
             model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
-            train=TrainConfig(total_tokens=10**12, learning_rate=10.0),  # the size limit must not change averages
+            train=TrainConfig(  # the size limit, which follows the rate, must not change averages
+                total_tokens=total_tokens, learning_rate=10.0, final_learning_rate=1.0, warmup_tokens=0
+            ) if schedule.run_s is not None else TrainConfig(total_tokens=total_tokens, learning_rate=10.0),
             averaging=AveragingConfig(
                 bits=schedule.bits, max_round_s=MAX_ROUND_S, robust=not is_exact,
                 warm_steps=0 if is_exact else AveragingConfig.warm_steps,
                 tokens_per_round=int(schedule.round_s / fragments * speed), adaptive=schedule.adaptive,
             ),
-            access=AccessConfig(KEYS[0].peer_id, "open") if schedule.has_owner else None,
+            access=access if schedule.has_owner else None,
         )
         layouts = layouts_with(schedule.rows[:fragments])
         starts = starts_of(layouts, outer_step.num_buffers(run))
@@ -252,11 +258,11 @@ class Story:
 
         def all_have_moved() -> bool:
             self.introduce()
-            stranded = self.stranded()
+            stranded = self.stranded() | {peer.process.name for peer in self.alive() if peer.averager.is_complete()}
             moved.update(
                 key for key, digest in self.tips().items() if first.get(key) != digest or key[0] in stranded
             )
-            joined = all(peer.averager.is_serving or peer.process.name in stranded for peer in self.alive())
+            joined = all(peer.averager.is_serving or peer.process.name in self.stranded() for peer in self.alive())
             return joined and moved >= self.tips().keys() and all(map(self.is_amended, self.alive()))
 
         self.outcome.going_on_s = await self.wait(
@@ -277,7 +283,10 @@ class Story:
 
         await self.wait(all_have_voted, limit_s=GO_ON_S, what=lambda: "a vote")
         goal = max(versions()) + self.schedule.steady_versions
-        await self.wait(lambda: min(versions()) >= goal, limit_s=GO_ON_S, what=lambda: f"version {goal}: {versions()}")
+        await self.wait(
+            lambda: min(versions()) >= goal or all(peer.averager.is_complete() for peer in self.alive()),
+            limit_s=GO_ON_S, what=lambda: f"version {goal}: {versions()}",
+        )
 
     async def stop_run(self) -> None:
         self.happens(Amend(0.0, "stop"))
@@ -399,6 +408,9 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     states = [state for peer in story.alive() for state in peer.averager.states()]
     outcome.commits, outcome.simulated_s = len(books.steps), loop.time() - START_S
     outcome.versions = max((state.version for state in states), default=0)
+    events = [event for peer in books.peers if peer.is_honest for event in peer.events]
+    outcome.warnings = [event.text for event in events if isinstance(event, Warning)]
+    outcome.tokens_stale = books.stale_tokens
     outcome.left_histories = sum(len(disk.left) for disk in story.disks)
     trained = {peer.account: sum(peer.trained_in.values()) for peer in books.peers if peer.is_honest}
     outcome.tokens_trained = sum(trained.values())

@@ -17,9 +17,10 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.faults.books import BROKEN, Books, Broken
+from swarm.testing.faults.books import Books
 from swarm.testing.faults.endpoint import Answer
 from swarm.testing.faults.fragments import layouts_with, starts_of
+from swarm.testing.faults.harm import BROKEN, Broken
 from swarm.testing.faults.loop import StepLoop
 from swarm.testing.faults.network import Network
 from swarm.testing.faults.peer import STEP, Disk, Environment

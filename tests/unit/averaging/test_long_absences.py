@@ -52,7 +52,7 @@ def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -
         late.heard.clear()
         stay_in_touch([first, late])
         await late.averager.synchroniser.sync_all()
-        assert late.tip == first.tip and late.averager.pending() == [7]
+        assert late.tip == first.tip and late.averager.pending() == [0]
 
     tell(story)
 

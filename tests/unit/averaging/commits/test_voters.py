@@ -10,13 +10,15 @@ from typing import Any
 import pytest
 import torch
 
+from swarm.averaging.commits.amendments import KnownAmendments
+from swarm.averaging.commits.fork_choice import choose
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.long_forks import Sides, yields
 from swarm.averaging.commits.voters import ABSTAIN_S, ASLEEP_S, REFUSAL_S, Candidate, Voters
 from swarm.averaging.state.contributor_history import Entry
-from swarm.averaging.state.global_state import GlobalState
+from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.averaging.state.standing import vote_weights
-from swarm.config import AveragingConfig
+from swarm.config import DataConfig, ModelConfig, RunConfig
 from swarm.network.wire.records import Status, Tip
 
 ME, ANN, BOB, STRANGER = "me", "ann", "bob", "stranger"
@@ -31,7 +33,7 @@ def state(**tokens: int) -> GlobalState:
     return made
 
 
-def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 2), abstains: Any = ()) -> Status:
+def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 3), abstains: Any = ()) -> Status:
     tip = Tip(version=5, digest=digest, tokens=tokens)
     return Status(
         run_id="run-0123456789ab", name="x", role="trainer", heads=[tip], formats=list(formats),
@@ -39,16 +41,24 @@ def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 2), abs
     )
 
 
-def run_of(lowest_format: int) -> Any:
-    return SimpleNamespace(lowest_format=lowest_format, access=None, averaging=AveragingConfig())
+def run_of(lowest_format: int) -> RunConfig:
+    return RunConfig(
+        name="test", format=lowest_format, model=ModelConfig(config={"model_type": "gptj"}),
+        data=DataConfig(stdlib=True),
+    )
+
+
+def prefers_history(here: Voters, own: CommitHistory, mine: GlobalState, tip: Tip, found: Reconciliation) -> bool:
+    return choose(here.view_of(own, mine, Manifest(tip.version, tip.tokens, tip.digest), found)).switches
 
 
 def voters(
-    alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 2, caught: Any = ()
+    alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 3, caught: Any = ()
 ) -> Voters:
     context: Any = SimpleNamespace(
         keypair=SimpleNamespace(peer_id=ME), directory=SimpleNamespace(alive=lambda: alive), trusted=trusted,
         run=run_of(lowest_format), colleagues=(), reputation=SimpleNamespace(is_caught=caught.__contains__),
+        amendments=KnownAmendments(run_of(lowest_format)),
     )
     made = Voters(context, 0, is_new_run=is_new_run)
     made.is_newcomer = False
@@ -118,17 +128,18 @@ def test_a_history_without_a_common_version_needs_those_who_have_trained_here() 
     mine, claimed = state(me=100, ann=100, bob=100), Tip(version=7, digest=THERE, tokens=10**12)
     own = CommitHistory()
     alone = voters({ANN: status(), BOB: status(), STRANGER: status(THERE, tokens=10**12)})
-    assert not alone.prefers_history(own, mine, claimed, Reconciliation())
+    assert not prefers_history(alone, own, mine, claimed, Reconciliation())
     moved = voters({ANN: status(THERE), BOB: status(THERE)})
-    assert moved.prefers_history(own, mine, claimed, Reconciliation())
+    assert prefers_history(moved, own, mine, claimed, Reconciliation())
 
 
 def test_half_of_those_who_count_is_enough_once_they_have_gone_on() -> None:
     mine, ahead = state(me=100, ann=100), Tip(version=6, digest=THERE, tokens=1100)
     here = voters({ANN: status(THERE), STRANGER: status(THERE)})
     assert not here.accept(mine, [ANN])
-    assert here.prefers_history(CommitHistory(), mine, ahead, Reconciliation(common=5))
-    assert not voters({STRANGER: status(THERE)}).prefers_history(CommitHistory(), mine, ahead, Reconciliation(common=5))
+    assert prefers_history(here, CommitHistory(), mine, ahead, Reconciliation(common=5))
+    here = voters({STRANGER: status(THERE)})
+    assert not prefers_history(here, CommitHistory(), mine, ahead, Reconciliation(common=5))
 
 
 @pytest.mark.parametrize(("trusted", "moves"), [([BOB], True), ([ANN], True), ([ME], False), ([ME, ANN], True)])
@@ -136,7 +147,7 @@ def test_survivors_of_a_young_run_find_together(trusted: list[str], moves: bool)
     """They have gone on apart from its start. Where nobody is left whom they trusted, all count alike."""
     mine, more = state(me=100), Tip(version=4, digest=THERE, tokens=1001)
     here = voters({ANN: status(THERE)}, trusted=trusted)
-    assert here.prefers_history(CommitHistory(), mine, more, Reconciliation(common=0)) is moves
+    assert prefers_history(here, CommitHistory(), mine, more, Reconciliation(common=0)) is moves
 
 
 def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
@@ -144,8 +155,15 @@ def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
     more, fewer = (Tip(version=9, digest=THERE, tokens=tokens) for tokens in (1001, 999))
     mine = state(me=100, ann=100)
     assert here.decides_by_tokens()
-    assert here.prefers_history(CommitHistory(), mine, more, Reconciliation())
-    assert not here.prefers_history(CommitHistory(), mine, fewer, Reconciliation())
+    assert prefers_history(here, CommitHistory(), mine, more, Reconciliation())
+    assert not prefers_history(here, CommitHistory(), mine, fewer, Reconciliation())
+
+
+def commit_of(peers: list[str], *, version: int) -> Any:
+    return SimpleNamespace(
+        opening=SimpleNamespace(version=version), signers=frozenset(peers), used=frozenset(peers),
+        contributions=dict.fromkeys(peers, SimpleNamespace(tokens=100)),
+    )
 
 
 def long_fork(*, here: list[str], there: list[str], tokens: int, common: int | None = None, **more: Any) -> bool:
@@ -157,7 +175,8 @@ def long_fork(*, here: list[str], there: list[str], tokens: int, common: int | N
     own.saw(mine.version, HERE)
     alive = {peer_id: status() for peer_id in here} | {peer_id: status(THERE) for peer_id in there}
     tip = Tip(version=400, digest=THERE, tokens=tokens)
-    return voters(alive, **more).prefers_history(own, mine, tip, Reconciliation(common=common))
+    theirs = commit_of(there, version=400)
+    return prefers_history(voters(alive, **more), own, mine, tip, Reconciliation(common=common, commits=(theirs,)))
 
 
 @pytest.mark.parametrize("common", [None, 2])
@@ -175,6 +194,18 @@ def test_after_a_long_fork_more_tokens_win_unless_the_peers_are_few_or_unknown(
     common: int | None, here: list[str], there: list[str], tokens: int, moves: bool
 ) -> None:
     assert long_fork(here=here, there=there, tokens=tokens, common=common) is moves
+
+
+@pytest.mark.parametrize(("company", "unattested", "moves"), [
+    ([], [], True), (["cat"], [], False), ([], [ANN, BOB], False),
+])
+def test_signers_that_have_passed_a_tip_count_only_for_a_lone_peer(company, unattested, moves) -> None:
+    mine, own = state(me=100, ann=100, bob=100, cat=100), CommitHistory()
+    own.saw(mine.version, HERE)
+    passed = status().model_copy(update={"heads": [Tip(version=401, digest="c" * 64, tokens=9000)]})
+    here = voters({ANN: passed, BOB: passed, **dict.fromkeys(company, status())})
+    found = Reconciliation(commits=(commit_of([ANN, BOB], version=400),), unattested=frozenset(unattested))
+    assert prefers_history(here, own, mine, Tip(version=400, digest=THERE, tokens=8000), found) is moves
 
 
 def test_the_founder_has_no_special_vote_once_the_voters_of_a_fork_are_forgotten() -> None:
@@ -197,9 +228,9 @@ def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
     own.contributors_at = lambda version: {ME: 100, ANN: 100, BOB: 100}
     lagging = status().model_copy(update={"heads": [before]})
     here = voters({ANN: lagging, BOB: lagging})
-    assert not here.prefers_history(own, state(me=100, ann=100, bob=100), before, Reconciliation(common=4))
-    own.saw(4, "c" * 64)
-    assert here.prefers_history(own, state(me=100, ann=100, bob=100), before, Reconciliation(common=3)), "a real fork"
+    assert not prefers_history(here, own, state(me=100, ann=100, bob=100), before, Reconciliation(common=4))
+    own.saw(4, "c" * 64)  # a real fork
+    assert prefers_history(here, own, state(me=100, ann=100, bob=100), before, Reconciliation(common=3))
 
 
 @pytest.mark.parametrize(("signers", "said", "goes_back"), [

@@ -259,7 +259,7 @@ def test_who_has_contributed_comes_along() -> None:
     state = dataclasses.replace(state_of(), contributor_history=ROLL)
     wire = Wire({"a": donor_of(state), "b": donor_of(state)})
     assert fetch(wire, wanted_of(state), ["a", "b"]).contributor_history == ROLL
-    tip = asyncio.run(module.newest_tip(wire, 1, "a", numel=NUMEL, num_buffers=1))  # type: ignore[arg-type]
+    tip = asyncio.run(module.newest_manifest(wire, 1, "a", numel=NUMEL, num_buffers=1)).tip  # type: ignore[arg-type]
     assert tip.digest == state.digest
 
 

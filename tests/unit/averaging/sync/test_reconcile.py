@@ -112,6 +112,7 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell:
 def test_nothing_of_a_newcomer_can_be_lost_and_nobody_is_asked(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         few, others = peers[0], peers[1:]
+        held(few).ledger.discard_drift()
         assert await open_round(others) is not None
         await asyncio.sleep(1)
         meet(peers)
@@ -238,7 +239,8 @@ def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: 
         for peer in others:
             del held(peer).applier.history._commits[1], held(peer).applier.history._digests[1]
         meet(peers)
-        assert (await fates(away, others[0], others)).absorbed == ("a" * 64,)
+        await away.averager.synchroniser.sync_all()
+        assert away.tip == others[0].tip and away.averager.pending() == [0]
 
     tell(story)
 
@@ -248,7 +250,7 @@ def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         applier, before = held(few[0]).applier, few[0].tip
-        with mock.patch.object(applier.voters, "prefers_history", side_effect=[False, True]):
+        with mock.patch.object(applier, "prefers_history", side_effect=[False, True]):
             await few[0].averager.synchroniser._adopt(applier, (held(many[0]).ledger.state, [many[0].id]))
         assert few[0].tip == before
 
@@ -332,7 +334,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
         else:
             await asyncio.sleep(ABSENT_RETRY_S)
         await away.averager._follower.follow_or_exclude(held(away), newcomer.id)
-        assert away.tip == newcomer.tip and away.averager.pending() == [2000 + (learnt if comes_back else 0)]
+        assert away.tip == newcomer.tip and held(away).ledger.pending_tokens == (2000 + learnt if comes_back else 0)
 
     tell(story)
 

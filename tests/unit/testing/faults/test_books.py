@@ -89,10 +89,12 @@ def test_a_second_contribution_to_the_same_proposal(monkeypatch: pytest.MonkeyPa
 
 
 def test_what_the_losing_side_committed_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def all_is_common(context: Context, applier: Applier, *more: Any, **named: Any) -> Reconciliation:
-        return Reconciliation(known=frozenset(applier.ledger.recent()))
+    reconcile = state_sync.reconcile_with
 
-    monkeypatch.setattr(state_sync, "reconcile_with", all_is_common)
+    async def nothing_is_lost(context: Context, applier: Applier, *more: Any, **named: Any) -> Reconciliation:
+        return replace(await reconcile(context, applier, *more, **named), lost=())
+
+    monkeypatch.setattr(state_sync, "reconcile_with", nothing_is_lost)
     assert outcome_of(PARTED).problem.startswith("I2: p0.0 has trained")
 
 

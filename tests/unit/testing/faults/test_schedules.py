@@ -1,4 +1,4 @@
-"""Swarms under drawn faults: one truth, no token lost or counted twice, nobody waits for ever, no centre.
+"""Swarms under drawn faults: one history, no work stale or counted twice, nobody waits for ever, no centre.
 
 Some thirty of them each time, with every kind of fault; a thousand where slow tests run. They are the same ones as
 those of `scripts/faults.py`, which plays any number of them and shows one by its seed.
@@ -87,7 +87,7 @@ def check_figures(outcome: Outcome) -> None:
     deadly = any(isinstance(fault, Crash) for fault in schedule.faults)
     parted = any(isinstance(fault, Cut) and fault.for_s is None for fault in schedule.faults)
     assert 0 <= outcome.tokens_lost < outcome.tokens_trained
-    assert outcome.tokens_lost == 0 or deadly or parted, "tokens die with a process, or are the other side's"
+    assert outcome.tokens_lost <= outcome.tokens_stale or deadly or parted or outcome.left_histories
 
 
 def test_the_same_seed_is_the_same_story() -> None:

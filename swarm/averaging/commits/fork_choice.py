@@ -1,0 +1,180 @@
+"""The choice between two histories of a fragment, as one pure function. docs/protocol.md lists its rules.
+
+`Voters.view_of` (commits/voters.py) describes what a peer sees, `choose` decides, and follow.py acts on the decision.
+"""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+
+from swarm.averaging.commits import long_forks
+from swarm.averaging.commits.long_forks import Sides
+
+
+class Rule(enum.Enum):
+    """The rules in the order in which they are tried. The value says what decides."""
+
+    F1 = "it is the same version"
+    F2 = "the history with the owner's newest rollback wins"
+    F3 = "a final version is not continued"
+    F4 = "a finished history wins against an unfinished one"
+    F5 = "a peer goes back only if half the voters have ended their training at an earlier version"
+    F6 = "invited peers choose between two finished or rolled-back histories by rank"
+    F7 = "without votes, the history with the higher rank wins"
+    F8 = "a longer history wins if most of the newest committee has it"
+    F9 = "a peer without a commit follows those through whom it joined"
+    F10 = "a continuation needs half of the votes"
+    F11 = "after a short fork, the side with more votes wins"
+    F12 = "after a long fork, the higher rank wins unless its peers are few or unknown"
+
+
+@dataclass(frozen=True)
+class ForkChoice:
+    switches: bool
+    rule: Rule
+
+    @property
+    def reason(self) -> str:
+        return f"{self.rule.name}: {self.rule.value}"
+
+
+@dataclass(frozen=True)
+class Branch:
+    """The newest state of one of the two histories."""
+
+    version: int
+    tokens: int
+    digest: str
+    rollback: int = 0
+    """number of the newest signed rollback that it contains; 0: none"""
+    rollback_tokens: int = 0
+    """tokens that it had at that rollback"""
+    is_finished: bool = False
+    """it has trained all tokens of the run"""
+    finisher: tuple[bool, str] = (False, "")
+    """(whether the owner is among the contributors of its last commit, the highest peer id among them)"""
+    supporters: Set[str] = frozenset()
+    """peers that are at this state, or have signed its commits since the fork"""
+
+
+@dataclass(frozen=True)
+class ForkView:
+    """All that one peer knows when it compares another history with its own."""
+
+    own: Branch
+    other: Branch
+    common: int | None
+    """the newest version in both histories; None if it is unknown"""
+    sides: Sides
+    weights: Mapping[str, float] = field(default_factory=dict)
+    """of the voters at the common version, or at the run's start if that is unknown; empty: all peers count alike"""
+    remembers_voters: bool = True
+    """the peer still has the commits that name those voters"""
+    has_votes: bool = True
+    """False in format 1, for a peer that is still joining, and for a fragment that was just rebuilt"""
+    is_invite_only: bool = False
+    is_owner_there: bool = False
+    has_older_peers: bool = False
+    """a live peer knows only the rules from F5 on, and ranks histories by their tokens"""
+    closing_tokens: float | None = None
+    """None unless `own` is final; then the tokens that may still follow it (state/finality.py)"""
+    fresh_tokens: float = math.inf
+    """a larger difference in tokens makes a fork among invited peers long (state/staleness.py)"""
+    is_outvoted: bool = False
+    """see `Voters.is_outvoted_at`"""
+    is_confirmed: bool = False
+    """most of the newest committee has been at `other`"""
+    has_half_of_votes: bool = False
+    """the supporters of `other` have half of the live votes at `own`"""
+
+
+def choose(view: ForkView) -> ForkChoice:
+    """Whether the peer leaves its own history for the other one, and by which rule."""
+    own, other = view.own, view.other
+    is_ancestor, is_continuation = view.common == other.version, view.common == own.version
+    is_outranked = _is_outranked(view)
+    is_credible = view.is_invite_only or view.is_owner_there or not view.has_votes or long_forks.is_known(view.sides)
+    if own.digest == other.digest:
+        return ForkChoice(False, Rule.F1)
+    if own.rollback > other.rollback or (own.rollback < other.rollback and is_credible):
+        return ForkChoice(own.rollback < other.rollback, Rule.F2)
+    if is_continuation and view.closing_tokens is not None and other.tokens - own.tokens >= view.closing_tokens:
+        return ForkChoice(False, Rule.F3)
+    if own.is_finished > other.is_finished or (own.is_finished < other.is_finished and is_credible):
+        return ForkChoice(other.is_finished, Rule.F4)
+    if is_ancestor:
+        return ForkChoice(view.is_outvoted, Rule.F5)
+    if view.is_invite_only and _has_full_rank(view) and (
+        (own.is_finished and other.is_finished) or own.rollback_tokens != other.rollback_tokens
+    ):
+        return ForkChoice(is_outranked, Rule.F6)
+    if not view.has_votes:
+        return ForkChoice(is_outranked, Rule.F7)
+    if view.is_confirmed and is_outranked:
+        return ForkChoice(True, Rule.F8)
+    if view.common is None and not own.tokens:
+        return ForkChoice(_follows_from_start(view), Rule.F9)
+    if is_continuation:
+        return ForkChoice(view.has_half_of_votes, Rule.F10)
+    if _is_short(view):
+        return ForkChoice(_has_fewer_votes(view, is_outranked=is_outranked), Rule.F11)
+    return ForkChoice(long_forks.yields(view.sides, is_shorter=is_outranked), Rule.F12)
+
+
+def weigh(weights: Mapping[str, float], peers: Iterable[str]) -> float:
+    return math.fsum(weights.get(peer_id, 0.0) for peer_id in set(peers))
+
+
+def votes_of(weights: Mapping[str, float], peers: Collection[str]) -> float:
+    """Where nobody has contributed before, all peers weigh the same."""
+    return weigh(weights, peers) if weights else float(len(set(peers)))
+
+
+def _are_siblings(view: ForkView) -> bool:
+    """Whether they are two commits of one version. `Voters.prefers` also chooses between those, and must agree."""
+    return view.common is not None and view.own.version == view.other.version == view.common + 1
+
+
+def _has_full_rank(view: ForkView) -> bool:
+    """Whether more than tokens enter the rank: it takes a real fork, and peers that all rank alike."""
+    is_fork = view.common not in (view.own.version, view.other.version)
+    return is_fork and not view.has_older_peers and not _are_siblings(view)
+
+
+def _is_outranked(view: ForkView) -> bool:
+    """Tokens from before a rollback do not count. Two finished histories have nearly the same tokens, which would
+    choose each fragment at random and so mix two models; their finishers choose all fragments alike."""
+    def rank(branch: Branch) -> tuple[tuple[bool, str], int, int]:
+        is_full = _has_full_rank(view)
+        finisher = branch.finisher if is_full and view.own.is_finished and view.other.is_finished else (False, "")
+        discarded = branch.rollback_tokens if is_full and view.own.rollback == view.other.rollback else 0
+        return finisher, branch.tokens - discarded, -int(branch.digest, 16)
+
+    return rank(view.other) > rank(view.own)
+
+
+def _follows_from_start(view: ForkView) -> bool:
+    """This peer's own vote does not make a tie: it could then neither follow nor get a majority for a commit."""
+    here, there = view.own.supporters, view.other.supporters
+    return weigh(view.weights, there) > weigh(view.weights, here) if view.weights else len(there) > len(here) + 1
+
+
+def _is_short(view: ForkView) -> bool:
+    if view.common is None or not view.remembers_voters:
+        return False
+    if view.is_invite_only and _has_full_rank(view) and abs(view.own.tokens - view.other.tokens) > view.fresh_tokens:
+        return False  # a few rounds of a lone peer are a large part of the run
+    return max(view.own.version, view.other.version) - view.common <= long_forks.SHORT_FORK_VERSIONS
+
+
+def _has_fewer_votes(view: ForkView, *, is_outranked: bool) -> bool:
+    weights = view.weights
+    if not weigh(weights, view.other.supporters):
+        if weigh(weights, view.own.supporters):
+            return False
+        weights = {}  # all voters are gone, and the survivors must still agree
+    ours, theirs = votes_of(weights, view.own.supporters), votes_of(weights, view.other.supporters)
+    return theirs > ours or (theirs == ours and is_outranked)
