@@ -13,6 +13,8 @@ from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
+from swarm.model.export.legacy_keys import with_legacy_keys
+
 TOKENIZER_FILE = "tokenizer_config.json"
 GENERATION_FILE = "generation_config.json"
 OF_THIS_MACHINE = ("backend", "is_local", "local_files_only", "vocab_file")
@@ -40,7 +42,7 @@ def for_use(folder: Path, tokenizer: PreTrainedTokenizerBase, generation: Mappin
             values["eos_token_id"] = stop_tokens(values["eos_token_id"], generation.get("eos_token_id"))
             if values.get("pad_token_id") is None:
                 values["pad_token_id"] = eos  # otherwise generate() warns at each call that it uses it
-        _write(path, values)
+        _write(path, values if path.name == GENERATION_FILE else with_legacy_keys(values))
     if (folder / TOKENIZER_FILE).exists():
         _write(folder / TOKENIZER_FILE, _tokenizer_settings(_read(folder / TOKENIZER_FILE), tokenizer))
 
@@ -51,6 +53,8 @@ def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBa
         values["tokenizer_class"] = "PreTrainedTokenizerFast"
     if isinstance(values.get("extra_special_tokens"), list):
         values["additional_special_tokens"] = values.pop("extra_special_tokens")
+    if isinstance(tokenizer.chat_template, str):  # Ollama's import does not read chat_template.jinja
+        values["chat_template"] = tokenizer.chat_template
     backend = getattr(tokenizer, "backend_tokenizer", None)
     if backend is not None and backend.post_processor is None:
         values["add_bos_token"] = False  # llama.cpp's default is to begin each text with a start token
