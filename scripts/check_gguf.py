@@ -10,21 +10,17 @@ its OpenAI-compatible route. Both programs must make the same tokens of a prompt
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
 import shutil
-import socket
-import subprocess
-import sys
 import tempfile
-import time
-import urllib.request
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from swarm.errors import ConfigError, SwarmError
+from swarm.errors import ConfigError
 from swarm.host.program import guarded, start
+
+if TYPE_CHECKING:
+    from swarm.inference.runtimes.llama_server import LlamaServer
 
 CONVERSATIONS = (
     [{"role": "user", "content": "Who are you?"}],
@@ -34,7 +30,7 @@ CONVERSATIONS = (
         {"role": "user", "content": "What is 12 + 30?"},
     ],
 )
-ANSWER_TOKENS, TIMEOUT_S = 32, 600.0
+ANSWER_TOKENS = 32
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -51,7 +47,12 @@ def make_parser() -> argparse.ArgumentParser:
 
 
 def run(options: argparse.Namespace) -> int:
-    converter = options.source.expanduser() / "convert_hf_to_gguf.py"
+    import torch
+
+    from swarm.inference.runtimes.llama_server import running_llama_server
+    from swarm.model.export.gguf_file import CONVERTER_SCRIPT, write_gguf
+
+    converter = options.source.expanduser() / CONVERTER_SCRIPT
     if not converter.is_file() or shutil.which(options.server) is None:
         raise ConfigError(
             "llama.cpp is not found", why=f"this needs {converter} and the program {options.server}",
@@ -60,11 +61,9 @@ def run(options: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="swarm-gguf-") as temporary:
         file = Path(temporary, "model.gguf")
         # fp32, so that rounding does not decide between two tokens that are about equally likely
-        command = [sys.executable, converter, options.export, "--outfile", file, "--outtype", "f32"]
-        if (done := subprocess.run(command, capture_output=True, text=True)).returncode:
-            raise SwarmError("the converter has failed", why=done.stderr.strip()[-1000:])
-        with server(options.server, file) as url:
-            served = [answer_of_server(url, messages) for messages in CONVERSATIONS]
+        write_gguf(options.export, file, name="export", dtype=torch.float32, converter=converter)
+        with running_llama_server(file, options.server) as server:
+            served = [answer_of_server(server, messages) for messages in CONVERSATIONS]
     wanted = answers_of_transformers(options.export)
     for messages, found, right in zip(CONVERSATIONS, served, wanted, strict=True):
         print(f"{messages[-1]['content']} -> {found['answer']!r} ({found['finish']})")
@@ -74,43 +73,11 @@ def run(options: argparse.Namespace) -> int:
     return int(served != wanted)
 
 
-@contextlib.contextmanager
-def server(program: str, file: Path) -> Iterator[str]:
-    """The address of a llama-server with this model, once it is ready."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    url, log, deadline = f"http://127.0.0.1:{port}", file.with_suffix(".log"), time.monotonic() + TIMEOUT_S
-    command = [program, "-m", str(file), "--host", "127.0.0.1", "--port", str(port), "--jinja", "-c", "1024"]
-    with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
-        try:
-            while not is_ready(url):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise SwarmError("llama-server has not started", why=log.read_text(errors="replace")[-1000:])
-                time.sleep(0.2)
-            yield url
-        finally:
-            process.kill()
-
-
-def is_ready(url: str) -> bool:
-    with contextlib.suppress(OSError):
-        return request(f"{url}/health")["status"] == "ok"
-    return False
-
-
-def request(url: str, body: dict[str, Any] | None = None) -> Any:
-    content = None if body is None else json.dumps(body).encode()
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    asked = urllib.request.Request(url, content, {"Content-Type": "application/json"})
-    with opener.open(asked, timeout=TIMEOUT_S) as response:
-        return json.load(response)
-
-
-def answer_of_server(url: str, messages: list[dict[str, str]]) -> dict[str, Any]:
-    text = request(f"{url}/apply-template", {"messages": messages})["prompt"]
-    prompt = request(f"{url}/tokenize", {"content": text, "add_special": True})["tokens"]
+def answer_of_server(server: LlamaServer, messages: list[dict[str, str]]) -> dict[str, Any]:
+    text = server.request("/apply-template", {"messages": messages})["prompt"]
+    prompt = server.request("/tokenize", {"content": text, "add_special": True})["tokens"]
     body = {"messages": messages, "temperature": 0, "max_tokens": ANSWER_TOKENS}
-    [choice] = request(f"{url}/v1/chat/completions", body)["choices"]
+    [choice] = server.request("/v1/chat/completions", body)["choices"]
     return {"prompt": prompt, "answer": choice["message"]["content"].strip(), "finish": choice["finish_reason"]}
 
 

@@ -1,4 +1,4 @@
-"""swarm chat: talk to an export, a checkpoint, a model on the hub, or a live swarm.
+"""swarm chat: talk to an export, an adapter, a checkpoint, a model on the hub, or a live swarm.
 
     swarm chat my-model                              line by line, until Ctrl+D
     swarm chat my-model --prompt "Who are you?"      one answer
@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from swarm.cli.model_options import add_options, at_least_zero, check_options, chosen_checkpoint, positive
+from swarm.cli.model_options import add_options, add_system_option, at_least_zero, check_options, open_target, positive
 from swarm.errors import SwarmError
 from swarm.host.program import CommandParser, guarded, print_stderr, start
 
@@ -40,19 +40,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = make_parser()
     options = parser.parse_args(argv)
     check_options(parser, options)
+    if options.plain and options.system:
+        parser.error("--system needs a chat template, which --plain turns off")
     return guarded(lambda: run(options))
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.inference import opened_model
     from swarm.inference.conversation import Conversation
     from swarm.inference.generation import make_token_sampler
 
-    with _ends_at_once(), opened_model.open_model(
-        options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
-        device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
-        which=chosen_checkpoint(options),
-    ) as asked:
+    with _ends_at_once(), open_target(options) as asked:
         if options.plain:
             asked = dataclasses.replace(asked, prompt_format=dataclasses.replace(asked.prompt_format, is_chat=False))
         choose = make_token_sampler(
@@ -161,6 +158,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("chat", __doc__)
     add_options(parser)
     parser.add_argument("--prompt", metavar="TEXT", help="answer or continue this, and exit")
+    add_system_option(parser)
     parser.add_argument("--plain", action="store_true", help="continue the text, without a chat template")
     parser.add_argument(
         "--max-tokens", type=positive, default=DEFAULT_ANSWER_TOKENS, metavar="N",

@@ -77,7 +77,7 @@ def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple
     from swarm.inference.prompt_format import prompt_format_of_run
     from swarm.new_run.from_model import run_from_model
 
-    source = options.target.as_posix()
+    source = asked.metadata.get("base") or options.target.as_posix()  # an adapter is measured like its base
     stored = run_started_from(source, options)
     if stored is not None:
         config, files = stored

@@ -1,6 +1,8 @@
-"""swarm export: write a swarm's model as a plain Hugging Face folder, from a live swarm or from a peer's home folder.
+"""swarm export: write a swarm's model as a plain Hugging Face folder, as a GGUF file, or into Ollama.
 
     swarm export my-model                               from your peer
+    swarm export --ollama my-model                      for Ollama
+    swarm export --gguf my-model.gguf                   for llama.cpp
     swarm export my-model --initial-peers /ip4/203...   from any swarm
 
 From a home folder it takes the newest checkpoint, or the best one if the run is complete and has overfitted; the peer
@@ -18,11 +20,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from swarm.cli.export_gguf import GgufTargets, add_gguf_options, wants_gguf
 from swarm.cli.model_options import add_checkpoint_options, chosen_checkpoint
 from swarm.errors import ConfigError
 from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded, print_stderr, start
 
 if TYPE_CHECKING:
+    import torch
     from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
     from swarm.config import RunConfig
@@ -36,7 +40,12 @@ DTYPES = {"fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    options = make_parser().parse_args(argv)
+    parser = make_parser()
+    options = parser.parse_args(argv)
+    if options.out is None and (options.evaluate or not wants_gguf(options)):
+        parser.error("--evaluate needs FOLDER" if options.evaluate else "give FOLDER, --ollama NAME or --gguf")
+    if options.converter is not None and not wants_gguf(options):
+        parser.error("--converter is for --gguf and --ollama")
     return guarded(lambda: run(options))
 
 
@@ -57,7 +66,9 @@ def run(options: argparse.Namespace) -> int:
             "--best is for a home folder", why="each peer chooses its best checkpoint on its own held-out text",
             do="leave out --initial-peers or --best",
         )
-    check_replaceable(options.out.expanduser().resolve())
+    if options.out is not None:
+        check_replaceable(options.out.expanduser().resolve())
+    targets = GgufTargets(options) if wants_gguf(options) else None
     if options.initial_peers:
         found = global_weights.from_swarm(
             options.initial_peers, run_id=options.run_id, base=options.base, say=say,
@@ -68,11 +79,15 @@ def run(options: argparse.Namespace) -> int:
             options.home, run_id=options.run_id, base=options.base, with_base=not options.adapter, say=say,
             which=chosen_checkpoint(options),
         )
+    if targets is not None:
+        targets.prepare(found)
     result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=dtype)
     if not options.json:
         versions, which = ", ".join(map(str, result["versions"])), " (the best checkpoint)" if found.is_best else ""
         what = f"{result['tokens']:,} tokens{which}, versions {versions}"
-        print(f"{result['run_id']}: {what}, written to {result['folder']}")
+        print(f"{result['run_id']}: {what}" + (f", written to {result['folder']}" if result["folder"] else ""))
+    if targets is not None:
+        result |= targets.write(_torch_dtype(dtype))
     if options.evaluate:
         result |= evaluate_export(found.run, options.out, options.prompt, found.files)
         if not options.json:
@@ -84,19 +99,17 @@ def run(options: argparse.Namespace) -> int:
 
 
 def write(
-    found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, adapter: bool = False, dtype: str = "auto"
+    found: GlobalWeights, out: Path | None, *, max_shard_bytes: int | None = None, adapter: bool = False,
+    dtype: str = "auto",
 ) -> dict[str, Any]:
     """Write the model with these global weights, or only its adapters, to `out`; returns a summary. `dtype`: as for
     --dtype. Raises ConfigError or HomeError."""
-    import torch
-
     from swarm.inference import run_export
 
-    if adapter:
-        run_export.export_adapter(found, out)
-    else:
-        chosen = None if dtype == "auto" else getattr(torch, DTYPES[dtype])
-        run_export.export_run(found, out, max_shard_bytes=max_shard_bytes, dtype=chosen, say=say)
+    if out is not None and adapter:
+        run_export.export_adapter(found, out, say=say)
+    elif out is not None:
+        run_export.export_run(found, out, max_shard_bytes=max_shard_bytes, dtype=_torch_dtype(dtype), say=say)
     return {
         "run_id": found.run.run_id,
         "tokens": found.tokens,
@@ -104,8 +117,14 @@ def write(
         "digests": [state.digest for state in found.states],
         "names": found.names,
         "is_best": found.is_best,
-        "folder": str(out.expanduser().resolve()),
+        "folder": None if out is None else str(out.expanduser().resolve()),
     }
+
+
+def _torch_dtype(name: str) -> torch.dtype | None:
+    import torch
+
+    return None if name == "auto" else getattr(torch, DTYPES[name])
 
 
 def evaluate_export(
@@ -176,8 +195,10 @@ def size(text: str) -> int:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("export", __doc__)
     parser.add_argument(
-        "out", type=Path, metavar="FOLDER", help="folder to write: a new one, an empty one, or an earlier export"
+        "out", nargs="?", type=Path, metavar="FOLDER",
+        help="folder to write: a new one, an empty one, or an earlier export",
     )
+    add_gguf_options(parser)
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR",
@@ -196,7 +217,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--dtype", choices=("auto", *DTYPES), default="auto",
-        help="dtype of the weights; auto keeps that of the original model (auto)",
+        help="dtype of the weights; auto is that of the original model, or fp16 for GGUF and Ollama (auto)",
     )
     add_join_timeout(parser)
     parser.add_argument(

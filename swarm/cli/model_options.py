@@ -1,23 +1,26 @@
-"""Command-line options that `swarm.evaluate` and `swarm.chat` share. No heavy imports, so that --help is fast."""
+"""Command-line options that evaluate, chat and serve share. No heavy imports, so that --help is fast."""
 
 from __future__ import annotations
 
 import argparse
+import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swarm.host.program import add_join_timeout, default_home
+from swarm.host.program import add_join_timeout, default_home, print_stderr
 
 if TYPE_CHECKING:
     from swarm.inference.global_weights import Which
+    from swarm.inference.opened_model import OpenedModel
 
-BASE = "folder with the frozen model of a run with adapters (default: the one that its peer used)"
+BASE = "folder with the frozen model of an adapter or a LoRA run (default: the one that it was trained on)"
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "target", nargs="?", type=Path, metavar="TARGET",
-        help="an export, a model on the hub, a peer's home folder, or a checkpoint (~/.swarm)",
+        help="an export, a PEFT adapter, a model on the hub, a peer's home folder, or a checkpoint (~/.swarm)",
     )
     add_checkpoint_options(parser)
     parser.add_argument(
@@ -27,6 +30,24 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--base", metavar="DIR", help=BASE)
     parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda | cuda:N | mps (auto)")
     add_join_timeout(parser)
+
+
+def add_system_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--system", metavar="TEXT", help="system prompt (default: the one that the run trained with)")
+
+
+@contextlib.contextmanager
+def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
+    """The model that the options name, with their system prompt. Raises SwarmError."""
+    from swarm.inference.opened_model import open_model
+
+    with open_model(
+        options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
+        device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
+        which=chosen_checkpoint(options),
+    ) as target:
+        system = getattr(options, "system", None)
+        yield target if system is None else target.with_system_prompt(system)
 
 
 def add_checkpoint_options(parser: argparse.ArgumentParser) -> None:

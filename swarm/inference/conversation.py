@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.messages import Message
 from swarm.inference.generation import TokenSampler, generate_tokens, ids_to_text, text_to_ids
 from swarm.inference.opened_model import OpenedModel
 
@@ -72,6 +73,16 @@ class Conversation:
         if self._template is None:
             return text_to_ids(tokenizer, "".join(f"{line}{answer}\n" for line, answer in self._turns) + asked)
         said = [part for line, answer in self._turns for part in (("user", line), ("assistant", answer))]
-        return self._template.question_ids(
-            [{"role": role, "content": content} for role, content in [*said, ("user", asked)]]
-        )
+        messages = [{"role": role, "content": content} for role, content in [*said, ("user", asked)]]
+        return self._template.question_ids(_with_system_prompt(self._target, messages))
+
+
+def chat_prompt_ids(target: OpenedModel, messages: list[Message]) -> list[int]:
+    """Token ids of a chat up to where the model answers. Raises the errors of `ChatTemplate.question_ids`."""
+    return ChatTemplate(target.tokenizer).question_ids(_with_system_prompt(target, messages))
+
+
+def _with_system_prompt(target: OpenedModel, messages: list[Message]) -> list[Message]:
+    prompt = target.prompt_format.system_prompt
+    has_own = messages[0]["role"] in ("system", "developer")
+    return messages if has_own or not prompt else [{"role": "system", "content": prompt}, *messages]

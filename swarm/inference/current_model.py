@@ -15,7 +15,6 @@ import torch
 from transformers import AutoModelForImageTextToText, PreTrainedTokenizerBase
 
 from swarm.host.device import choose_device
-from swarm.host.installation import require
 from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import Which
 from swarm.inference.model_placement import explained_memory_errors
@@ -34,8 +33,6 @@ def load_current_model(
     trainable adapters on the base as it was in training. `dtype`: by default that of the original model. `base`: the
     folder of the frozen base, if it is not the one that the peer used. Raises SwarmError.
     """
-    if as_peft:
-        require("peft", "a PEFT model")
     chosen, _ = choose_device(device, 0)
     found = global_weights.from_folder(home, run_id=run_id, base=base, with_base=not as_peft, say=say, which=which)
     with tempfile.TemporaryDirectory(prefix="swarm-") as temporary:

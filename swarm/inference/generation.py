@@ -53,6 +53,8 @@ class PromptFormat:
     """the token that ends an answer in the tokenizer's chat template; often it is `end`"""
     is_chat: bool = False
     """whether the model answers messages in the tokenizer's chat template; otherwise it continues a text"""
+    system_prompt: str = ""
+    """the system message of chats that have none"""
 
 
 def generate_tokens(

@@ -1,11 +1,11 @@
-"""Opens the model that a user names on the command line of `swarm evaluate` or `swarm chat`."""
+"""Opens the model that a user names on the command line of `swarm evaluate`, `chat` or `serve`."""
 
 from __future__ import annotations
 
 import contextlib
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,10 +31,13 @@ from swarm.inference.model_placement import (
 )
 from swarm.inference.prompt_format import CAUSAL, make_prompt_format, prompt_format_of_run
 from swarm.inference.swarm_model import SwarmModel
+from swarm.model.adapters.peft_folder import PeftAdapter, find_adapter
 from swarm.model.architecture import architecture, hub_error, max_positions
 from swarm.model.export.hf_folder import RUN_FILE
+from swarm.model.export.peft_adapter import CONFIG_FILE
 from swarm.model.fragments import embedding_rows
 from swarm.observer import Observer
+from swarm.train.holding.held_model import CPU
 
 SEQUENCE_LENGTH_DEFAULT = 1024
 """sequence length for a model whose config gives no maximum"""
@@ -62,6 +65,24 @@ class OpenedModel:
     """the files on this machine that the run may read as text"""
     metadata: dict[str, Any] = field(default_factory=dict)
     """further fields for --json"""
+    max_positions: int | None = None
+    """the architecture's context length, if known; it may exceed the sequence length of the training"""
+
+    def prompt_format_up_to(self, num_tokens: int) -> PromptFormat:
+        """The prompt format with a context of `num_tokens`, as far as the model has positions."""
+        longest = max(self.max_positions or 0, self.prompt_format.sequence_length)
+        wanted = num_tokens + len(self.prompt_format.leading_ids)
+        return replace(self.prompt_format, sequence_length=min(wanted, longest))
+
+    def with_system_prompt(self, prompt: str) -> OpenedModel:
+        """Raises ConfigError if the model has no chat template."""
+        if prompt and not self.tokenizer.chat_template:
+            raise ConfigError(
+                "--system is for chat models", why=f"{self.what} has no chat template",
+                do="put the text into the prompt"
+            )
+        is_chat = self.prompt_format.is_chat or bool(prompt)
+        return replace(self, prompt_format=replace(self.prompt_format, system_prompt=prompt, is_chat=is_chat))
 
 
 @contextlib.contextmanager
@@ -69,10 +90,10 @@ def open_model(
     path: Path | None, *, initial_peers: list[str] | None = None, run_id: str | None = None, base: str | None = None,
     device: str = "auto", join_timeout_s: float = 20.0, say: Callable[[str], None], which: Which = "auto",
 ) -> Iterator[OpenedModel]:
-    """The model in `path`: an export (or any model folder in Hugging Face layout), a home folder, a run's folder, a
-    checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
+    """The model in `path`: an export (or any model folder in Hugging Face layout), a PEFT adapter, a home folder, a
+    run's folder, a checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
 
-    `device` is for a model on this machine; `base` is the folder of the frozen base, for a checkpoint of adapters.
+    `device` is for a model on this machine; `base` is the folder of the frozen base, for adapters.
     Raises SwarmError, also if the GPU runs out of memory while the model is open."""
     if which == "best" and (path is None or not path.expanduser().is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
@@ -89,22 +110,32 @@ def open_model(
     if not folder.is_dir() and not is_on_hub:
         raise ConfigError(
             f"there is no folder {folder}",
-            why="TARGET is an export, a home folder, a checkpoint, or OWNER/NAME of a model on the hub",
+            why="TARGET is an export, an adapter, a home folder, a checkpoint, or OWNER/NAME of a model on the hub",
             do="check the path, start a peer first, or use a live swarm: --initial-peers MADDR",
         )
-    chosen, _ = choose_device(device, 0)
-    place = partial(place_model, device=chosen, may_use_cpu=device == "auto", say=say)
-    is_checkpoint = not is_on_hub and not _is_model_folder(folder)
-    if base is not None and not is_checkpoint:
+    place, is_checkpoint = _placer(device, say), not is_on_hub and not _is_model_folder(folder)
+    adapter = find_adapter(path.as_posix(), base=base)
+    if base is not None and not is_checkpoint and adapter is None:
         raise ConfigError(
-            "--base is for a home folder or a checkpoint", why=f"{folder} is a complete model",
+            "--base is for a home folder or a checkpoint, or for an adapter", why=f"{folder} is a complete model",
             do="leave it out",
         )
     with explained_memory_errors():
-        if is_checkpoint:
+        if adapter is not None:
+            yield _adapted(adapter, place, folder=None if is_on_hub else folder)
+        elif is_checkpoint:
             yield _checkpoint(global_weights.from_folder(folder, run_id=run_id, base=base, say=say, which=which), place)
         else:
             yield _from_hub(path.as_posix(), place) if is_on_hub else _export(folder, place, say)
+
+
+def open_weights(found: GlobalWeights, *, device: str, say: Callable[[str], None]) -> OpenedModel:
+    """The model with these weights, as `open_model` gives it for their checkpoint."""
+    return _checkpoint(found, _placer(device, say))
+
+
+def _placer(device: str, say: Callable[[str], None]) -> Placer:
+    return partial(place_model, device=choose_device(device, 0)[0], may_use_cpu=device == "auto", say=say)
 
 
 def is_hub_id(path: Path) -> bool:
@@ -113,7 +144,7 @@ def is_hub_id(path: Path) -> bool:
 
 
 def _is_model_folder(folder: Path) -> bool:
-    return (folder / "config.json").is_file()
+    return (folder / "config.json").is_file() or (folder / CONFIG_FILE).is_file()
 
 
 def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
@@ -133,7 +164,7 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
     return OpenedModel(
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
         LocalModel(model), tokenizer, vocabulary, prompt_format_of_run(run, tokenizer, vocabulary), run, found.tokens,
-        files=found.files,
+        files=found.files, max_positions=max_positions(model.config),
         metadata={"run_id": run.run_id, "trained_tokens": found.tokens, "digests": [s.digest for s in found.states]},
     )
 
@@ -141,12 +172,28 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
 def _export(folder: Path, place: Placer, say: Callable[[str], None]) -> OpenedModel:
     warn_if_too_large(folder, say)
     model, tokenizer = load_export(folder)
-    model = place(partial(plain_model, model))
-    vocabulary, run = embedding_rows(model), run_of_export(folder)
+    model, metadata = place(partial(plain_model, model)), {"folder": str(folder.resolve())}
+    return _opened(f"the model in {folder}", model, tokenizer, run_of_export(folder), folder, metadata)
+
+
+def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> OpenedModel:
+    # merging in fp32, where there is room for that, keeps changes that 16 bits would round away
+    model = place(partial(plain_model, adapter.merge_into(plain_model(adapter.load_base(), CPU))))
+    return _opened(
+        f"the adapter {adapter.name} on {adapter.base}", model, adapter.load_tokenizer(), run_of_export(adapter.folder),
+        folder, {"adapter": adapter.name, "base": adapter.base},
+    )
+
+
+def _opened(
+    what: str, model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, run: RunConfig | None, folder: Path | None,
+    metadata: dict[str, Any],
+) -> OpenedModel:
+    vocabulary = embedding_rows(model)
     prompt_format = _usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
-        f"the model in {folder}", LocalModel(model), tokenizer, vocabulary, prompt_format, run, folder=folder,
-        metadata={"folder": str(folder.resolve()), **({} if run is None else {"run_id": run.run_id})},
+        what, LocalModel(model), tokenizer, vocabulary, prompt_format, run, folder=folder,
+        metadata=metadata | ({} if run is None else {"run_id": run.run_id}), max_positions=max_positions(model.config),
     )
 
 
@@ -157,10 +204,7 @@ def _from_hub(name: str, place: Placer) -> OpenedModel:
         model, tokenizer = _load(name)
     except LOAD_ERRORS as error:
         raise hub_error(name, error) from None
-    return OpenedModel(
-        f"the model {name}", LocalModel(place(partial(plain_model, model))), tokenizer, embedding_rows(model),
-        _usual_format(model, tokenizer), metadata={"model": name},
-    )
+    return _opened(f"the model {name}", place(partial(plain_model, model)), tokenizer, None, None, {"model": name})
 
 
 def _usual_format(model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase) -> PromptFormat:

@@ -16,13 +16,14 @@ from swarm.config.data import CAUSAL_OBJECTIVES, CHAT_FORMATS
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens
 from swarm.inference.generation import PromptFormat
+from swarm.inference.system_prompt import system_prompt_of
 
 CAUSAL = "causal"
 
 
 def make_prompt_format(
     tokenizer: PreTrainedTokenizerBase, *, sequence_length: int, objective: str = CAUSAL, vocabulary: int,
-    is_chat: bool = False,
+    is_chat: bool = False, system_prompt: str = "",
 ) -> PromptFormat:
     """`objective`: the last phase's, as the run config names it; `vocabulary`: rows of the model's embedding;
     `is_chat`: whether the model was trained on chats."""
@@ -37,7 +38,7 @@ def make_prompt_format(
         has_bidirectional_prompt=kind not in CAUSAL_OBJECTIVES,
         leading_ids=special.modes[:1] if kind in ("ul2", "ul2r") else (),
         end_of_turn=ChatTemplate(tokenizer).end_of_turn() if tokenizer.chat_template else None,
-        is_chat=is_chat and bool(tokenizer.chat_template),
+        is_chat=is_chat and bool(tokenizer.chat_template), system_prompt=system_prompt,
     )
 
 
@@ -47,6 +48,7 @@ def prompt_format_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase, voc
     return make_prompt_format(
         tokenizer, sequence_length=run.train.sequence_length, objective=phase.objective, vocabulary=vocabulary,
         is_chat=any(sources[name].format in CHAT_FORMATS for name in phase.mixture),
+        system_prompt=system_prompt_of(run),
     )
 
 

@@ -17,12 +17,14 @@ from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
 from swarm.inference.merged_weights import original_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run
+from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.model.architecture import architecture
 from swarm.model.export import export_settings, model_card
 from swarm.model.export.hf_folder import MAX_SHARD_BYTES, RUN_FILE, export, new_folder
 from swarm.model.export.peft_adapter import adapter_files
 from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
+from swarm.model.received_base import is_received
 from swarm.model.support.extras import is_multimodal, open_extras
 from swarm.ui.contributors import contributor_rows
 
@@ -60,14 +62,22 @@ def export_run(
     )
 
 
-def export_adapter(found: GlobalWeights, out: Path) -> None:
+def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: None) -> None:
     """Write the adapters of the run to the folder `out`, for PEFT. Errors are those of `export_run`."""
     run, lora = found.run, found.run.model.lora
     assert lora is not None
     tokenizer = _tokenizer(found, found.held.model)
     facts = model_card_facts(found, found.held.model, load_tokenizer(run, base=found.base), is_adapter=True)
+    base = run.model.source
+    if base is None and found.base is not None and not is_received(found.base):
+        base = str(Path(found.base).expanduser().resolve())
+    if base is None:
+        say(
+            "the base model is neither on the hub nor in a folder here, so adapter_config.json has no"
+            " base_model_name_or_path. Set it to a copy of that model, or export without --adapter"
+        )
     files = {
-        **adapter_files(found.parameters(), run),
+        **adapter_files(found.parameters(), run, base=base),
         RUN_FILE: canonical_json(run), model_card.FILE: model_card.render_model_card(facts).encode(),
     }
     with new_folder(out) as folder:
@@ -116,6 +126,7 @@ def limits_elsewhere(run: RunConfig, model: CausalModel, *, is_tied: bool) -> li
 
 
 def _tokenizer(found: GlobalWeights, model: CausalModel) -> PreTrainedTokenizerBase:
-    return exported_tokenizer.exported_tokenizer(
+    tokenizer = exported_tokenizer.exported_tokenizer(
         found.run, model_type=str(model.config.model_type), rows=embedding_rows(model), base=found.base
     )
+    return with_default_system(tokenizer, system_prompt_of(found.run))

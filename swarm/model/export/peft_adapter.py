@@ -29,8 +29,11 @@ PEFT_NAMES = {"lora_a": "lora_A.weight", "lora_b": "lora_B.weight"}
 PEFT_ROWS = "token_adapter.trainable_tokens_delta"
 
 
-def adapter_files(parameters: Mapping[str, torch.Tensor], run: RunConfig) -> dict[str, bytes]:
-    """File name -> content. `parameters`: all trained tensors, by their names in the model."""
+def adapter_files(
+    parameters: Mapping[str, torch.Tensor], run: RunConfig, *, base: str | None = None
+) -> dict[str, bytes]:
+    """File name -> content. `parameters`: all trained tensors, by their names in the model. `base`: the folder of a
+    base model that is not on the hub."""
     lora, modules = run.model.lora, dict(build_skeleton(run).named_modules())
     assert lora is not None
     prefixes, tensors = composite_prefixes(architecture(run)), dict[str, torch.Tensor]()
@@ -41,7 +44,7 @@ def adapter_files(parameters: Mapping[str, torch.Tensor], run: RunConfig) -> dic
         stored = renamed(_wrapper_name(layer, modules) if layer in stacks else layer, prefixes)
         tensors |= {f"{stored}.{theirs}": parameters[f"{layer}.{ours}"] for ours, theirs in PEFT_NAMES.items()}
     config: dict[str, Any] = {
-        "base_model_name_or_path": run.model.source, "bias": "none", "inference_mode": True,
+        "base_model_name_or_path": run.model.source or base, "bias": "none", "inference_mode": True,
         "fan_in_fan_out": any(modules[name].is_transposed for name in linears),
         "lora_alpha": _number(lora.alpha), "lora_dropout": 0.0, "modules_to_save": None, "peft_type": "LORA",
         "r": lora.rank, "revision": run.model.revision, "target_modules": _targets(linears, modules, prefixes),

@@ -1,0 +1,145 @@
+"""The options --gguf and --ollama of `swarm export`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from swarm.errors import ConfigError, SwarmError
+from swarm.host.program import print_stderr
+from swarm.units import printable
+
+if TYPE_CHECKING:
+    import torch
+
+    from swarm.inference.global_weights import GlobalWeights
+    from swarm.inference.runtimes.comparison import ComparedAnswer
+
+COMPARED_PROMPTS = 5
+
+
+def add_gguf_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--gguf", nargs="?", const="", metavar="FILE",
+        help="write a GGUF file for llama.cpp and LM Studio (named after FOLDER, or after the run)",
+    )
+    parser.add_argument("--ollama", metavar="NAME", help="create this model in Ollama, which must be running")
+    parser.add_argument(
+        "--converter", type=Path, metavar="DIR",
+        help="llama.cpp's source, whose converter is needed for families other than Llama, Mistral, Qwen2 and Qwen3",
+    )
+    parser.add_argument(
+        "--compare", type=_count, default=COMPARED_PROMPTS, metavar="N",
+        help=f"prompts on which llama.cpp or Ollama is compared with swarm; 0: none ({COMPARED_PROMPTS})",
+    )
+
+
+def wants_gguf(options: argparse.Namespace) -> bool:
+    """Callers may build their own options, which lack these."""
+    return any(getattr(options, name, None) is not None for name in ("gguf", "ollama"))
+
+
+class GgufTargets:
+    """What the options ask for. Each step checks what it can before anything is written, and raises SwarmError."""
+
+    def __init__(self, options: argparse.Namespace) -> None:
+        from swarm.inference.runtimes.ollama_model import OllamaModel
+
+        if options.adapter:
+            raise ConfigError("--gguf and --ollama are for a whole model", do="leave out --adapter")
+        self._options = options
+        self._ollama = None if options.ollama is None else OllamaModel(options.ollama)
+
+    def prepare(self, found: GlobalWeights) -> None:
+        from swarm.inference.runtimes.gguf_export import GgufExport, check_gguf_replaceable
+
+        options, self._found, self._file = self._options, found, None
+        if options.gguf is not None:
+            path = Path(options.gguf or options.out or found.run.name).expanduser().resolve()
+            self._file = path if path.suffix == ".gguf" else Path(f"{path}.gguf")
+            if options.out is not None and self._file.is_relative_to(options.out.expanduser().resolve()):
+                raise ConfigError(
+                    f"{self._file} is not outside FOLDER", why="each export replaces all of FOLDER",
+                    do=f"for the GGUF file alone: swarm export --gguf {self._file.name}",
+                )
+            check_gguf_replaceable(self._file)
+        self._export = GgufExport(found, converter=options.converter, say=print_stderr)
+
+    def write(self, dtype: torch.dtype | None) -> dict[str, Any]:
+        """Returns the fields for --json."""
+        result: dict[str, Any] = {}
+        with self._export.written(self._file, dtype=dtype) as file:
+            if self._file is not None:
+                result["gguf"] = str(file)
+                self._show(f"GGUF written to {file}")
+            if (ollama := self._ollama) is not None:
+                self._export.add_to_ollama(ollama, file)
+                result["ollama"] = ollama.name
+                self._show(f"{'replaced' if ollama.exists else 'created'} in Ollama: ollama run {ollama.name}")
+        return result | {"comparisons": self._compare()}
+
+    def _compare(self) -> dict[str, list[dict[str, str]]]:
+        from swarm.inference.opened_model import open_weights
+        from swarm.inference.runtimes.comparison import COMPARED_TOKENS, compare_answers, own_answer, probe_prompts
+        from swarm.inference.runtimes.llama_server import find_llama_server, running_llama_server
+
+        file, count, compared = self._file, self._options.compare, {}
+        if file is not None and count:
+            try:
+                find_llama_server()
+            except SwarmError as error:
+                print_stderr(f"warning: the file's answers are not checked, because {error}")
+                file = None
+        if not count or (file is None and self._ollama is None):
+            return {}
+        print_stderr("comparing greedy answers; --compare 0 skips this")
+        target = open_weights(self._found, device="auto", say=print_stderr)
+        prompts = probe_prompts(target, count)
+        ours = [own_answer(target, prompt, COMPARED_TOKENS) for prompt in prompts]
+        del target
+        _release_memory()
+        if file is not None:
+            with running_llama_server(file) as server:
+                compared["llama.cpp"] = compare_answers(prompts, ours, server.ask)
+            self._show("\n".join(comparison_lines("llama.cpp", compared["llama.cpp"])))
+        if self._ollama is not None:
+            compared["Ollama"] = compare_answers(prompts, ours, self._ollama.ask)
+            self._ollama.unload()
+            self._show("\n".join(comparison_lines("Ollama", compared["Ollama"])))
+        return {program: [vars(answer) for answer in answers] for program, answers in compared.items()}
+
+    def _show(self, text: str) -> None:
+        if not self._options.json:
+            print(text, flush=True)
+
+
+def comparison_lines(program: str, answers: Sequence[ComparedAnswer]) -> list[str]:
+    """The count of equal answers, and the first three differences."""
+    different = [answer for answer in answers if not answer.is_same]
+    lines = [f"{program} gives the same answer as swarm to {len(answers) - len(different)} of {len(answers)} prompts"]
+    for answer in different[:3]:
+        for label, text in (("prompt", answer.prompt), ("swarm", answer.ours), (program, answer.theirs)):
+            lines.append(f"  {label + ':':<11}{printable(' '.join(text.split()), max_chars=200)}")
+    if 2 * len(different) > len(answers):
+        lines.append(f"warning: {program} may not run this model correctly. Try --dtype fp32, or use swarm serve")
+    elif different:
+        lines.append("Rounding can decide between two tokens that are about equally likely.")
+    return lines
+
+
+def _release_memory() -> None:
+    """The other program needs room for the same model."""
+    import gc
+
+    import torch
+
+    gc.collect()
+    torch.cuda.empty_cache()
+
+
+def _count(text: str) -> int:
+    if (number := int(text)) < 0:
+        raise argparse.ArgumentTypeError("must be at least 0")
+    return number

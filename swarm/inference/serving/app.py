@@ -1,0 +1,186 @@
+"""The routes of `swarm serve`, as a Starlette application.
+
+The model has one KV cache, so one thread answers the requests in turn. It stops when the client disconnects, and a slow
+reader does not hold it up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import json
+import secrets
+import threading
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
+
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.routing import Route
+
+from swarm.errors import SwarmError
+from swarm.inference.model_placement import explained_memory_errors
+from swarm.inference.opened_model import OpenedModel
+from swarm.inference.serving.completion import ServedAnswer
+from swarm.inference.serving.schemas import ChatRequest, CompletionRequest, RequestError, parse_request
+from swarm.units import format_bytes
+
+MAX_REQUEST_BYTES = 4_000_000
+"""About a million tokens"""
+DISCONNECT_CHECK_S = 0.5
+
+
+def make_app(
+    target: OpenedModel, *, name: str, context_length: int, api_key: str | None = None, is_local: bool = True
+) -> Starlette:
+    """`name`: the model's id in responses. `is_local`: the server listens on loopback. Without an `api_key` it then
+    refuses other host names, by which a web page could reach it through DNS rebinding."""
+    api = _Api(target, name, context_length, api_key, is_local)
+    return Starlette(
+        routes=[
+            Route("/v1/models", api.models), Route("/v1/models/{name:path}", api.models),
+            Route("/v1/chat/completions", partial(api.complete, is_chat=True), methods=["POST"]),
+            Route("/v1/completions", partial(api.complete, is_chat=False), methods=["POST"]),
+        ],
+        exception_handlers=dict.fromkeys((RequestError, HTTPException, ClientDisconnect, Exception), _error_response),
+    )
+
+
+def is_loopback_host(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+class _Api:
+    def __init__(
+        self, target: OpenedModel, name: str, context_length: int, api_key: str | None, is_local: bool
+    ) -> None:
+        self._target, self._name, self._context_length = target, name, context_length
+        self._api_key, self._is_local, self._created = api_key, is_local, int(time.time())
+        self._worker = ThreadPoolExecutor(1, thread_name_prefix="serve")
+
+    async def models(self, request: Request) -> Response:
+        self._admit(request)
+        model = {
+            "id": self._name, "object": "model", "created": self._created, "owned_by": "swarm",
+            "max_model_len": self._context_length,
+        }
+        if request.path_params.get("name", self._name) != self._name:
+            raise RequestError(f"the only model is {self._name}", status=404, code="model_not_found")
+        return JSONResponse(model if request.path_params else {"object": "list", "data": [model]})
+
+    async def complete(self, request: Request, *, is_chat: bool) -> Response:
+        self._admit(request)
+        body = await _read_body(request)
+        asked = parse_request(ChatRequest, body) if is_chat else parse_request(CompletionRequest, body)
+        completion = await asyncio.to_thread(ServedAnswer, self._target, asked, context_length=self._context_length)
+        reply, pieces = _Reply(self._name, is_chat), self._generate(completion, request)
+        if asked.stream:
+            events = reply.events(pieces, completion, with_usage=asked.stream_options.include_usage)
+            return StreamingResponse(events, media_type="text/event-stream", headers={"Cache-Control": "no-cache"})
+        return JSONResponse(reply.whole("".join([piece async for piece in pieces]), completion))
+
+    def _admit(self, request: Request) -> None:
+        if self._api_key:
+            sent = request.headers.get("Authorization", "").encode("latin-1")
+            if not secrets.compare_digest(sent, f"Bearer {self._api_key}".encode()):
+                raise RequestError("the API key is missing or wrong", status=401, code="invalid_api_key")
+        elif self._is_local and not is_loopback_host(request.url.hostname or ""):
+            raise RequestError("use the host name localhost, or start swarm serve with --api-key", status=403)
+
+    async def _generate(self, completion: ServedAnswer, request: Request) -> AsyncGenerator[str, None]:
+        loop, abandoned, pieces = asyncio.get_running_loop(), threading.Event(), asyncio.Queue[str | None]()
+
+        def work() -> None:
+            with explained_memory_errors("send a shorter prompt, "):
+                for piece in completion.pieces():
+                    if abandoned.is_set():
+                        return
+                    loop.call_soon_threadsafe(pieces.put_nowait, piece)
+
+        job = loop.run_in_executor(self._worker, work)
+        job.add_done_callback(lambda _: pieces.put_nowait(None))
+        try:
+            while not await request.is_disconnected():
+                with contextlib.suppress(asyncio.TimeoutError):
+                    if (piece := await asyncio.wait_for(pieces.get(), DISCONNECT_CHECK_S)) is None:
+                        job.result()
+                        return
+                    if piece:
+                        yield piece
+        except SwarmError as error:
+            raise RequestError(" ".join(str(error).split()), status=503) from None
+        finally:
+            abandoned.set()
+            job.cancel()
+
+
+class _Reply:
+    """The JSON objects of one response."""
+
+    def __init__(self, model: str, is_chat: bool) -> None:
+        self._is_chat = is_chat
+        self._head = {
+            "id": ("chatcmpl-" if is_chat else "cmpl-") + secrets.token_hex(12), "created": int(time.time()),
+            "model": model, "object": "chat.completion.chunk" if is_chat else "text_completion",
+        }
+
+    def whole(self, text: str, completion: ServedAnswer) -> dict[str, Any]:
+        content = {"message": {"role": "assistant", "content": text}} if self._is_chat else {"text": text}
+        kind = {"object": "chat.completion"} if self._is_chat else {}
+        return self._with_choice(content, completion.finish_reason) | kind | {"usage": completion.usage}
+
+    async def events(
+        self, pieces: AsyncGenerator[str, None], completion: ServedAnswer, *, with_usage: bool
+    ) -> AsyncIterator[str]:
+        """Server-sent events."""
+        if self._is_chat:
+            yield _event(self._with_choice({"delta": {"role": "assistant", "content": ""}}))
+        try:
+            async with contextlib.aclosing(pieces):
+                async for piece in pieces:
+                    yield _event(self._with_choice({"delta": {"content": piece}} if self._is_chat else {"text": piece}))
+        except RequestError as error:  # the status line has been sent
+            yield _event(error.body)
+            return
+        yield _event(self._with_choice({"delta": {}} if self._is_chat else {"text": ""}, completion.finish_reason))
+        if with_usage:
+            yield _event({**self._head, "choices": [], "usage": completion.usage})
+        yield "data: [DONE]\n\n"
+
+    def _with_choice(self, content: dict[str, Any], finish_reason: str | None = None) -> dict[str, Any]:
+        return {**self._head, "choices": [{"index": 0, **content, "logprobs": None, "finish_reason": finish_reason}]}
+
+
+def _event(data: dict[str, Any]) -> str:
+    return f"data: {json.dumps(data)}\n\n"
+
+
+async def _read_body(request: Request) -> bytes:
+    body, declared = bytearray(), int(request.headers.get("Content-Length", 0))
+    if declared <= MAX_REQUEST_BYTES:
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > MAX_REQUEST_BYTES:
+                break
+    if max(declared, len(body)) > MAX_REQUEST_BYTES:
+        message = f"the request is larger than {format_bytes(MAX_REQUEST_BYTES)}: shorten the prompt"
+        raise RequestError(message, status=413, code="request_too_large")
+    return bytes(body)
+
+
+async def _error_response(request: Request, error: Exception) -> Response:
+    if isinstance(error, HTTPException):
+        routes = "GET /v1/models, POST /v1/chat/completions and POST /v1/completions"
+        error = RequestError(f"{error.detail}: the routes are {routes}", status=error.status_code)
+    elif not isinstance(error, RequestError):
+        error = RequestError(f"the request failed with {type(error).__name__}", status=500)
+    return JSONResponse(error.body, status_code=error.status)

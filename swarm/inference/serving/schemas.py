@@ -1,0 +1,103 @@
+"""The requests of OpenAI's chat completions and completions, as far as `swarm serve` supports them.
+
+Unknown fields are ignored. A known field that would change the answer and is not supported is refused.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal, TypeVar
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+
+MAX_MESSAGES, MAX_STOP_STRINGS, MAX_STOP_CHARS = 4096, 64, 1024
+UNSUPPORTED_FIELDS: dict[str, list[Any]] = {
+    "n": [1], "best_of": [1], "logprobs": [False], "top_logprobs": [0], "logit_bias": [{}], "echo": [False],
+    "suffix": [""], "tools": [[]], "functions": [[]], "response_format": [{"type": "text"}],
+}
+"""field -> its values, beside null, that ask for nothing special"""
+
+
+class RequestError(Exception):
+    """Answered with this HTTP status, in OpenAI's error format."""
+
+    def __init__(self, message: str, *, status: int = 400, param: str | None = None, code: str | None = None) -> None:
+        super().__init__(message)
+        self.status = status
+        kind = "invalid_request_error" if status < 500 else "server_error"
+        self.body = {"error": {"message": message, "type": kind, "param": param, "code": code}}
+
+
+class StreamOptions(BaseModel):
+    include_usage: bool = False
+
+
+class GenerationRequest(BaseModel):
+    model_config = ConfigDict(extra="allow", allow_inf_nan=False)
+
+    max_tokens: int | None = Field(None, ge=1)
+    max_completion_tokens: int | None = Field(None, ge=1)
+    temperature: float = Field(1.0, ge=0, le=2)
+    top_p: float = Field(1.0, ge=0, le=1)
+    presence_penalty: float = Field(0.0, ge=-2, le=2)
+    frequency_penalty: float = Field(0.0, ge=-2, le=2)
+    seed: int | None = Field(None, ge=-(2**63), lt=2**63)
+    stop: list[Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]] = Field([], max_length=MAX_STOP_STRINGS)
+    stream: bool = False
+    stream_options: StreamOptions = StreamOptions()
+
+    @field_validator("*", mode="before")
+    @classmethod
+    def _null_is_default(cls, value: Any, info: Any) -> Any:
+        field = cls.model_fields[info.field_name]
+        return field.default if value is None and not field.is_required() else value
+
+    @field_validator("stop", mode="before")
+    @classmethod
+    def _one_stop(cls, value: Any) -> Any:
+        return [value] if isinstance(value, str) else value
+
+
+class ChatMessage(BaseModel):
+    role: Literal["system", "developer", "user", "assistant"]
+    content: str
+
+    @field_validator("content", mode="before")
+    @classmethod
+    def _joined_parts(cls, value: Any) -> Any:
+        if not isinstance(value, list):
+            return value
+        if not all(isinstance(part, dict) and isinstance(part.get("text"), str) for part in value):
+            raise ValueError("only text parts are supported")
+        return "\n".join(part["text"] for part in value)
+
+
+class ChatRequest(GenerationRequest):
+    messages: list[ChatMessage] = Field(min_length=1, max_length=MAX_MESSAGES)
+
+
+class CompletionRequest(GenerationRequest):
+    prompt: str
+
+    @field_validator("prompt", mode="before")
+    @classmethod
+    def _one_prompt(cls, value: Any) -> Any:
+        if isinstance(value, list) and (len(value) != 1 or not isinstance(value[0], str)):
+            raise ValueError("send one text in each request")
+        return value[0] if isinstance(value, list) else value
+
+
+_Request = TypeVar("_Request", bound=GenerationRequest)
+
+
+def parse_request(kind: type[_Request], body: bytes) -> _Request:
+    """Raises RequestError, which names the first wrong field."""
+    try:
+        request = kind.model_validate_json(body)
+    except ValidationError as error:
+        first = error.errors()[0]
+        param, message = ".".join(map(str, first["loc"])), first["msg"].removeprefix("Value error, ")
+        raise RequestError(f"{param or 'the request body'}: {message}", param=param or None) from None
+    for name, value in (request.model_extra or {}).items():
+        if name in UNSUPPORTED_FIELDS and value is not None and value not in UNSUPPORTED_FIELDS[name]:
+            raise RequestError(f"{name} is not supported: leave it out", param=name, code="unsupported_parameter")
+    return request

@@ -1,0 +1,153 @@
+"""Reads a PEFT adapter from a folder or the hub, and merges it into its base model.
+
+PEFT itself loads the adapter, so that its variants work too: DoRA, rank patterns, saved modules and trained tokens.
+"""
+
+from __future__ import annotations
+
+import json
+import warnings
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from huggingface_hub import hf_hub_download, snapshot_download
+from huggingface_hub.errors import EntryNotFoundError
+from safetensors import SafetensorError, safe_open
+from transformers import (
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+    AutoTokenizer,
+    PreTrainedModel,
+    PreTrainedTokenizerBase,
+)
+
+from swarm.config import DataConfig, ModelConfig, RunConfig
+from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.model.architecture import architecture, hub_error
+from swarm.model.export.peft_adapter import CONFIG_FILE, WEIGHTS_FILE
+from swarm.model.support.extras import composite_prefixes
+from swarm.units import is_path
+
+_HUB_FILES = [CONFIG_FILE, WEIGHTS_FILE, "run.json", "*token*.json", "*.model", "*.jinja", "vocab.*", "merges.txt"]
+_LOAD_ERRORS = (OSError, ValueError, KeyError, TypeError, RuntimeError, ImportError, AttributeError, SafetensorError)
+
+
+@dataclass(frozen=True)
+class PeftAdapter:
+    name: str
+    """as the user gave it"""
+    folder: Path
+    base: str
+    """folder or hub id"""
+    revision: str | None
+
+    def load_base(self) -> PreTrainedModel:
+        """The base on the CPU, in its own dtype. Raises ConfigError, or NetworkError if the hub is unreachable."""
+        model = ModelConfig(source=self.base, revision=self.revision)
+        try:  # refuses what a peer would refuse, such as models that need code from the hub
+            config = architecture(RunConfig(name="base", model=model, data=DataConfig(stdlib=True)))
+        except SwarmError as error:
+            do = f"{error.do}. To use another base, set base_model_name_or_path in {CONFIG_FILE}"
+            raise type(error)(f"cannot load {self.base}, the base of {self.name}", why=error.summary, do=do) from None
+        try:
+            with safe_open(self.folder / WEIGHTS_FILE, "pt") as tensors:
+                shapes = {name: tensors.get_slice(name).get_shape() for name in list(tensors.keys())}
+            is_composite = any(prefix in name for prefix in composite_prefixes(config).values() for name in shapes)
+            auto: Any = AutoModelForImageTextToText if is_composite else AutoModelForCausalLM
+            base = auto.from_pretrained(
+                self.base, revision=self.revision, trust_remote_code=False, use_safetensors=True
+            )
+        except _LOAD_ERRORS as error:
+            raise self._error(error) from None
+        table = next(name for name, module in base.named_modules() if module is base.get_input_embeddings())
+        for name in shapes.keys() & {f"base_model.model.{table}{layer}.weight" for layer in ("", ".base_layer")}:
+            base.resize_token_embeddings(shapes[name][0], mean_resizing=False)  # its training may have added tokens
+        assert isinstance(base, PreTrainedModel)
+        return base
+
+    def merge_into(self, base: PreTrainedModel) -> PreTrainedModel:
+        """Changes `base`. Raises ConfigError if the adapter does not fit it."""
+        from peft import PeftModel  # not at the top, since importing it takes a second
+
+        try:
+            with warnings.catch_warnings():
+                warnings.filterwarnings("error", message=".*missing adapter keys")  # they would stay untrained
+                adapted = PeftModel.from_pretrained(base, str(self.folder), torch_device="cpu")
+            _untie_if_adapted(base)
+            merged: PreTrainedModel = adapted.merge_and_unload(safe_merge=True)
+        except (*_LOAD_ERRORS, UserWarning) as error:
+            raise self._error(error) from None
+        return merged
+
+    def load_tokenizer(self) -> PreTrainedTokenizerBase:
+        """The adapter's own tokenizer, or else that of its base. Raises ConfigError."""
+        has_own = (self.folder / "tokenizer_config.json").is_file()
+        source, revision = (str(self.folder), None) if has_own else (self.base, self.revision)
+        try:
+            tokenizer = AutoTokenizer.from_pretrained(source, revision=revision, trust_remote_code=False)
+            if len(tokenizer) < 2 or tokenizer.eos_token_id is None:
+                raise ValueError("neither has a tokenizer with an EOS token")
+        except _LOAD_ERRORS as error:
+            raise self._error(error) from None
+        assert isinstance(tokenizer, PreTrainedTokenizerBase)
+        return tokenizer
+
+    def _error(self, error: Exception) -> ConfigError:
+        return ConfigError(
+            f"cannot load the adapter {self.name} onto {self.base}", why=one_line(error, whole=True),
+            do="check that its files are complete, and that it was trained on this model",
+        )
+
+
+def find_adapter(source: str, *, base: str | None = None) -> PeftAdapter | None:
+    """The adapter in a folder or at a hub id; None if something else is there. `base` replaces the base that it names.
+    Raises ConfigError for an adapter that cannot be used, and the errors of `hub_error`."""
+    folder = Path(source).expanduser()
+    if not folder.is_dir() and not is_path(source):
+        folder = _download(source) or folder
+    if not (folder / CONFIG_FILE).is_file() or (folder / "config.json").is_file():
+        return None
+    what = f"cannot use the adapter {source}"
+    try:
+        config = dict(json.loads((folder / CONFIG_FILE).read_bytes()))
+    except (OSError, ValueError, TypeError) as error:
+        raise ConfigError(what, why=f"{CONFIG_FILE} is not valid: {one_line(error)}", do="get it again") from None
+    if not (folder / WEIGHTS_FILE).is_file():
+        raise ConfigError(what, why=f"it has no {WEIGHTS_FILE}", do="save it with PEFT's save_pretrained")
+    if "num_virtual_tokens" in config or config.get("task_type") not in (None, "CAUSAL_LM"):
+        why = f"it is of type {config.get('peft_type')}, for {config.get('task_type')}"
+        raise ConfigError(what, why=why, do="use a LoRA adapter of a causal language model")
+    named = base or config.get("base_model_name_or_path")
+    if not named or not isinstance(named, str):
+        do = f"set base_model_name_or_path in its {CONFIG_FILE}; chat, serve and evaluate also take --base"
+        raise ConfigError(what, why="it does not name its base model", do=do)
+    revision = None if base or not config.get("revision") else str(config["revision"])
+    return PeftAdapter(source, folder, str(Path(named).expanduser()), revision)
+
+
+def _download(repository: str) -> Path | None:
+    """The local copy of an adapter on the hub. A model costs no further request, since its config is needed anyway."""
+    for name in ("config.json", CONFIG_FILE):
+        try:
+            hf_hub_download(repository, name)
+            return Path(snapshot_download(repository, allow_patterns=_HUB_FILES)) if name == CONFIG_FILE else None
+        except EntryNotFoundError as error:
+            if error.__cause__ is not None and isinstance(error, FileNotFoundError):  # the hub is unreachable
+                raise hub_error(repository, error) from None
+        except (OSError, ValueError) as error:
+            raise hub_error(repository, error) from None
+    return None
+
+
+def _untie_if_adapted(model: Any) -> None:
+    """Give a tied LM head its own weight if it or the embedding is adapted: merging one would change both."""
+    tables = model.get_input_embeddings(), model.get_output_embeddings()
+    if not any(list(table.children()) for table in tables):
+        return
+    shared = set(tables[0].parameters())
+    for module in tables[1].modules():
+        if (weight := module._parameters.get("weight")) is not None and weight in shared:
+            module.weight = torch.nn.Parameter(weight.detach().clone())
+    model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False

@@ -1,0 +1,81 @@
+"""Writes the tokenizer of an export into a GGUF file.
+
+llama.cpp does not read tokenizer.json. It has its own SentencePiece and byte-level BPE, and knows the rule by which the
+latter splits text into words only by name.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from gguf import GGUFWriter, TokenType
+from transformers import PreTrainedTokenizerBase
+
+_WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
+PRE_TOKENIZERS: dict[tuple[str, ...], str] = {
+    ("ByteLevel",): "gpt-2", ("Digits", "ByteLevel"): "smollm",
+    (_WORDS % r"\p{N}{1,3}",): "llama-bpe", (_WORDS % r"\p{N}",): "qwen2",
+}
+"""The steps that split a text -> llama.cpp's name for them"""
+_SPACE = "\u2581"
+
+
+def pre_tokenizer_name(tokenizer: PreTrainedTokenizerBase) -> str | None:
+    """llama.cpp's name for how the tokenizer splits text; "default" for SentencePiece, and None if it is not known."""
+    core = _core(tokenizer)
+    if core.get("model", {}).get("type") != "BPE":
+        return None
+    if core["model"].get("byte_fallback"):
+        return "default"
+    whole = core["pre_tokenizer"] or {"type": "None"}
+    steps = whole.get("pretokenizers", [whole])
+    if any(step.get("add_prefix_space") or step.get("individual_digits") is False for step in steps):
+        return None
+    splitting = [step for step in steps if step.get("use_regex", True)]
+    return PRE_TOKENIZERS.get(tuple(step.get("pattern", {}).get("Regex", step["type"]) for step in splitting))
+
+
+def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, rows: int, stops: Sequence[int]) -> None:
+    """`rows`: the size of the embedding. `stops`: the ids of the tokens that end an answer."""
+    model, name, added = _core(tokenizer)["model"], pre_tokenizer_name(tokenizer), tokenizer.added_tokens_decoder
+    assert name is not None
+    is_sentencepiece = name == "default"
+    known = {index: token for token, index in tokenizer.get_vocab().items()}
+    tokens = [known.get(index, f"[PAD{index}]") for index in range(rows)]
+
+    def token_type(index: int) -> TokenType:
+        if index in added:
+            return TokenType.CONTROL if added[index].special or index in stops else TokenType.USER_DEFINED
+        if is_sentencepiece and re.fullmatch(r"<0x[0-9A-F]{2}>", tokens[index]):
+            return TokenType.BYTE
+        return TokenType.NORMAL if index in known else TokenType.UNUSED
+
+    writer.add_tokenizer_model("llama" if is_sentencepiece else "gpt2")
+    writer.add_tokenizer_pre(name)
+    writer.add_token_list(tokens)
+    writer.add_token_types([token_type(index) for index in range(rows)])
+    if is_sentencepiece:  # it first merges the pair whose result has the highest score
+        ranks = {"".join(pair): rank for rank, pair in reversed(list(enumerate(model["merges"])))}
+        writer.add_token_scores([-float(ranks.get(token, len(model["merges"]))) for token in tokens])
+        # llama.cpp has one setting for the start of a text and for the text after a chat marker
+        probe = f"{tokenizer.eos_token}a" if tokenizer.chat_template else "a"
+        writer.add_add_space_prefix(_SPACE in "".join(tokenizer.tokenize(probe)))
+    else:
+        writer.add_token_merges([" ".join(pair) for pair in model["merges"]])
+    end, start = int(tokenizer.eos_token_id), tokenizer.bos_token_id
+    writer.add_eos_token_id(end)
+    writer.add_bos_token_id(end if start is None else start)
+    writer.add_add_bos_token(start is not None and tokenizer.encode("")[:1] == [start])
+    others = [token for token in stops if token != end]
+    for add, token in zip((writer.add_eot_token_id, writer.add_eom_token_id), reversed(others), strict=False):
+        add(token)
+    if tokenizer.chat_template:
+        writer.add_chat_template(tokenizer.get_chat_template())
+
+
+def _core(tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
+    backend = getattr(tokenizer, "backend_tokenizer", None)
+    return {} if backend is None else dict(json.loads(backend.to_str()))

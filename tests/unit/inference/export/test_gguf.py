@@ -1,0 +1,136 @@
+"""GGUF files are read back by transformers, whose reader is independent of our writer. Ollama is a stand-in here;
+scripts/check_exports.py uses the real programs."""
+
+import json
+import socket
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import gguf
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from swarm.cli import export
+from swarm.inference.opened_model import open_model
+from swarm.inference.runtimes.comparison import own_answer
+from swarm.inference.runtimes.ollama_template import go_template
+from swarm.model.export import hf_folder
+from swarm.model.export.gguf_file import write_gguf
+from tests.unit.data.chat_support import CHATML, letter_tokenizer
+from tests.unit.inference.export.chat_models import LLAMA3_ROPE, chat_home, chat_model
+from tests.unit.inference.support import make_home, make_weights
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory):
+    return chat_home(tmp_path_factory.mktemp("run"), rope_parameters=LLAMA3_ROPE)
+
+
+@pytest.fixture
+def command(home, tmp_path, monkeypatch, capsys):
+    def run(*words, home=home):
+        return export.main([*map(str, words), "--home", str(home)]), "".join(capsys.readouterr())
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    return run
+
+
+@pytest.fixture
+def ollama(home, monkeypatch):
+    """The bodies of its requests by route. It answers chats as swarm does, except for the second."""
+    received, chats = {}, []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            body, route = self.rfile.read(int(self.headers.get("Content-Length", 0))), self.path.split("/")[2]
+            received[route], reply = body, {"models": []}
+            if route == "chat":
+                chats.append(json.loads(body)["messages"])
+                answer = "something else" if len(chats) == 2 else own_answer(target, chats[-1], 32)
+                reply = {"message": {"role": "assistant", "content": answer}}
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(json.dumps(reply).encode())
+
+        do_GET = do_POST
+
+        def log_message(self, *_):
+            pass
+
+    with open_model(home, device="cpu", say=print) as target, HTTPServer(("127.0.0.1", 0), Handler) as server:
+        monkeypatch.setenv("OLLAMA_HOST", f"127.0.0.1:{server.server_port}")
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield received
+        server.shutdown()
+
+
+@pytest.mark.parametrize("family", ["llama", "qwen2", "qwen3"])
+def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
+    rope = {"rope_type": "default", "rope_theta": 500.0}
+    model = chat_model(tmp_path / "base", family, rope_parameters=rope, head_dim=128 if family == "qwen3" else 8)
+    hf_folder.export(model, letter_tokenizer(), tmp_path / "model")
+    write_gguf(tmp_path / "model", tmp_path / "model.gguf", name="tiny", dtype=torch.float32)
+    loaded, ids = AutoModelForCausalLM.from_pretrained(tmp_path, gguf_file="model.gguf"), torch.arange(40)[None]
+    torch.testing.assert_close(loaded(ids).logits, model(ids).logits)
+
+
+def test_the_file_has_the_template_the_stop_tokens_and_the_rotary_scaling(command, tmp_path):
+    code, said = command("model", "--gguf")
+    assert code == 0 and "answers are not checked" in said and "install llama.cpp" in said
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["model", "model.gguf"]
+    reader = gguf.GGUFReader(tmp_path / "model.gguf")
+    keys = "chat_template", "ggml.eos_token_id", "ggml.eot_token_id", "ggml.add_bos_token", "ggml.pre"
+    assert [reader.fields[f"tokenizer.{key}"].contents() for key in keys] == [CHATML, 0, 3, False, "gpt-2"]
+    tensors = {tensor.name: tensor for tensor in reader.tensors}
+    assert tensors["rope_freqs.weight"].data.tolist() == pytest.approx([1, 6.7814, 8, 8], rel=1e-3)
+    assert [tensors[name].tensor_type.name for name in ("output.weight", "output_norm.weight")] == ["F16", "F32"]
+
+
+def test_ollama_gets_the_file_and_its_settings_and_a_different_answer_is_shown(command, ollama, tmp_path):
+    code, said = command("--ollama", "mine", "--compare", 3)
+    assert code == 0 and "ollama run mine" in said and not list(tmp_path.iterdir())
+    assert "same answer as swarm to 2 of 3" in said and "something else" in said and "What follows" in said
+    created = json.loads(ollama["create"])
+    assert ollama["blobs"].startswith(b"GGUF") and created["model"] == "mine"
+    assert created["parameters"] == {"stop": ["</s>", "<|end|>"], "repeat_penalty": 1.0}
+    assert created["template"] == (
+        "{{ if .System }}<|start|>system: {{ .System }}<|end|><|start|>user: {{ else }}<|start|>user: {{ end }}"
+        '{{ range .Messages }}{{ if eq .Role "user" }}{{ .Content }}{{ else if eq .Role "assistant" }}'
+        "<|end|><|start|>assistant: {{ .Content }}<|end|><|start|>user: {{ end }}{{ end }}<|end|><|start|>assistant:"
+    )
+
+
+def test_the_go_template_omits_the_start_token_and_knows_when_it_is_approximate():
+    assert go_template(letter_tokenizer("{{ bos_token }}" + CHATML, adds_start=True)) == go_template(letter_tokenizer())
+    assert go_template(letter_tokenizer())[1] and go_template(letter_tokenizer(None)) == ("{{ .Prompt }}", True)
+    assert not go_template(letter_tokenizer(CHATML.replace("message.role }}", "message.role }}{{ loop.index }}")))[1]
+    assert '{{ "{{<|start|>user: " }}' in go_template(letter_tokenizer("{{ '{{' }}" + CHATML))[0]
+
+
+def test_mistakes_are_explained_before_anything_is_written(command, tmp_path, monkeypatch):
+    (tmp_path / "notes.gguf").write_text("mine")
+    make_home(other := tmp_path / "other", make_weights(other))
+    with socket.socket() as silent:
+        silent.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("OLLAMA_HOST", f"127.0.0.1:{silent.getsockname()[1]}")
+        for (code, said), expected in [
+            (command("out", "--ollama", "mine"), "https://ollama.com/download"),
+            (command("out", "--ollama", "my model"), "not a name for a local Ollama model"),
+            (command("out", "--gguf", "notes"), "not a GGUF file: not overwritten"),
+            (command("out", "--gguf", "out/model.gguf"), "not outside FOLDER"),
+            (command("out", "--gguf", "--adapter"), "leave out --adapter"),
+            (command("out", "--gguf", "--converter", "nowhere"), "there is no nowhere"),
+            (command("out", "--gguf", home=other), "then add --converter llama.cpp"),
+        ]:
+            assert code == 2 and expected in said and not (tmp_path / "out").exists()
+
+
+def test_the_converter_is_called_and_its_error_is_passed_on(command, tmp_path):
+    script = tmp_path / "convert_hf_to_gguf.py"
+    script.write_text("import os, sys; open(sys.argv[3], 'w').write('GGUF' + str(os.listdir(sys.argv[1])))")
+    assert command("--gguf", "--converter", tmp_path)[0] == 0
+    script.write_text("raise NotImplementedError('unknown family')")
+    code, said = command("--gguf", "--converter", tmp_path)
+    assert code == 1 and "unknown family" in said and "model.safetensors" in (tmp_path / "tiny.gguf").read_text()

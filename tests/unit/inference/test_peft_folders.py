@@ -1,0 +1,87 @@
+"""Adapters that PEFT or swarm has written can be used like models."""
+
+import json
+
+import peft
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from swarm.cli import chat, evaluate, export
+from swarm.errors import ConfigError
+from swarm.inference.opened_model import open_model
+from tests.hub_support import small_hub
+from tests.unit.inference.export.chat_models import chat_model, chat_rows
+from tests.unit.inference.support import adapted, make_home, make_weights
+
+IDS = list(range(1, 20))
+
+
+def peft_adapter(folder, base, *, rows=None, **options):
+    """Saves an adapter with random values, and returns PEFT's logits for `IDS`."""
+    model = AutoModelForCausalLM.from_pretrained(base)
+    if rows:
+        model.resize_token_embeddings(rows, mean_resizing=False)
+    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", r=2, **options)).eval()
+    with torch.no_grad():
+        for parameter in filter(lambda one: one.requires_grad, model.parameters()):
+            parameter += 0.1 * torch.randn_like(parameter)
+        model.save_pretrained(folder, save_embedding_layers=bool(rows))
+        return model(torch.tensor([IDS])).logits[0, -1]
+
+
+def logits(path, **options):
+    with open_model(path, device="cpu", say=print, **options) as target:
+        return target.model.next_logits(IDS)
+
+
+@pytest.mark.parametrize("options", [
+    {"use_dora": True, "use_rslora": True, "rank_pattern": {"v_proj": 4}}, {"modules_to_save": ["lm_head"]},
+    {"target_modules": ["lm_head", "q_proj"]}, {"target_modules": ["embed_tokens"], "rows": 270},
+    {"trainable_token_indices": [2, 3]}, {"trainable_token_indices": {"embed_tokens": [2, 3], "lm_head": [2, 3, 2]}},
+])
+def test_an_adapter_on_a_tied_model_gives_the_logits_of_peft(tmp_path, options):
+    chat_model(tmp_path / "base", tie_word_embeddings=True)
+    expected = peft_adapter(tmp_path / "adapter", tmp_path / "base", **options)
+    torch.testing.assert_close(logits(tmp_path / "adapter"), expected, atol=1e-4, rtol=1e-4)
+
+
+def test_our_adapter_names_its_base_and_equals_its_checkpoint(tmp_path, capsys):
+    settings = adapted(tmp_path / "base")
+    settings["model"]["lora"]["base"] = "fp32"
+    (make_home(tmp_path / "home", make_weights(tmp_path, **settings)) / "base.txt").write_text(str(tmp_path / "base"))
+    assert export.main([str(tmp_path / "adapter"), "--adapter", "--home", str(tmp_path / "home")]) == 0
+    torch.testing.assert_close(logits(tmp_path / "adapter"), logits(tmp_path / "home"))
+    (tmp_path / "base").rename(tmp_path / "moved")
+    words = [str(tmp_path / "adapter"), "--prompt", "a", "--max-tokens", "1", "--device", "cpu"]
+    assert chat.main(words) == 2 and "the base of" in capsys.readouterr().err
+    assert chat.main([*words, "--base", str(tmp_path / "moved")]) == 0
+
+
+def test_an_adapter_on_the_hub_is_evaluated_on_the_rows_of_its_base(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("SWARM_HOME", str(tmp_path / "home"))
+    with small_hub(tmp_path, monkeypatch) as hub:
+        chat_model(hub.add("models", "ada/base"))
+        peft_adapter(hub.add("models", "ada/adapter"), "ada/base")
+        rows, losses = chat_rows(tmp_path / "rows.jsonl"), []
+        for name in ("ada/base", "ada/adapter"):
+            capsys.readouterr()
+            assert evaluate.main([name, "--data", rows, "--json", "--device", "cpu"]) == 0
+            losses.append(json.loads(capsys.readouterr().out))
+    assert losses[0]["tokens"] == losses[1]["tokens"] and losses[0]["nats_per_token"] != losses[1]["nats_per_token"]
+
+
+def test_an_unusable_adapter_is_explained(tmp_path):
+    chat_model(tmp_path / "base")
+    peft_adapter(folder := tmp_path / "adapter", tmp_path / "base")
+    config = json.loads((folder / "adapter_config.json").read_text())
+    for change, message in [
+        ({"base_model_name_or_path": None}, "does not name its base"), ({"r": 3}, "size mismatch"),
+        ({"target_modules": ["k_proj"]}, "missing adapter keys"), ({"task_type": "SEQ_CLS"}, "causal language model"),
+    ]:
+        (folder / "adapter_config.json").write_text(json.dumps(config | change))
+        with pytest.raises(ConfigError, match=message):
+            logits(folder)
+    (folder / "adapter_model.safetensors").rename(folder / "adapter_model.bin")
+    with pytest.raises(ConfigError, match=r"no adapter_model\.safetensors"):
+        logits(folder)
