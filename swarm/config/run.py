@@ -46,6 +46,8 @@ SPOKEN_FORMATS = (1, 4)
 """The oldest and the newest format that this version speaks. A format is everything that peers must do alike: messages,
 codec, outer step and the rules of a round. Rounds use the newest one that all holders of a fragment speak, but
 formats from 3 on only in runs that require them"""
+PINNED_FORMAT = 4
+"""From this format on, a run records the hub commits of its model and tokenizer"""
 
 
 @dataclass(frozen=True)
@@ -59,7 +61,7 @@ class ModelConfig:
     source: str | None = None
     """Folder in Hugging Face layout, or hub id, of the weights to start from"""
     revision: str | None = None
-    """Branch, tag or commit of the hub id"""
+    """Branch, tag or commit of the hub id. From format 4 on, the peer that starts the run fills in the commit"""
     lora: LoraConfig | None = None
     """Train small adapters on a frozen model. Default: all weights are trained"""
 
@@ -108,7 +110,7 @@ LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 OMITTED_IF_EMPTY = (
     "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
-    "extras_digest", "extras_bytes",
+    "extras_digest", "extras_bytes", "tokenizer_revision",
 )
 
 
@@ -175,6 +177,9 @@ class RunConfig:
     files. Peers that join receive them. Filled in by the peer that starts the run"""
     extras_bytes: int = 0
     """Size of those. Filled in by the peer that starts the run"""
+    tokenizer_revision: str = ""
+    """Branch, tag or commit of a `tokenizer` on the hub. Needs format 4. The peer that starts the run fills in the
+    commit, by default the model's if both have the same hub id"""
 
     def __post_init__(self) -> None:
         _check_run(self)
@@ -396,6 +401,7 @@ def _check_run(run: RunConfig) -> None:
     need(not sets_seats or run.format >= 3, "averaging.seats and min_round_s need format 3", why)
     need(not averaging.adaptive or run.format >= 3, "averaging.adaptive needs format 3", why)
     need(not run.share_text or run.format >= 3, "share_text needs format 3", why)
+    need(not run.tokenizer_revision or run.format >= PINNED_FORMAT, "tokenizer_revision needs format 4", why)
     need(re.fullmatch(r"([0-9a-f]{64})?", run.text_digest) is not None, "text_digest must be SHA-256 in hex")
     need(re.fullmatch(r"([0-9a-f]{64})?", run.extras_digest) is not None, "extras_digest must be SHA-256 in hex")
     need(0 <= run.extras_bytes <= MAX_EXTRAS_BYTES, f"extras_bytes must be 0 to {MAX_EXTRAS_BYTES}")

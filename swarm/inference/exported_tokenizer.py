@@ -50,7 +50,7 @@ def vocabulary_files(run: RunConfig, base: str | None = None) -> dict[str, bytes
     if run.tokenizer == BYTES:
         return {}
     source = tokenizer_source(run, base)
-    found = {name: _read(source, name) for name in VOCABULARY_FILES}
+    found = {name: _read(source, name, run.tokenizer_revision or None) for name in VOCABULARY_FILES}
     return {name: content for name, content in found.items() if content is not None}
 
 
@@ -58,7 +58,8 @@ def generation_settings(run: RunConfig, base: str | None = None) -> dict[str, An
     """The generation_config.json of the model that the run started from: stop tokens, temperature. Empty if there is
     none. `base`: folder of the model, if it is known. A run from a folder names only its tokenizer, which then is from
     the same model in most cases."""
-    for source, revision in ((base, None), (run.model.source, run.model.revision), (run.tokenizer, None)):
+    sources = (base, None), (run.model.source, run.model.revision), (run.tokenizer, run.tokenizer_revision or None)
+    for source, revision in sources:
         content = None if source in (None, BYTES) else _read(str(source), GENERATION_FILE, revision)
         if content is not None:
             values = json.loads(content)

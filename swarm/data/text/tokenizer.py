@@ -32,7 +32,7 @@ PROBE = "Hello, world 12"
 
 
 def load_tokenizer(run: RunConfig, *, rows: int | None = None, base: str | None = None) -> PreTrainedTokenizerBase:
-    """Load `run.tokenizer`: "bytes", a folder, or a hub id (its newest revision). It always has an end-of-text token.
+    """Load `run.tokenizer`: "bytes", a folder, or a hub id at `tokenizer_revision`. It has an end-of-text token.
 
     `rows`: size of the model's embedding. `base`: the local folder of the run's frozen model, whose tokenizer is used
     if the run names a folder that exists only on the starter's machine.
@@ -91,7 +91,9 @@ def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
     source = tokenizer_source(run, base)
     try:
         # trust_remote_code=False also keeps transformers from asking on the terminal whether to run remote code
-        tokenizer = AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+        tokenizer = AutoTokenizer.from_pretrained(
+            source, revision=run.tokenizer_revision or None, trust_remote_code=False
+        )
     except (OSError, ValueError, KeyError, TypeError, ImportError) as error:
         do = 'check `tokenizer` in the run config: "bytes", a folder with tokenizer.json, or a hub id (internet)'
         answer = find_hub_answer(error) or HubAnswer(one_line(error), do, may_pass=False)

@@ -23,14 +23,14 @@ TOKENIZER_FILES = (
 """The last two belong to the model, but name the stop tokens and the tokenizer's class."""
 
 
-def read_tokenizer_files(source: str) -> dict[str, bytes]:
+def read_tokenizer_files(source: str, revision: str = "") -> dict[str, bytes]:
     """Map file names to their content, for a folder or for a hub id whose tokenizer is cached. For a hub id only the
     vocabulary is included, so that a run survives changes to the settings there."""
     folder = Path(source).expanduser()
     if folder.is_dir():
         return {name: (folder / name).read_bytes() for name in TOKENIZER_FILES if (folder / name).is_file()}
     for name in ("tokenizer.json", *VOCABULARY_FILES):
-        if isinstance(path := try_to_load_from_cache(source, name), str):
+        if isinstance(path := try_to_load_from_cache(source, name, revision=revision or None), str):
             return {name: Path(path).read_bytes()}
     return {}
 
@@ -53,6 +53,8 @@ def tokenizer_folder(run: RunConfig, base: str | None) -> Path | None:
 
 def has_tokenizer_of(run: RunConfig, source: str) -> bool:
     try:
-        return not run.tokenizer_digest or files_digest(read_tokenizer_files(source)) == run.tokenizer_digest
+        return not run.tokenizer_digest or (
+            files_digest(read_tokenizer_files(source, run.tokenizer_revision)) == run.tokenizer_digest
+        )
     except OSError:
         return False
