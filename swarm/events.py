@@ -56,6 +56,10 @@ class Ready(Event):
     """The join command for a friend who has not installed the program"""
     note: str = ""
     """Who cannot reach these addresses, and how to fix that"""
+    model: str = ""
+    """The hub id of the run's model, or the name of its folder"""
+    can_invite: bool = True
+    """False in a private run, unless this peer is its owner or a delegate"""
 
 
 @dataclass(frozen=True)
@@ -118,6 +122,8 @@ class Progress(Event):
     """their mean length"""
     no_signal: float | None = None
     """share of their groups whose rewards were all equal"""
+    names: list[str] = field(default_factory=list)
+    """Names of up to eight of the other live peers"""
 
 
 @dataclass(frozen=True)
@@ -235,7 +241,7 @@ class Failed(Event):
 
 
 TOLD_TO_STOP = "told to stop"
-"""`Left.reason` after Ctrl+C or `swarm finish`"""
+"""`Left.reason` after Ctrl+C or `swarm stop`"""
 Listener = Callable[[Event], None]
 
 

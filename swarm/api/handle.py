@@ -15,8 +15,10 @@ from swarm.api.rows import PathLike
 from swarm.errors import SwarmError
 from swarm.events import Activity, Complete, Event, Ready
 from swarm.host.home import Home
+from swarm.host.installation import as_invitation
 from swarm.host.saved_run import saved_run
 from swarm.session.control_socket import NotRunning, ask_peer, pause_peer
+from swarm.ui.stored_run import stored_status
 from swarm.units import DURATIONS
 
 if TYPE_CHECKING:
@@ -74,7 +76,7 @@ class PeerHandle:
     def line(self) -> str:
         """The command with which a friend joins. In a private run, each access makes an invitation for one person."""
         ready = self._process.ready
-        return ready.join if ready is not None and not ready.invite else self.invite()
+        return as_invitation(ready.join) if ready is not None and not ready.invite else self.invite()
 
     def invite(self, name: str | None = None, *, uses: int = 1, days: float = 7) -> str:
         """The line for `uses` friends, valid for `days`, like `swarm invite`."""
@@ -84,8 +86,10 @@ class PeerHandle:
         return with_name(invite_line(home, saved_run(home, self.run_id), until=until, uses=uses).command, name)
 
     def status(self) -> dict[str, Any]:
-        """What `swarm status --json` prints."""
-        return self._ask("status")
+        """What `swarm status --json` prints, also after the peer has ended."""
+        with contextlib.suppress(NotRunning):
+            return self._ask("status")
+        return stored_status(self._open_home(), self.run_id)
 
     def events(self, timeout: float | None = None) -> Iterator[Event]:
         """The peer's events (`swarm.events`): the last 10,000, and then new ones, until the peer has ended or
@@ -96,7 +100,7 @@ class PeerHandle:
 
     def pause(self, seconds: float | None = None) -> None:
         """Hand over the peer's work and free its GPU and memory, for `seconds` or until `resume`."""
-        self.status()
+        self._ask("status")
         pause_peer(self.home, seconds, timeout_s=FINISH_TIMEOUT_S)
 
     def resume(self) -> None:

@@ -6,24 +6,32 @@ import dataclasses
 import os
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from swarm.api.handle import PeerHandle
+from swarm.api.keywords import in_python_terms, keyword_arguments, lora_arguments
+from swarm.api.loaded_model import store_model
 from swarm.api.process import PeerProcess
+from swarm.api.reward_function import store_reward
 from swarm.api.rows import PathLike, Rows, store_rows, store_splits
-from swarm.config import PeerConfig
+from swarm.config import LoraConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.new_run.early_checks import check_early
 from swarm.session.peer_options import parse_peer_config
 from swarm.session.verbs import line_arguments
 from swarm.ui.trackers import check_trackers
 
-_COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
+if TYPE_CHECKING:
+    from peft import LoraConfig as PeftLoraConfig
+    from transformers import PreTrainedModel
+
+_PLACEHOLDERS = {"model": "model", "data": "rows", "eval_data": "rows", "reward": "reward.py:reward"}
+"""Arguments that may be Python objects, and what stands for them while the options are checked"""
 
 
 def start(
-    model: PathLike | None = None, data: PathLike | Rows | None = None, *, lora: bool = False, progress: bool = True,
-    **options: Any,
+    model: PathLike | PreTrainedModel | None = None, data: PathLike | Rows | None = None, *,
+    lora: bool | LoraConfig | PeftLoraConfig | Mapping[str, Any] = False, progress: bool = True, **options: Any,
 ) -> PeerHandle:
     """Start a run, or resume it if the home folder has one with the same arguments.
 
@@ -31,17 +39,19 @@ def start(
     `PeerHandle.finish` is called, or this program ends.
 
     Args:
-        model: A folder with a transformers model, or its id on the Hugging Face hub.
+        model: A folder, an id on the Hugging Face hub, or a loaded transformers model. `tokenizer=` names the tokenizer
+            of a loaded model, if that is not the one from where it was loaded.
         data: A file, folder or pattern; or rows: a list of dicts or strings, a `datasets.Dataset` or a DataFrame.
             Of a `DatasetDict`, `train` is trained on and `validation` validated on. `eval_data=` takes a path or rows.
-        lora: Train LoRA adapters instead of all weights.
+        lora: Train LoRA adapters instead of all weights: True, a `LoraConfig` of PEFT or swarm, or a dict.
         progress: Show the steps of the start, warnings and a progress bar on stderr.
-        **options: Any option of `swarm peer`, such as `share_text=True`, `epochs=2`, `run="run.yaml"` or `home="a"`.
+        **options: Any option of `swarm peer`, such as `share_text=True`, `epochs=2`, `rank=8`, `seed=1`, `home="a"` or
+            `set={"weight_decay": 0.1}`. `reward=` also takes a function with the signature that TRL uses.
 
     Raises:
         SwarmError: The same error that the command would print.
     """
-    return _launch([], {**options, "new_swarm": True, "model": model, "lora": lora}, data, progress)
+    return _launch(lora_arguments(lora), {**options, "new_swarm": True, "model": model, "data": data}, progress)
 
 
 def join(line: str, data: PathLike | Rows | None = None, *, progress: bool = True, **options: Any) -> PeerHandle:
@@ -56,47 +66,42 @@ def join(line: str, data: PathLike | Rows | None = None, *, progress: bool = Tru
     Raises:
         SwarmError: The same error that the command would print.
     """
-    return _launch(line_arguments(line), options, data, progress)
+    return _launch(line_arguments(line), {**options, "data": data}, progress)
 
 
-def keyword_arguments(options: Mapping[str, Any]) -> list[str]:
-    """Keyword arguments as command-line options. None and False leave the default."""
-    words = []
-    for key, value in options.items():
-        flag = f"--{key.replace('_', '-')}"
-        if key in _COMMAND_ONLY:
-            raise ConfigError(f"{key} is not an option of the Python API", do=f"use the command: swarm peer {flag}")
-        if value is True:
-            words.append(flag)
-        elif value is not None and value is not False:
-            words += [f"{flag}={item}" for item in (value if isinstance(value, (list, tuple)) else [value])]
-    return words
-
-
-def _launch(words: list[str], options: dict[str, Any], data: PathLike | Rows | None, progress: bool) -> PeerHandle:
-    config = _peer_config(words, options, data)
+def _launch(words: list[str], options: dict[str, Any], progress: bool) -> PeerHandle:
+    config = _peer_config(words, options)
     if (warning := check_early(config)) and progress:
         print(warning, file=sys.stderr)
     check_trackers(config.report_to)
     return PeerHandle(PeerProcess(config), progress=progress)
 
 
-def _peer_config(words: list[str], options: dict[str, Any], data: PathLike | Rows | None) -> PeerConfig:
-    texts: dict[str, Any] = {"data": data, "eval_data": options.get("eval_data")}
-    rows = {key: text for key, text in texts.items() if text is not None and not isinstance(text, (str, os.PathLike))}
-    # the options first: a mistake in them should not wait for a large data set
-    arguments = keyword_arguments(options | texts | dict.fromkeys(rows, "rows"))
-    config = parse_peer_config([*words, *arguments, "--ui=json"], os.environ)
-    if "data" in rows:
-        train, validation = store_splits(rows["data"], config.home)
-        config = dataclasses.replace(config, data=str(train))
-        if validation is not None and config.model is not None and config.eval_data is None:
-            config = dataclasses.replace(config, eval_data=str(validation))
-    if "eval_data" in rows:
-        config = dataclasses.replace(config, eval_data=str(store_rows(rows["eval_data"], config.home)))
+def _peer_config(words: list[str], options: dict[str, Any]) -> PeerConfig:
+    """Objects are stored in the home folder only after the options are checked, since that can take long."""
+    tokenizer = options.pop("tokenizer", None)
+    objects = {key: options[key] for key in _PLACEHOLDERS if not isinstance(options.get(key), str | os.PathLike | None)}
+    if tokenizer is not None and "model" not in objects:
+        raise ConfigError("tokenizer is only for a loaded model", do="leave it out: the model's own is used")
+    arguments = keyword_arguments(options | {key: _PLACEHOLDERS[key] for key in objects})
+    try:
+        config = parse_peer_config([*words, *arguments, "--ui=json"], os.environ)
+    except ConfigError as error:
+        raise in_python_terms(error) from None
     if config.device == "all":
         raise ConfigError(
             'device="all" is not an option of the Python API', why="a handle controls one peer",
             do='start one peer for each GPU, with device="cuda:N" and a home of its own',
         )
+    if "reward" in objects:
+        config = dataclasses.replace(config, reward=store_reward(objects["reward"], config.home))
+    if "data" in objects:
+        train, validation = store_splits(objects["data"], config.home)
+        config = dataclasses.replace(config, data=str(train))
+        if validation is not None and config.model is not None and config.eval_data is None:
+            config = dataclasses.replace(config, eval_data=str(validation))
+    if "eval_data" in objects:
+        config = dataclasses.replace(config, eval_data=str(store_rows(objects["eval_data"], config.home)))
+    if "model" in objects:
+        config = dataclasses.replace(config, model=str(store_model(objects["model"], tokenizer, config.home)))
     return config

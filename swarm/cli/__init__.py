@@ -11,6 +11,7 @@ COMMANDS = {
     "join": "train in a friend's run",
     "status": "show how your run is doing",
     "stop": "stop your peer after it has handed over its work",
+    "runs": "list your runs and their scores, or delete one",
     "peer": "start, join or resume a run, with all options and run files",
     "pause": "pause your peer and free its GPU and memory",
     "resume": "resume a paused peer",

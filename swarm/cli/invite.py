@@ -12,7 +12,6 @@ another one that is named in the line. Only the person who started the run, and 
 from __future__ import annotations
 
 import argparse
-import shlex
 import sys
 import textwrap
 import time
@@ -59,25 +58,16 @@ def run(options: argparse.Namespace) -> int:
 
 def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
     """Print the join command on stdout, and what else the friend needs on stderr."""
-    from swarm.network.wire.maddr import who_can_join
     from swarm.participant.invitation import with_name
+    from swarm.participant.inviting import invitation_notes, needs_own_text
 
     join = with_name(join, name)
-    reads_files = any(source.files and source.hub is None for source in config.named_sources().values())
-    data = " --data FOLDER" if reads_files and not config.share_text else ""
+    data = " --data FOLDER" if needs_own_text(config) else ""
     if sys.stdout.isatty():
         print(f"Send this line to {name or 'your friend'}:\n", file=sys.stderr, flush=True)
     # scripts take the line apart, or add their own options, so they get it without the placeholder
     print(join + (data if sys.stdout.isatty() else ""), flush=True)
-    notes = [who_can_join([word for word in shlex.split(join) if word.startswith("/")])]
-    if data:
-        notes.append(
-            "This run does not share its text. Your friend needs --data FOLDER at the end of the line, where FOLDER "
-            "holds their own text, or files that you send them."
-        )
-    elif config.share_text:
-        notes.append("Your friend needs no text: everyone who joins receives a copy of the run's text.")
-    for note in filter(None, notes):
+    for note in invitation_notes(join, config):
         print(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}", file=sys.stderr)
     print(f"\n{_how_to_install(install_and_join(join + data, config))}\n", file=sys.stderr)
 

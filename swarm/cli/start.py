@@ -74,12 +74,14 @@ def _agrees_to_share(config: PeerConfig) -> bool:
     check_early(config)  # a wrong path should not wait for an answer
     text = choose_text(str(config.data), all_files=config.all_files)
     options = options_of(config, text)
-    for file in reversed(list_run_files(Path(config.home).expanduser(), text.name)):
+    home = Path(config.home).expanduser()
+    for file in reversed(list_run_files(home, text.name)):
         if file.inputs is not None and dataclasses.replace(file.inputs.options, share_text=False) == options:
-            is_replaced = config.new_data and file.has_other_text(text)
-            if not (is_replaced and file.inputs.options.share_text):  # the yes was for other text
-                return file.inputs.options.share_text
-            break
+            if not file.inputs.options.share_text:
+                return False
+            if not file.has_other_text(text) or (not config.new_data and file.has_run(home)):
+                return True
+            break  # the yes was for other text than a new run would share
     if config.check:
         return False
     if not (sys.stdin.isatty() and sys.stderr.isatty()):

@@ -56,7 +56,7 @@ class Home:
             if not folder.is_dir():
                 raise HomeError(
                     f"there is no home folder {folder}", why="no peer has been started with it",
-                    do="start one first (swarm peer --help), or give the folder of another one: --home DIR",
+                    do="start one first (swarm start --help), or give the folder of another one: --home DIR",
                 )
             return cls(folder, lock=None)
         try:
@@ -145,9 +145,10 @@ class Home:
         run_id: str | None = self._state["last_run_id"]
         return run_id
 
-    def remember_run(self, run_id: str) -> None:
+    def remember_run(self, run_id: str | None) -> None:
         """Record the run that a start without --new-swarm and --initial-peers resumes."""
-        _check_run_id(run_id)
+        if run_id is not None:
+            _check_run_id(run_id)
         with self._mutex:
             self._update("last_run_id", run_id)
 
@@ -241,7 +242,7 @@ def sync_folder(folder: Path) -> None:
 def _check_run_id(run_id: str) -> None:
     if not _RUN_ID.fullmatch(run_id):
         why = "a run id looks like demo-0123456789ab"
-        raise HomeError(f"{run_id[:80]!r} is not a run id", why=why, do="check --run-id")
+        raise HomeError(f"{run_id[:80]!r} is not a run id", why=why, do="check --run-id; swarm runs lists the ids")
 
 
 def _is_address(maddr: object) -> bool:

@@ -26,13 +26,15 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
         raise ConfigError(
             f"there is no run to resume in {home.path}",
             why="neither --new-swarm nor --initial-peers was given",
-            do="start one with --new-swarm, or join one with --initial-peers and the address a friend sent you",
+            do="start one with swarm start MODEL DATA, or join one with the line that a friend sent you",
         )
     file = home.run_folder(run_id) / "run.json"
     try:
         return run_from_json(file.read_bytes(), run_id=run_id)
     except OSError as error:
-        raise SwarmError(f"cannot read {file}", why=str(error), do="join again with --initial-peers") from None
+        others = ", ".join(run.run_id for run in saved_runs(home.path))
+        do = "join again with --initial-peers" + (f", or choose one of the stored runs: {others}" if others else "")
+        raise SwarmError(f"cannot read {file}", why=str(error), do=do) from None
 
 
 def saved_runs(home: Path) -> list[RunConfig]:

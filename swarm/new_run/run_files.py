@@ -88,6 +88,11 @@ class RunFile:
         """False if that is unknown."""
         return self.inputs is not None and self.inputs.file_digest != _digest(self.path.read_bytes())
 
+    def has_run(self, home: Path) -> bool:
+        """Whether the home folder has a run that was started from this file. Raises ConfigError."""
+        run = load_run(self.path)
+        return any(_settings(one) == _settings(run) and run.nonce in ("", one.nonce) for one in saved_runs(home))
+
     def has_other_text(self, text: ChosenText) -> bool:
         """Whether the text has changed since this file was written. True if that is unknown."""
         return self.inputs is None or self.inputs.text_stamp != _stamp(text)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 from swarm.averaging.state.course import NO_CHANGES
 from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting
 from swarm.errors import SwarmError
 from swarm.events import Check, Warning
 from swarm.host.home import Home
@@ -23,15 +22,10 @@ from swarm.new_run.chosen_text import choose_text, with_tilde
 from swarm.new_run.from_model import find_run_file
 from swarm.new_run.run_files import is_private
 from swarm.train.storage.amendment_file import load_amendment
-from swarm.train.storage.checkpoint import MANIFEST
+from swarm.ui.stored_run import checkpoint_tokens
 from swarm.units import format_count
 
 MAX_CHANGES_SHOWN = 3
-_DERIVED_KEYS = {
-    "text_digest": "the shared text", "tokenizer_digest": "the tokenizer", "model.config": "the model",
-    "initial_digests": "the initial weights", "base_digests": "the frozen model",
-}
-"""Keys that the starting peer fills in, and what a change in them means to a user."""
 
 
 def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Check | Warning]:
@@ -44,6 +38,9 @@ def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Chec
         tokens = trained_tokens(home, earlier)
         is_displaced = earlier is others[0] and _is_unfinished(home, earlier, tokens)
         if tokens and (is_displaced or _is_related(earlier, run)):
+            if config.new_data:  # the user has asked for a new run, and needs no advice
+                yield Check("new run", f"friends need a new line; {earlier.run_id} is kept", 0.0)
+                return
             config = _with_edited_file(config, home)
             if not _is_superseded(earlier, config, home):
                 yield from _restart_notes(config, run, earlier, tokens, home)
@@ -58,11 +55,7 @@ def describe_access(run: RunConfig) -> str:
 
 def trained_tokens(home: Home, run: RunConfig) -> int:
     """Tokens in the newest checkpoint of a run; 0 if it has none."""
-    folder = home.run_folder(run.run_id, make=False)
-    for manifest in sorted(folder.glob(f"checkpoints/[0-9]*/{MANIFEST}"), reverse=True):
-        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-            return max(int(fragment["tokens"]) for fragment in json.loads(manifest.read_bytes())["fragments"])
-    return 0
+    return checkpoint_tokens(home.run_folder(run.run_id, make=False))
 
 
 def _with_edited_file(config: PeerConfig, home: Home) -> PeerConfig:
@@ -120,24 +113,11 @@ def _restart_notes(
 
 
 def _changes(earlier: RunConfig, run: RunConfig) -> str:
-    before, after = (dict(_flattened(dataclasses.asdict(one), "")) for one in (earlier, run))
-    keys = [key for key in before | after if before.get(key) != after.get(key) and key not in ("nonce", "access.owner")]
+    before, after = differing_settings([earlier, run])
     settings = [
-        f"{key} {_shown(before.get(key))} -> {_shown(after.get(key))}" for key in keys if key not in _DERIVED_KEYS
+        f"{key} {format_setting(before[key])} -> {format_setting(after[key])}" for key in after
+        if key not in DERIVED_KEYS
     ]
-    changes = settings or [_DERIVED_KEYS[key] for key in keys] or ["its owner or its nonce"]
+    changes = settings or [DERIVED_KEYS[key] for key in after] or ["its owner or its nonce"]
     more = len(changes) - MAX_CHANGES_SHOWN
     return ", ".join(changes[:MAX_CHANGES_SHOWN]) + (f" and {more} more" if more > 0 else "")
-
-
-def _flattened(document: dict[str, Any], at: str) -> Iterator[tuple[str, Any]]:
-    for key, value in document.items():
-        if isinstance(value, dict) and at + key not in _DERIVED_KEYS:
-            yield from _flattened(value, f"{at}{key}.")
-        else:
-            yield at + key, value
-
-
-def _shown(value: object) -> str:
-    text = "none" if value is None else value if isinstance(value, str) else json.dumps(value)
-    return text if len(text) <= 40 else f"...{text[-37:]}"

@@ -7,6 +7,7 @@ import os
 import shlex
 from collections.abc import Callable
 
+from swarm.config.describe import model_name
 from swarm.errors import HomeError
 from swarm.events import NewAddress, Ready
 from swarm.host.home import Home
@@ -15,6 +16,7 @@ from swarm.host.program import default_home, start_words
 from swarm.network.network import Network
 from swarm.network.wire.maddr import join_command, who_can_join
 from swarm.participant.arrive import SwarmEntry
+from swarm.participant.inviting import may_invite
 from swarm.participant.run_choice import join_command_note
 
 
@@ -38,6 +40,7 @@ class JoinLine:
         self._emit((NewAddress if self._told else Ready)(
             run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
             invite="" if network.membership.is_open else invite, to_add=join_command_note(run),
-            install=install_and_join(join, run), note=who_can_join(maddrs),
+            install=install_and_join(join, run), note=who_can_join(maddrs), model=model_name(run),
+            can_invite=may_invite(run, self._home, network.peer_id),
         ))
         self._told = set(join.split())

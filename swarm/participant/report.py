@@ -22,7 +22,7 @@ from swarm.train.optim.grpo import GrpoOptimizer
 from swarm.train.optim.optimizers import OptimizerSet
 from swarm.units import format_layers
 
-MAX_NAMES = 1000
+MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
 GRADIENT_VALUE_BYTES = 2
 NO_WORK_TOPIC = "no work"
 DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manifest", "text_held", "text_chunk")
@@ -159,6 +159,7 @@ def progress_event(
         tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
         peers=len(others) + 1, versions=[s.version for s in averager.states()] if averager else [],
         fragments=averager.held() if averager else [],
+        names=sorted(status.name for status in others)[:MAX_PROGRESS_NAMES],
         bytes_sent=endpoint.bytes_sent, bytes_received=endpoint.bytes_received,
         download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
         data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,

@@ -20,7 +20,16 @@ from swarm.errors import ConfigError
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
 from swarm.ui.blocks import ending_block, join_block
 from swarm.ui.journal import json_line
-from swarm.ui.status import UiState, activity_line, apply_event, round_line, sample_lines, status_line, validation_line
+from swarm.ui.status import (
+    UiState,
+    activity_line,
+    apply_event,
+    arrival_lines,
+    round_line,
+    sample_lines,
+    status_line,
+    validation_line,
+)
 from swarm.units import printable
 
 KINDS = ("auto", "plain", "live", "json")
@@ -141,7 +150,9 @@ class PlainView:
         self._warned: dict[str, tuple[float, int]] = {}
 
     def show(self, event: Event, now: float) -> None:
-        self._status = apply_event(self._status, event)
+        before, self._status = self._status, apply_event(self._status, event)
+        for line in arrival_lines(before.progress, event) if isinstance(event, Progress) else ():
+            self._write(line)
         if isinstance(event, Check):
             self._write(check_line(event, details=self._verbose))
         elif isinstance(event, Ready):

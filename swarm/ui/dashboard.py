@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import threading
 import time
@@ -9,12 +10,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from swarm.config import RunConfig, run_from_json
+from swarm.config.describe import model_name
+from swarm.errors import SwarmError
 from swarm.events import Event, Progress
+from swarm.host.home import Home
 from swarm.train.storage.validation_record import read_validations
-from swarm.ui.blocks import friend_line
+from swarm.ui.blocks import ending_block, friend_line, wrap_words
 from swarm.ui.journal import json_safe, last_progress
 from swarm.ui.peer_summary import summarise_peer
-from swarm.ui.status import UiState, age_of, apply_event, detail_lines, headline
+from swarm.ui.status import UiState, age_of, answer_rows, apply_event, detail_lines, headline, trend_of
 from swarm.units import format_layers, printable
 
 if TYPE_CHECKING:
@@ -50,7 +55,10 @@ class WatchedPeer(Protocol):
     """statuses of the live peers, this peer's own first"""
     blocks: list[tuple[int, int]]
     """the block range of each fragment"""
+    home: Home
 
+    @property
+    def run(self) -> RunConfig: ...
     def contributors(self) -> tuple[Credit, Mapping[str, str]]: ...
 
 
@@ -61,7 +69,11 @@ class Dashboard:
         self._clock, self._began, self._lock = clock, clock(), threading.Lock()
         self._status, self._curve = UiState(), Curve()
         self._peer: WatchedPeer | None = None
-        self._run_id = ""
+        self._run_id, self._model = "", ""
+
+    @property
+    def state(self) -> UiState:
+        return self._status
 
     def __call__(self, event: Event) -> None:
         with self._lock:
@@ -73,12 +85,22 @@ class Dashboard:
         """Show the swarm as this peer sees it."""
         self._peer = peer
 
+    def invite(self, name: str) -> dict[str, Any]:
+        """A new invitation to the run of the watched peer. Raises SwarmError."""
+        from swarm.participant.inviting import named_invitation  # imports hivemind
+
+        if self._peer is None:
+            raise SwarmError("this peer has not joined its run yet", do="try again when it trains")
+        return named_invitation(self._peer.home, self._peer.run, name)
+
     def recall(self, folder: Path) -> None:
         """Restore the last progress from a run's folder, so that a paused peer can show it."""
         self._run_id, last = folder.name, last_progress(folder)
+        with contextlib.suppress(OSError, SwarmError):
+            self._model = model_name(run_from_json((folder / "run.json").read_bytes()))
         self.recall_validations(folder)
         if last is not None:
-            idle = dataclasses.replace(last, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1)
+            idle = dataclasses.replace(last, tokens_per_s=0.0, seconds_left=None, memory_bytes=0, peers=1, names=[])
             self._status = apply_event(self._status, idle)
 
     def recall_validations(self, folder: Path) -> None:
@@ -98,15 +120,21 @@ class Dashboard:
 
             rows = contributor_rows(*peer.contributors(), most=MAX_ROWS)
             found = page_data(status, curve, peer.alive_statuses, rows, blocks=peer.blocks)
-        return dict(json_safe({**found, "run_id": found["run_id"] or self._run_id}))
+        recalled = {"run_id": found["run_id"] or self._run_id, "model": found["model"] or self._model}
+        return dict(json_safe(found | recalled))
 
     def lines(self) -> list[str]:
         """A short summary for a terminal."""
         status = self._status
         run_id = status.ready.run_id if status.ready else self._run_id
-        warnings = [f"warning: {printable(text)}" for text in reversed(status.warnings)]
+        model = printable(status.ready.model if status.ready else self._model)
+        answers = [f"{label}: {text}" for label, text in answer_rows(status)]
+        warnings = [wrap_words(f"warning: {printable(text)}", 79, indent=" " * 9) for text in status.warnings]
         links = [f"{check.name}: {check.text}" for check in status.checks if check.name in SECRET_CHECKS]
-        return [headline(status), *warnings, *detail_lines(status), *([f"run: {run_id}"] if run_id else []), *links]
+        run = [f"run: {run_id}  {model}".rstrip()] if run_id else []
+        ending = ending_block(status.complete).splitlines() if status.complete else []
+        warned = [line for warning in warnings for line in warning.splitlines()]
+        return [headline(status), *answers, *warned, *ending, "", *detail_lines(status), *run, *links]
 
     def metrics(self) -> str:
         """In the text format of Prometheus."""
@@ -155,6 +183,8 @@ def page_data(
 
     return {
         "headline": headline(status), "activity": status.activity.as_json(),
+        "model": ready.model if ready else "", "trend": trend_of(status.validations),
+        "can_invite": bool(ready and ready.can_invite),
         "friend": friend_line(ready) if ready else None, "maddrs": ready.maddrs if ready else [],
         "validations": [result.as_json() for result in status.validations],
         "held_out_age": age_of(status.validations[-1]) if status.validations else "",
@@ -172,8 +202,8 @@ def page_data(
         "fragments": fragments,
         "missing": layers(set(range(fragments)).difference(*held)) if held else "",
         "peers": [
-            {**summarise_peer(peer), "held": sorted(peer.held()), "layers": layers(peer.held())}
-            for peer in list(statuses.values())[:MAX_ROWS]
+            {**summarise_peer(peer), "peer_id": peer_id, "held": sorted(peer.held()), "layers": layers(peer.held())}
+            for peer_id, peer in list(statuses.items())[:MAX_ROWS]
         ],
         "contributors": contributors,
     }

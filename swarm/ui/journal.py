@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm.errors import HomeError
-from swarm.events import Event, Progress
+from swarm.events import Complete, Event, Progress
 from swarm.host.home import atomic_write
 
 JOURNAL_FILE = "events.jsonl"
@@ -125,6 +125,20 @@ def last_progress(folder: Path) -> Progress | None:
                 if event["event"] == Progress.kind and event["loss"] is not None:
                     return Progress(**{key: event[key] for key in event.keys() - {"event", "time"}})
     return None
+
+
+def last_ending(folder: Path) -> Complete | None:
+    """The summary in the journal in a run's folder, unless training went on after it."""
+    ending = None
+    with contextlib.suppress(OSError), (folder / JOURNAL_FILE).open("rb") as file:
+        for line in file:
+            if b'"event": "activity", "state": "training"' in line:
+                ending = None
+            elif b'"event": "complete"' in line:
+                with contextlib.suppress(ValueError, TypeError):
+                    event = json.loads(line)
+                    ending = Complete(**{key: event[key] for key in event.keys() - {"event", "time"}})
+    return ending
 
 
 def json_line(event: Event, **more: Any) -> str:

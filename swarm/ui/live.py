@@ -1,13 +1,14 @@
 """`--ui live`: a panel that stays at the bottom of the terminal, with all else scrolling above it.
 
-The panel has only what changes, because a terminal of 24 lines must have room for all of it. The join command is above
-it also because borders and wrapped lines would spoil copy and paste.
+The panel is short, because a terminal of 24 lines must have room for the whole start. The join command is above it
+because borders and wrapped lines would spoil copy and paste.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
+import textwrap
 import time
 from collections.abc import Iterator
 from typing import Any, TextIO
@@ -19,16 +20,20 @@ from rich.table import Table
 from rich.text import Text
 
 from swarm.events import TOLD_TO_STOP, Check, Complete, Event, Progress, Ready, Round, Validation, Warning
-from swarm.ui.blocks import ending_block, join_block
+from swarm.ui.blocks import ending_block, join_block, wrap_words
 from swarm.ui.status import (
     UiState,
+    answer_rows,
     apply_event,
+    arrival_lines,
     detail_lines,
     fold_fields,
     headline,
     loss_explained,
+    reward_fields,
     round_line,
     sample_lines,
+    training_line,
 )
 from swarm.units import printable
 
@@ -37,6 +42,13 @@ FRAME = 4
 """columns that the panel's frame takes"""
 MARGIN = 2
 """columns beside the panel, where a terminal writes ^C: on the next line it would spoil the panel"""
+LABEL, MAX_WARNING_CHARS = 10, 120
+ROUTINE_CHECKS = {
+    "page": "", "network": "", "training": "", "reachable": "unknown", "state": "the initial model",
+    "access": "private",
+}
+"""Names of checks, and how their texts begin when the panel says the same. Only -v prints those, so that the start fits
+one screen"""
 
 
 class LiveView:
@@ -58,16 +70,20 @@ class LiveView:
         before, self._status = self._status, apply_event(self._status, event, now)
         self._stale = True
         if isinstance(event, Check):
-            self._console.print(check_row(event))
+            if self._verbose or not _is_routine(event):
+                self._print(f"{printable(event.name):<{LABEL - 1}} {_first_line(event)}", indent=LABEL)
         elif isinstance(event, Ready):
-            self._console.print(Text(f"\n{join_block(event)}"), soft_wrap=True)
+            if not event.invite:  # the panel has the short command that makes an invitation
+                self._console.print(Text(f"\n{join_block(event)}"), soft_wrap=True)
         elif isinstance(event, Complete):
             self._console.print(Text(f"\n{ending_block(event)}"), soft_wrap=True)
         elif isinstance(event, Warning) and not event.is_over and event.text not in before.warnings:
-            # the terminal wraps it, so that a command in it can be copied
-            self._console.print(Text(f"{time.strftime('%H:%M')} {printable(event.text)}", "yellow"), soft_wrap=True)
-        elif isinstance(event, Progress) and before.progress is None:
-            self._console.print(Text(loss_explained(self._status), "dim"))
+            self._print(f"{time.strftime('%H:%M'):<{LABEL}}{printable(event.text)}", "yellow", indent=LABEL)
+        elif isinstance(event, Progress):
+            if before.progress is None:
+                self._print(loss_explained(self._status), "dim")
+            for line in arrival_lines(before.progress, event):
+                self._print(f"{time.strftime('%H:%M'):<{LABEL}}{line}", "green")
         elif isinstance(event, Validation) and (lines := sample_lines(event)):
             self._console.print(Text("\n".join([f"held-out answers after {event.swarm_tokens:,} tokens:", *lines])))
         elif isinstance(event, Round) and self._verbose:
@@ -99,38 +115,55 @@ class LiveView:
                 self._rerouted.append((handler, handler.stream))
                 handler.setStream(sys.stderr)
 
+    def _print(self, text: str, style: str = "", *, indent: int = 0) -> None:
+        line = Text(wrap_words(text, self._console.width - 1, indent=" " * indent), style)
+        line.stylize(style or "cyan", 0, indent)
+        self._console.print(line, soft_wrap=True)
+
     def _draw(self) -> None:
         self._drawn_at, self._stale = time.monotonic(), False
-        self._live.update(panel(self._status, self._console.width - MARGIN), refresh=True)
+        self._live.update(panel(self._status, self._console.width - MARGIN, verbose=self._verbose), refresh=True)
 
 
-def check_row(check: Check) -> RenderableType:
-    """The first line of the check's text, wrapped beside its name. Text from other peers goes in as `Text`, never as
-    markup."""
-    row = Table.grid(padding=(0, 2, 0, 0))
-    row.add_column(width=10)
-    row.add_column(width=7, justify="right")
-    row.add_row(
-        Text(printable(check.name), "cyan"), f"{check.seconds:.1f} s", Text(printable(check.text.partition("\n")[0]))
-    )
-    return row
+def _is_routine(check: Check) -> bool:
+    return check.name in ROUTINE_CHECKS and check.text.startswith(ROUTINE_CHECKS[check.name])
 
 
-def panel(status: UiState, width: int) -> RenderableType:
-    """Build the panel, `width` columns wide: the peer's state, then warnings, newest first. Each warning has one line
-    here, and is printed in full above the panel."""
+def _first_line(check: Check) -> str:
+    return printable(check.text.partition("\n")[0])
+
+
+def panel(status: UiState, width: int, *, verbose: bool = False) -> RenderableType:
+    """Build the panel, `width` columns wide. It first says when the run is done, whether the model is getting better,
+    and who is helping. Text from other peers goes in as `Text`, never as markup."""
     style = "bold yellow" if status.activity.state in ("waiting", "paused") else "bold"
     parts: list[RenderableType] = [Text(fold_fields(headline(status), width - FRAME), style)]
-    parts += [
-        Text(f"warning: {printable(text)}", "yellow", no_wrap=True, overflow="ellipsis")
-        for text in reversed(status.warnings)
-    ]
-    parts += [Text(fold_fields(line, width - FRAME)) for line in detail_lines(status)]
-    title = f"swarm  {printable(status.ready.run_id)}" if status.ready else "swarm"
+    rows = Table.grid()
+    rows.add_column(width=LABEL, style="cyan")
+    rows.add_column(overflow="fold")
+    for label, text in _panel_rows(status, verbose=verbose):
+        rows.add_row(label, Text(fold_fields(text, width - FRAME - LABEL), "yellow" if label == "warning" else ""))
+    ready = status.ready
+    title = printable(f"{ready.model or 'swarm'}  {ready.run_id}") if ready else "swarm"
     keys = "Ctrl+C again stops at once" if status.activity.state == "leaving" else "Ctrl+C stops this peer"
     if status.left is not None:
         keys = "the same command resumes the run" if status.left == TOLD_TO_STOP and not status.complete else ""
-    return Panel(Group(*parts), title=Text(title), subtitle=Text(keys) if keys else None, width=width)
+    return Panel(Group(*parts, rows), title=Text(title), subtitle=Text(keys) if keys else None, width=width)
+
+
+def _panel_rows(status: UiState, *, verbose: bool) -> Iterator[tuple[str, str]]:
+    yield from answer_rows(status)
+    for _, warning in status.warned:
+        if warning.topic:  # a problem that lasts; its advice is printed above the panel
+            yield "warning", textwrap.shorten(printable(warning.text).partition(". ")[0], MAX_WARNING_CHARS)
+    if status.progress is not None:
+        figures = [*reward_fields(status.progress), training_line(status)]
+        yield from (("training", line) for line in (detail_lines(status) if verbose else ["  ".join(figures)]))
+    if status.left is not None:
+        return
+    if status.ready is not None and status.ready.invite and status.ready.can_invite and not status.complete:
+        yield "invite", printable(status.ready.invite)
+    yield from (("page", check.text.partition(" ")[0]) for check in status.checks if check.name == "page")
 
 
 def _stream_handlers() -> Iterator[logging.StreamHandler[Any]]:

@@ -3,6 +3,7 @@
     GET   /  /status.json  /metrics               for programs on this machine
     GET   /KEY  /KEY/status.json  /KEY/metrics    the same, and with --phone also for the home network
     POST  /KEY/pause  /KEY/resume  /KEY/finish
+    POST  /KEY/invite?name=NAME                   answers with a new invitation
 
 The key is a secret in the home folder. Pages of other sites can neither read nor steer: a request must name this
 machine by its address, which a site that points its own name here cannot do, and must come from no other origin.
@@ -22,6 +23,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from socketserver import TCPServer
 from typing import Any
+from urllib.parse import parse_qs
 
 from swarm.errors import ConfigError, HomeError, SwarmError
 from swarm.host.home import atomic_write
@@ -134,14 +136,18 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         name = self._admit(needs_key=True)
-        if name in ("pause", "resume", "finish"):
+        if name in ("pause", "resume", "finish", "invite"):
             try:
-                self.page.on_command({"command": name})
-                self._answer(200, "done")
+                if name == "invite":
+                    friend = parse_qs(self.path.partition("?")[2]).get("name", [""])[0]
+                    self._answer(200, json.dumps(self.page.dashboard.invite(friend)), "application/json")
+                else:
+                    self.page.on_command({"command": name})
+                    self._answer(200, "done")
             except SwarmError as error:
-                self._answer(500, error.summary)
+                self._answer(400 if isinstance(error, ConfigError) else 500, error.summary)
         elif name is not None:
-            self._answer(404, "not found: use pause, resume or finish")
+            self._answer(404, "not found: use pause, resume, finish or invite")
 
     def _admit(self, *, needs_key: bool) -> str | None:
         """The path without the key. None: the request has been refused."""

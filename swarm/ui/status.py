@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from swarm.events import Activity, Check, Complete, Event, Left, Progress, Ready, Round, Validation, Warning
-from swarm.train.storage.validation_record import extend_curve
+from swarm.train.storage.validation_record import extend_curve, is_clearly_better
 from swarm.units import format_bytes, format_count, format_time_left, printable
 
 KEPT_ROUNDS = 8
@@ -92,6 +93,55 @@ def headline(status: UiState) -> str:
     return "  ".join([activity_line(status.activity), *outlook_fields(status)])
 
 
+def trend_of(results: Sequence[Validation]) -> str:
+    """How the newest held-out result compares with the first one; empty before there are two."""
+    if len(results) < 2:
+        return ""
+    first, newest = results[0], results[-1]
+    if is_clearly_better(first, newest):
+        return "worse"
+    return "better" if is_clearly_better(newest, first) else "no clear change"
+
+
+def score_fields(results: Sequence[Validation], complete: Complete | None = None) -> list[str]:
+    """The first and the newest held-out result, such as `better`, `loss 6.052 -> 0.476`. For a complete run,
+    the first score of its scorecard, which all peers share."""
+    if complete is not None and complete.result and complete.result.get("scores"):
+        from swarm.train.storage.scorecard import ComparedScore  # imports pydantic, which a start should not wait for
+        from swarm.ui.scorecard_text import score_line
+
+        return [score_line(ComparedScore.model_validate(complete.result["scores"][0]))]
+    if len(results) < 2:
+        return [f"{validation_line(one)}{'' if one.swarm_tokens else ' at the start'}" for one in results]
+    first, newest = results[0], results[-1]
+    fields = [trend_of(results), f"{newest.score[0]} {first.score[1]:.3f} -> {newest.score[1]:.3f}"]
+    return fields + ([f"{first.right} -> {right_line(newest)}"] if newest.questions else [])
+
+
+def helpers_line(now: Progress) -> str:
+    """Such as `you, ada and 12 more`."""
+    names, more = ["you", *map(printable, now.names)], now.peers - 1 - len(now.names)
+    return "only you" if now.peers == 1 else ", ".join(names) + (f" and {more:,} more" if more > 0 else "")
+
+
+def arrival_lines(before: Progress | None, now: Progress) -> list[str]:
+    """Who has joined or left. Nothing in a swarm that is too large for all names to be known."""
+    if before is None or any(len(one.names) < one.peers - 1 for one in (before, now)):
+        return []
+    return [
+        *(f"{printable(name)} has joined" for name in now.names if name not in before.names),
+        *(f"{printable(name)} has left" for name in before.names if name not in now.names),
+    ]
+
+
+def answer_rows(status: UiState) -> list[tuple[str, str]]:
+    """Whether the model is getting better and who is helping, as (label, text)."""
+    score = "  ".join(score_fields(status.validations, status.complete))
+    is_there = status.left is None and status.activity.state not in ("paused", "stopped", "complete")
+    helpers = helpers_line(status.progress) if status.progress is not None and is_there else ""
+    return [(label, text) for label, text in (("held out", score), ("helping", helpers)) if text]
+
+
 def activity_line(activity: Activity) -> str:
     return printable(f"{activity.state} {activity.text}".strip())
 
@@ -165,13 +215,20 @@ def held_out_lines(status: UiState, wall_time: float | None = None) -> list[str]
     return [f"held out {when}: {validation_line(newest)}", *before]
 
 
+def training_line(status: UiState) -> str:
+    now = status.progress
+    if now is None:
+        return ""
+    return f"loss {now.loss:.3f}  {format_count(now.tokens_per_s)} tok/s  peers {now.peers}  round {status.version}"
+
+
 def detail_lines(status: UiState, wall_time: float | None = None) -> list[str]:
     """The figures of a panel, as fields with two spaces between them. `wall_time`: as in `age_of`."""
     now, lines = status.progress, list[str]()
     if now is not None:
         lines += filter(None, ["  ".join(reward_fields(now))])
         lines += [
-            f"loss {now.loss:.3f}  {format_count(now.tokens_per_s)} tok/s  peers {now.peers}  round {status.version}",
+            training_line(status),
             f"tokens {format_count(max(now.trained_tokens, now.swarm_tokens))}  "
             f"averaged {format_count(now.swarm_tokens)}  mine {format_count(now.tokens)}"
             + "".join(f"  {one}" for one in counted_fields(status)),

@@ -1,13 +1,18 @@
 """The page in Chromium: small and large swarms, names that are HTML, a phone, the keyboard, and another site."""
 
 import contextlib
+import dataclasses
 import shutil
 import time
 
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from swarm.events import Activity, Progress, Round, Validation, Warning
+from swarm.config import DataConfig
+from swarm.events import Activity, Complete, Progress, Ready, Round, Validation, Warning
+from swarm.host.home import Home
+from swarm.network.access.tickets import decode
+from tests.unit.test_invite import make_home
 from tests.unit.ui.test_page import make_page, peer
 
 pytestmark = [pytest.mark.lab, pytest.mark.skipif(not shutil.which("chromium"), reason="there is no chromium")]
@@ -36,6 +41,7 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
         tab.goto(page.url)
         expect(tab.get_by_role("status")).to_have_text("waiting for a peer with layers 3-4")
         expect(tab.get_by_role("log")).to_contain_text(HTML)
+        tab.get_by_text("Diagnostics").click()
         expect(tab.get_by_role("heading", name="no peer holds layers 3-4")).to_contain_text(f"{count} peer")
         expect(tab.get_by_role("cell", name="layers 1-2")).to_have_count(min(count, 100))
         expect(tab.get_by_role("progressbar", name="done")).to_have_js_property("value", 0.25)
@@ -73,8 +79,60 @@ def test_the_held_out_curve_and_the_share_that_counted_are_shown(browser):
         tab.goto(page.url)
         expect(tab.get_by_role("img", name="held-out loss curve")).to_be_visible()
         expect(tab.locator("#held")).to_contain_text("lowest: 1.500 at 20.0k")
-        expect(tab.locator("#checked")).to_contain_text("2.000at 40.0k tokens, 10 min ago")
+        expect(tab.locator("#scores")).to_have_text("3.000 \u2192 2.000held-out loss")
+        expect(tab.locator("#held-age")).to_have_text("at 40.0k tokens, 10 min ago")
         expect(tab.locator("#counted")).to_have_text("40 %")
+
+
+def bottom(tab, place):
+    box = tab.locator(place).bounding_box()
+    return box["y"] + box["height"]
+
+
+@pytest.mark.parametrize("count", [2, 40])
+def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path, count):
+    folder, run = make_home(tmp_path / "home")
+    run = dataclasses.replace(run, data=DataConfig(files=["notes"]))  # unshared text has the longest note
+    names = {f"12D3KooW{number}": f"friend {number}" for number in range(count)}
+    made = make_page(
+        statuses={peer_id: peer(name) for peer_id, name in list(names.items())[:-1]},
+        credit=(dict.fromkeys(names, 5), names),
+        home=Home.open(folder, exclusive=False), run=run,
+    )
+    samples = [{"prompt": "What comes after 512? " * 9, "text": "After 512 comes 513."}] * 3
+    with contextlib.closing(made) as page, browser.new_page(viewport={"width": 1280, "height": 800}) as tab:
+        errors = []
+        tab.on("pageerror", lambda error: errors.append(error))
+        for event in (
+            Ready(run.run_id, "12D3KooW0", [], "", invite="swarm invite", model="some/model-135M"),
+            Progress(1, 2, 3.0, 900.0, count - 1, trained_tokens=25, total_tokens=100, seconds_left=720.0),
+            Activity("training"), Warning("something to know"), Validation(0, 5.0, 0, 50, samples),
+            Validation(9_000, 1.0, 30, 50), Validation(20_000, 0.5, 41, 50, samples),
+        ):
+            page.dashboard(event)
+        tab.goto(page.url)
+        tab.get_by_label("name of the friend").fill("Ada & L")
+        tab.get_by_role("button", name="Create invitation").click()
+        expect(tab.locator("#join")).to_contain_text("--name 'Ada & L'")
+        words = tab.locator("#join").text_content().split()
+        assert words[:2] == ["swarm", "join"] and decode(words[words.index("--ticket") + 1])[0].run_id == run.run_id
+        expect(tab.get_by_role("heading", level=1)).to_have_text("some/model-135M")
+        expect(tab.locator("#result")).to_contain_text("Yes 0 \u2192 41of 50 answers right5.000 \u2192 0.500")
+        expect(tab.locator("#outlook")).to_have_text("25 % done, about 12 min left")
+        expect(tab.locator("#contributors tr").first).to_contain_text("friend 0 (you)online")
+        expect(tab.locator("#contributors tr").last).to_contain_text("away")
+        expect(tab.locator("#tiles")).to_be_hidden()
+        tab.screenshot(path=tmp_path / "training.png")
+        assert max(bottom(tab, place) for place in ("#result", "#trained", "#friend")) <= 800
+
+        score = {"name": "answers right", "before": 0, "after": 0.82, "rows": 50, "is_share": True, "verdict": "better"}
+        result = {"scores": [score], "warnings": [], "contributors": []}
+        page.dashboard(Complete(["The run is complete."], {"export it": "swarm export my-model"}, result))
+        expect(tab.locator("#scores")).to_have_text("0.0 % \u2192 82.0 %answers right")
+        expect(tab.locator("#ending")).to_contain_text("swarm export my-model")
+        expect(tab.get_by_role("button", name="Pause")).to_be_hidden()
+        tab.screenshot(path=tmp_path / "complete.png")
+        assert bottom(tab, "#answers") <= 800 and not errors
 
 
 def test_another_site_neither_reads_nor_steers_even_with_the_link(browser):

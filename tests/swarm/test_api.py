@@ -37,7 +37,7 @@ def start(folder, **options):
 def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
     before = handlers()
     with start(tmp_path, epochs=1, report_to="tensorboard") as peer:
-        assert peer.line.startswith("python -m swarm.peer --initial-peers /ip4/127.0.0.1/") and peer.wait(WAIT_S)
+        assert peer.line.startswith("swarm join --initial-peers /ip4/127.0.0.1/") and peer.wait(WAIT_S)
     assert not peer.is_running and isinstance(list(peer.events())[-1], Left)
     assert "tokens [" in capsys.readouterr().err, "the progress bar"
     assert list(peer.home.glob(f"runs/{peer.run_id}/tensorboard/events.*"))
@@ -47,8 +47,9 @@ def test_a_run_is_trained_to_its_end_and_used(tmp_path, capsys):
     assert torch.equal(logits, exported(**tokens).logits) and not torch.allclose(logits, base(**tokens).logits)
     assert torch.allclose(logits, peer.model(adapter=True)(**tokens).logits, atol=1e-4)
     assert handlers() == before
+    assert peer.status()["activity"]["state"] == "complete" and "export it" in peer.status()["complete"]["next_steps"]
     with pytest.raises(NotRunning, match="has ended"):
-        peer.status()
+        peer.pause()
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ class Shell:
 
 
 def test_the_tutorial_runs_as_written(folder):
-    install, make_data, check, start, invite, status, export, chat = "".join(BLOCKS).splitlines()
+    install, make_data, check, start, invite, status, export, chat, runs = "".join(BLOCKS).splitlines()
     assert install.startswith("scripts/setup") and "`--home ada`" in PAGE
     (folder / "examples").symlink_to(ROOT / "examples")
     shell = Shell(folder)
@@ -76,3 +76,4 @@ def test_the_tutorial_runs_as_written(folder):
     card = (folder / "my-model" / "README.md").read_text()
     assert re.search(r"^\| \W?ada\W? \| [1-9]", card, re.MULTILINE), card
     assert shell.run(chat).strip()
+    assert "SmolLM2-135M-Instruct" in shell.run(runs)

@@ -78,9 +78,7 @@ class HoldingPlan:
 
     @property
     def memory_summary(self) -> str:
-        needed, most = self.needed.summary, self.memory_plan.summary
-        optional = f" (optional: up to {most} to serve other peers; --max-memory limits that)"
-        return f"needs {needed}" + ("" if most == needed else optional)
+        return f"needs {self.needed.summary}"
 
     def computed_by(self, forward: BlockForward) -> HoldingPlan:
         mode = replace(self.planner.memory_mode, block_forward=forward)

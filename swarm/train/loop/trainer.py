@@ -23,7 +23,8 @@ from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.stage_steps import STANDBY_POLL_S
 
-RECENT_LOSSES = 50
+RECENT_LOSSES, RECENT_SHARE, FEWEST_LOSSES = 50, 0.1, 4
+"""The shown loss averages this share of a peer's steps, within these limits, so that it keeps up in a short run"""
 SPEED_WINDOW_S = 20.0
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
@@ -48,6 +49,7 @@ class Trainer(ABC):
         self._run, self._serving, self._averager, self._network = run, serving, averager, network
         self._on_step = on_step
         self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
+        self._num_losses = 0
         self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])
         """(time, tokens trained by then) over the last `SPEED_WINDOW_S`"""
         self._worked_at = 0.0
@@ -82,7 +84,7 @@ class Trainer(ABC):
     @property
     def loss(self) -> float | None:
         """Mean of the recent losses on this peer's own text, in nats per token; None before the first step."""
-        losses = list(self._losses)
+        losses = list(self._losses)[-max(FEWEST_LOSSES, int(RECENT_SHARE * self._num_losses)) :]
         return sum(losses) / len(losses) if losses else None
 
     @property
@@ -99,6 +101,7 @@ class Trainer(ABC):
 
     def _record_loss(self, loss: float, tokens: int) -> None:
         self._losses.append(loss)
+        self._num_losses += 1
         self._on_step(loss, tokens)
 
     def _record_total(self, tokens: float) -> None:

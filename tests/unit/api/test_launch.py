@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import swarm
-from swarm.api.launch import keyword_arguments
+from swarm.api.keywords import keyword_arguments
 from swarm.errors import ConfigError
 from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 from swarm.session.verbs import line_arguments
@@ -50,13 +50,18 @@ def test_keywords_mean_what_the_flags_mean(tmp_path):
 
 
 @pytest.mark.parametrize(("options", "message"), [
-    ({"epoch": 2}, "did you mean --epochs"), ({"epochs": -1}, "must be over 0"), ({"check": True}, "use the command"),
+    ({"epoch": 2}, "did you mean epochs"), ({"epochs": -1}, "must be over 0"), ({"check": True}, "use the command"),
     ({"device": "all"}, "one peer for each GPU"), ({"data": "missing.jsonl"}, "there is no file or folder"),
-    ({"data": None}, "needs --data"),
+    ({"data": None}, "^model needs data"), ({"weight_decay": 0.1}, 'set={"train.weight_decay"'),
+    ({"lora": True, "rank": 0}, "^rank must be 1 to"), ({"seed": {"a": 1}}, "seed cannot be of type dict"),
+    ({"model": 7}, "model cannot be of type int"), ({"tokenizer": "x"}, "only for a loaded model"),
+    ({"lora": 8}, "lora cannot be of type int"), ({"lora": {"use_dora": True}}, "use_dora is not supported"),
+    ({"reward": lambda completions: 1}, "defined with def"), ({"batch_size": "many"}, "^batch_size: "),
 ])
-def test_mistakes_raise_the_error_of_the_command(tmp_path, options, message):
-    with pytest.raises(ConfigError, match=message):
+def test_mistakes_are_reported_briefly_in_python_s_terms(tmp_path, options, message):
+    with pytest.raises(ConfigError, match=message) as caught:
         swarm.start(**{"model": "some/model", "data": ["text"], "home": tmp_path, **options})
+    assert len(str(caught.value)) < 300
 
 
 def test_the_api_loads_no_large_library():

@@ -26,7 +26,7 @@ def test_the_same_rows_give_the_same_file_from_any_container(tmp_path):
 
 def test_a_dataset_dict_and_eval_data_name_the_validation_rows(tmp_path):
     def files(data, **options):
-        config = _peer_config([], {"new_swarm": True, "model": "a/b", "home": tmp_path, **options}, data)
+        config = _peer_config([], {"new_swarm": True, "model": "a/b", "home": tmp_path, "data": data, **options})
         return config.data, config.eval_data
 
     first, second = (str(store_rows([row], str(tmp_path))) for row in ROWS)

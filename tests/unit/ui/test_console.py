@@ -14,7 +14,7 @@ import pyte
 import pytest
 
 from swarm.errors import ConfigError
-from swarm.events import TOLD_TO_STOP, Activity, Check, Left
+from swarm.events import TOLD_TO_STOP, Activity, Check, Left, Validation, Warning
 from swarm.ui.console import PlainView, check_line, make_ui
 from swarm.ui.live import LiveView
 
@@ -137,10 +137,10 @@ def test_live_shows_it_all_and_the_join_command_outside_the_panel(run):
     events = [run.check(), run.ready(), run.progress(), run.committed(), run.warning(), run.left()]
     lines = ANSI.sub("", shown("live", *events, stream=Terminal(), verbose=True)).splitlines()
     assert f"  {run.INVITATION}" in lines
-    text = re.sub(r"[\s\u2502]+", " ", "\n".join(lines)).replace("device 0.4 s", "device")
+    text = re.sub(r"[\s\u2502]+", " ", "\n".join(lines))
     for part in ("swarm demo-0123456789ab", "device CPU, 2 threads", "loss 3.412", "round 3 of fragment 0"):
         assert part in text
-    assert "warning: peer amber-heron is gone" in text and "left: finished" in text
+    assert "peer amber-heron is gone" in text and "left: finished" in text
 
 
 @pytest.mark.parametrize(("columns", "lines"), [(80, 24), (100, 30), (200, 50)])
@@ -152,16 +152,33 @@ def test_a_standstill_is_the_first_thing_in_the_panel_of_a_terminal(run, monkeyp
     events = [
         *(run.check(f"step {n}", table) for n in range(10)), run.ready(), stuck,
         *(run.committed(version=n) for n in range(20)), *(run.warning(f"{n} " + "word " * 90) for n in range(9)),
+        Warning("no peer holds fragment 1. Some advice", "fragments"),
         Activity("waiting", "for a peer with layers 3-4"),
     ]
     screen = pyte.Screen(columns, lines)
     pyte.Stream(screen).feed(shown("live", *events, stream=Terminal()).replace("\n", "\r\n"))
     panel = [line.strip("\u2502 ") for line in screen.display if line.startswith("\u2502")]
-    assert [line[:10] if line.startswith("warning") else line for line in panel] == [
-        "waiting for a peer with layers 3-4  13 % done", "warning: 8", "warning: 7", "warning: 6", "warning: 5",
-        "loss 3.412  0 tok/s  peers 14  round 118", "tokens 1.3M  averaged 1.2M  mine 300k", "up 1.2 MB  down 1.1 MB",
+    assert panel == [
+        "waiting for a peer with layers 3-4  13 % done", "helping   you and 13 more",
+        "warning   no peer holds fragment 1", "training  loss 3.412  0 tok/s  peers 14  round 118",
     ]
     assert "gradients" not in "".join(screen.display)
+
+
+def test_a_warning_wraps_between_words_and_outside_commands(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    command = "`swarm export ./my-model --home /some/where`"
+    lines = shown("live", Warning(f"{'word ' * 12}--share-text or {'word ' * 8}{command}")).splitlines()
+    assert [line.strip()[:12] for line in lines[1:3]] == ["--share-text", command[:12]] and command in lines[2]
+
+
+@pytest.mark.parametrize("kind", ["plain", "live"])
+def test_friends_are_announced_and_not_told_to_invite(run, kind):
+    guest = dataclasses.replace(run.ready(), invite="swarm invite", can_invite=False)
+    company = [dataclasses.replace(run.progress(), peers=1 + len(names), names=names) for names in ([], ["ada"], [])]
+    text = shown(kind, guest, *company, run.progress(), Validation(0, 5.0), Validation(9, 1.0))
+    assert text.count("has joined") == 1 and text.index("ada has joined") < text.index("ada has left")
+    assert "swarm invite" not in text and (kind == "plain" or "held out  better  loss 5.000 -> 1.000" in text)
 
 
 def test_live_puts_back_what_it_stood_in_for(run, monkeypatch):

@@ -17,6 +17,7 @@ import pytest
 import swarm.ui.page as pages
 from swarm.errors import ConfigError
 from swarm.events import Validation
+from swarm.host.home import Home
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status as PeerStatus
 from swarm.network.wire.records import Tip
@@ -24,6 +25,7 @@ from swarm.ui.contributors import contributor_rows
 from swarm.ui.dashboard import MAX_POINTS, MAX_ROWS, Curve, Dashboard, page_data, times_less
 from swarm.ui.page import FIRST_PORT, HOST, PORTS, Page, page_key
 from swarm.ui.status import UiState, apply_event
+from tests.unit.test_invite import make_home
 
 HTML = Path(pages.__file__).with_name("page.html").read_text()
 TIP = Tip(version=3, digest="a" * 64, tokens=5)
@@ -33,9 +35,9 @@ def peer(name="amber", tips=(TIP, None), **more):
     return PeerStatus(run_id="demo-0123456789ab", name=name, role="trainer", heads=list(tips), **more)
 
 
-def make_page(port=None, statuses=(), credit=({}, {}), on_command=print, phone=False):
+def make_page(port=None, statuses=(), credit=({}, {}), on_command=print, phone=False, **more):
     dashboard, blocks = Dashboard(), [(0, 2), (2, 4)]
-    dashboard.watch(SimpleNamespace(alive_statuses=dict(statuses), blocks=blocks, contributors=lambda: credit))
+    dashboard.watch(SimpleNamespace(alive_statuses=dict(statuses), blocks=blocks, contributors=lambda: credit, **more))
     return Page(port, dashboard, on_command=on_command, key="secret", phone=phone)
 
 
@@ -168,9 +170,17 @@ def test_only_its_own_page_with_the_key_steers(run):
             (root, {}), (f"{root}/guess", {}), (page.url, {"Origin": "http://evil.example"}),
             (page.url, {"Origin": "null"}), (page.url, {"Host": "evil.example", "Origin": "http://evil.example"}),
         ]:
-            assert get(f"{url}/finish", b"", **headers)[0] == 403
+            assert get(f"{url}/finish", b"", **headers)[0] == get(f"{url}/invite", b"", **headers)[0] == 403
         assert get(f"{page.url}/finish")[0] == get(f"{page.url}/limits", b"")[0] == 404 and not commands
         assert get(f"{page.url}/pause", b"", Origin=root)[0] == 200 and commands == [{"command": "pause"}]
+
+
+def test_the_page_makes_invitations(tmp_path):
+    folder, run = make_home(tmp_path)
+    with contextlib.closing(make_page(home=Home.open(folder, exclusive=False), run=run)) as page:
+        first, second = (json.loads(get(f"{page.url}/invite?name=Ada%20L", b"")[2])["line"] for _ in range(2))
+        assert first != second and re.fullmatch(r"swarm join --initial-peers .* --ticket \w+ --name 'Ada L'", first)
+        assert [get(f"{page.url}/invite?name={name}", b"")[0] for name in ("x" * 41, "a%0Ab", "")] == [400, 400, 200]
 
 
 def test_another_machine_reads_only_with_the_key():

@@ -1,0 +1,70 @@
+"""Saves a model from a Python program into the home folder, from where a peer reads it like any other folder."""
+
+from __future__ import annotations
+
+import hashlib
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from swarm.errors import ConfigError, HomeError, one_line
+from swarm.new_run.chosen_text import run_name
+
+MODELS_FOLDER = "models"
+_READ_BYTES = 2**24
+
+
+def store_model(model: Any, tokenizer: Any, home: str) -> Path:
+    """The folder is named by its content, so the same weights resume the same run. `tokenizer`: by default the one from
+    where the model was loaded. Raises ConfigError and HomeError."""
+    _check_model(model)
+    origin = str(model.name_or_path)
+    tokenizer = _tokenizer_of(origin) if tokenizer is None else tokenizer
+    if not hasattr(tokenizer, "save_pretrained"):
+        raise ConfigError(f"tokenizer cannot be of type {type(tokenizer).__name__}", do="pass a loaded tokenizer")
+    models = Path(home).expanduser().absolute() / MODELS_FOLDER
+    try:
+        models.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        models.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=models) as scratch:
+            partial = Path(scratch, "model")
+            model.save_pretrained(partial)
+            tokenizer.save_pretrained(partial)
+            folder = models / f"{run_name(Path(origin).name or model.config.model_type)}-{_folder_digest(partial)}"
+            if not folder.exists():
+                partial.replace(folder)
+    except OSError as error:
+        raise HomeError(f"cannot save the model to {models}", why=one_line(error), do="choose another home") from error
+    return folder
+
+
+def _check_model(model: Any) -> None:
+    if hasattr(model, "peft_config"):
+        raise ConfigError("model has PEFT adapters", do="pass model.merge_and_unload(), or the adapter's folder")
+    if getattr(model, "is_quantized", False):
+        raise ConfigError("model is quantized", do='pass its name, with lora={"base": "nf4"} to quantize it here')
+    if not all(hasattr(model, name) for name in ("save_pretrained", "config", "parameters")):
+        raise ConfigError(
+            f"model cannot be of type {type(model).__name__}", do="pass a hub id, a folder, or a transformers model"
+        )
+
+
+def _tokenizer_of(origin: str) -> Any:
+    from transformers import AutoTokenizer
+
+    do = "pass it as tokenizer="
+    if not origin:
+        raise ConfigError("the tokenizer of this model is unknown", why="it was not made by from_pretrained", do=do)
+    try:
+        return AutoTokenizer.from_pretrained(origin)
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"cannot load the tokenizer of {origin}", why=one_line(error), do=do) from None
+
+
+def _folder_digest(folder: Path) -> str:
+    digest = hashlib.sha256()
+    for path in sorted(path for path in folder.rglob("*") if path.is_file()):
+        with path.open("rb") as file:
+            while block := file.read(_READ_BYTES):
+                digest.update(block)
+    return digest.hexdigest()[:12]

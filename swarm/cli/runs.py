@@ -1,0 +1,198 @@
+"""swarm runs: list the runs in your home folder, or delete one to free its disk space.
+
+    swarm runs
+    swarm runs delete chats-68be        the start of an id is enough
+
+Below each run are the settings in which it differs from the others. Other commands take an id as --run-id.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import hashlib
+import json
+import os
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from swarm.config import RunConfig
+from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting, model_name
+from swarm.errors import ConfigError, HomeError, SwarmError, one_line
+from swarm.host.home import Home
+from swarm.host.program import CommandParser, confirm, guarded
+from swarm.host.saved_run import saved_runs
+from swarm.session.control_socket import NotRunning, ask_peer
+from swarm.train.storage.validation_record import read_validations
+from swarm.ui.journal import json_safe
+from swarm.ui.status import fold_fields, score_fields
+from swarm.ui.stored_run import stored_progress
+from swarm.units import format_bytes, printable
+
+_MAX_SETTINGS_SHOWN = 6
+_FIRST_SETTINGS = (
+    "files", "data version", "learning_rate", "rank", "total_tokens", "sequence_length", "batch_sequences", "seed",
+    "system_prompt",
+)
+_NOT_SETTINGS = (*DERIVED_KEYS, "name", "model.source", "tokenizer", "extras_digest", "extras_bytes")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    folder = options.home.expanduser().absolute()
+    if options.action == "delete":
+        return delete_run(folder, _find_run(folder, options.run), is_confirmed=options.yes)
+    if options.run is not None:
+        raise ConfigError("swarm runs list takes no run", do=f"swarm status --run-id {printable(options.run)}")
+    rows = list_runs(folder)
+    print(json.dumps(json_safe(rows)) if options.json else "\n".join(_format_runs(rows, folder)))
+    return 0
+
+
+def list_runs(home: Path) -> list[dict[str, Any]]:
+    """A row for each run, the most recently used one first. Runs whose config cannot be read come last."""
+    runs, status = saved_runs(home), _peer_status(home)
+    rows = [_describe_run(run, home, status) for run in runs]
+    versions = [_data_version(run, home / "runs" / run.run_id) for run in runs]
+    for row, settings, version in zip(rows, differing_settings(runs), versions, strict=True):
+        row["settings"] = {key: value for key, value in settings.items() if key not in _NOT_SETTINGS}
+        if version and len(set(versions)) > 1:
+            row["settings"]["data version"] = version
+    damaged = sorted(set(_run_ids(home)) - {run.run_id for run in runs})
+    return rows + [{"run_id": name, "state": "damaged", "bytes": _run_bytes(home, name)} for name in damaged]
+
+
+def delete_run(home: Path, run_id: str, *, is_confirmed: bool) -> int:
+    size = format_bytes(_run_bytes(home, run_id))
+    _refuse_if_running(home, run_id)
+    if not is_confirmed:
+        if not sys.stdin.isatty():
+            raise ConfigError(f"{run_id} was not deleted", why="there is no terminal to ask on", do="add --yes")
+        print(f"This deletes the checkpoints of {run_id} ({size}).\nExports and your own files stay.", file=sys.stderr)
+        if not confirm("Delete it?"):
+            print("nothing was deleted")
+            return 1
+    with contextlib.ExitStack() as stack:
+        try:
+            locked = stack.enter_context(Home.open(home))  # so that no peer starts meanwhile
+        except HomeError:
+            if not _peer_status(home):
+                raise
+            locked = None
+            _refuse_if_running(home, run_id)
+        try:
+            for folder in _run_folders(home, run_id):
+                shutil.rmtree(folder)
+        except OSError as error:
+            raise HomeError(f"cannot delete all of {run_id}", why=one_line(error), do="check permissions") from None
+        if locked is not None and locked.last_run_id == run_id:
+            locked.remember_run(next((other.run_id for other in saved_runs(home)), None))
+    print(f"deleted {run_id}, and freed {size}")
+    return 0
+
+
+def _refuse_if_running(home: Path, run_id: str) -> None:
+    """A peer that is still starting has not said yet which run it takes."""
+    if (status := _peer_status(home)) and status.get("run_id", "") in (run_id, ""):
+        raise SwarmError(f"{run_id} was not deleted", why="a peer is using it", do="stop it first: swarm stop")
+
+
+def _peer_status(home: Path) -> dict[str, Any]:
+    with contextlib.suppress(NotRunning):
+        return ask_peer(home, "status")
+    return {}
+
+
+def _run_ids(home: Path) -> list[str]:
+    return sorted(folder.name for folder in home.glob("runs/*") if folder.is_dir())
+
+
+def _find_run(home: Path, start: str | None) -> str:
+    known = _run_ids(home)
+    found = [start] if start in known else [run_id for run_id in known if start and run_id.startswith(start)]
+    if len(found) != 1:
+        what = f"{start!r} matches {len(found) or 'no'} runs" if start else "swarm runs delete needs a run"
+        raise ConfigError(what, do=f"name one of: {', '.join(found or known)}" if known else f"{home} has no runs")
+    return str(found[0])
+
+
+def _run_folders(home: Path, run_id: str) -> list[Path]:
+    """With `--device all`, the peer of each further GPU has its own copy."""
+    return [*home.glob(f"gpu-[0-9]*/runs/{run_id}"), home / "runs" / run_id]
+
+
+def _run_bytes(home: Path, run_id: str) -> int:
+    return _folder_bytes(*_run_folders(home, run_id))
+
+
+def _folder_bytes(*folders: Path) -> int:
+    sizes = {}
+    for parent, _, names in (entry for folder in folders for entry in os.walk(folder)):
+        for name in names:
+            with contextlib.suppress(OSError):  # a running peer replaces files
+                stat = Path(parent, name).lstat()
+                sizes[stat.st_dev, stat.st_ino] = stat.st_size  # checkpoints share files through hard links
+    return sum(sizes.values())
+
+
+def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[str, Any]:
+    folder = home / "runs" / run.run_id
+    stored, record = stored_progress(run, folder), read_validations(folder)
+    state, percent = "complete" if stored.ending else "stopped", stored.percent
+    if status.get("run_id") == run.run_id and not status["complete"]:
+        state, now = status["activity"]["state"], status["progress"]
+        percent = min(100, 100 * now["trained_tokens"] // max(1, now["total_tokens"])) if now else percent
+    return {
+        "run_id": run.run_id, "model": model_name(run), "state": state, "percent": percent, "tokens": stored.tokens,
+        "bytes": _run_bytes(home, run.run_id), "score": score_fields(record.curve if record else (), stored.ending),
+        "validation": record and record.newest.as_json(),
+    }
+
+
+def _data_version(run: RunConfig, folder: Path) -> str:
+    """A short name that differs between runs on different versions of the same files."""
+    with contextlib.suppress(OSError):
+        return (run.text_digest or hashlib.sha256((folder / "text-files.json").read_bytes()).hexdigest())[:6]
+    return ""
+
+
+def _format_runs(rows: list[dict[str, Any]], home: Path) -> Iterator[str]:
+    if not rows:
+        yield f"There are no runs in {home}. Start one with: swarm start MODEL DATA"
+        return
+    width = shutil.get_terminal_size().columns - 4
+    for row in rows:
+        state = f"{row['state']} at {row['percent']} %" if row.get("percent", 100) < 100 else row["state"]
+        yield f"{row['run_id']}  {state}  {format_bytes(row['bytes'])}"
+        for fields in (row.get("score"), row.get("model") and [row["model"], *_setting_fields(row["settings"])]):
+            if fields:
+                yield from (f"    {line}" for line in fold_fields("  ".join(map(printable, fields)), width).split("\n"))
+    yield f"\nTo free the space of a run: swarm runs delete {rows[-1]['run_id']}"
+    if cached := _folder_bytes(home / "cache"):
+        yield f"{home / 'cache'} ({format_bytes(cached)}) can be deleted while no peer runs."
+
+
+def _setting_fields(settings: dict[str, Any]) -> list[str]:
+    """The usual options come first, since most other settings follow from them."""
+    named = [(key.rpartition(".")[2], value) for key, value in settings.items() if value not in (None, "", [], {})]
+    named.sort(key=lambda one: (*_FIRST_SETTINGS, one[0]).index(one[0]))
+    fields = [f"{name} {format_setting(value)}" for name, value in named]
+    more = len(fields) - _MAX_SETTINGS_SHOWN
+    return fields[:_MAX_SETTINGS_SHOWN] + ([f"and {more} more (--json)"] if more > 0 else [])
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("runs", __doc__)
+    parser.add_argument("action", nargs="?", choices=("list", "delete"), default="list", help="what to do (list)")
+    parser.add_argument("run", nargs="?", metavar="RUN", help="the run to delete: its id, or the start of it")
+    parser.add_argument("--yes", action="store_true", help="delete without asking")
+    parser.add_argument("--json", action="store_true", help="print the list as JSON, with all differing settings")
+    parser.add_home()
+    return parser

@@ -1,0 +1,48 @@
+"""Describes run configs to people: the name of the model, and the settings in which runs differ."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Iterator, Sequence
+from pathlib import PurePosixPath
+from typing import Any
+
+from swarm.config.run import RunConfig
+from swarm.units import is_path
+
+DERIVED_KEYS = {
+    "text_digest": "the shared text", "tokenizer_digest": "the tokenizer", "model.config": "the model",
+    "initial_digests": "the initial weights", "base_digests": "the frozen model",
+}
+"""Keys that the starting peer fills in, and what a change in them means to a user."""
+
+
+def model_name(run: RunConfig) -> str:
+    """The hub id of the model or the name of its folder, which a started run keeps only as that of its tokenizer."""
+    if run.model.source is not None and not is_path(run.model.source):
+        return run.model.source
+    if is_path(run.tokenizer):
+        return PurePosixPath(run.model.source or run.tokenizer).name
+    return str((run.model.config or {}).get("model_type", ""))
+
+
+def differing_settings(runs: Sequence[RunConfig]) -> list[dict[str, Any]]:
+    """For each run, its values of the keys on which the runs do not all agree. A key that it lacks has None."""
+    settings = [dict(_flattened(dataclasses.asdict(run), "")) for run in runs]
+    keys = dict.fromkeys(key for one in settings for key in one if key not in ("nonce", "access.owner"))
+    differing = [key for key in keys if any(one.get(key) != settings[0].get(key) for one in settings)]
+    return [{key: one.get(key) for key in differing} for one in settings]
+
+
+def format_setting(value: object) -> str:
+    text = "none" if value is None else value if isinstance(value, str) else json.dumps(value)
+    return text if len(text) <= 40 else f"...{text[-37:]}"
+
+
+def _flattened(document: dict[str, Any], at: str) -> Iterator[tuple[str, Any]]:
+    for key, value in document.items():
+        if isinstance(value, dict) and at + key not in DERIVED_KEYS:
+            yield from _flattened(value, f"{at}{key}.")
+        else:
+            yield at + key, value
