@@ -13,6 +13,7 @@ from swarm.errors import ConfigError
 from swarm.model.architecture import from_values
 
 _NEOX_NAMES = {"rope_theta": "rotary_emb_base", "partial_rotary_factor": "rotary_pct"}
+_COUNT_EXPERTS_BY_OTHER_NAME = ("qwen3_moe", "qwen3_vl_moe_text")
 _OWN_KEYS = ("rope_theta", "partial_rotary_factor")
 """In version 4 these are keys of the config itself, and all other rotary settings are in `rope_scaling`"""
 
@@ -22,6 +23,8 @@ def with_legacy_keys(values: dict[str, Any]) -> dict[str, Any]:
     found = dict(values)
     if "dtype" in values:
         found["torch_dtype"] = values["dtype"]
+    if "num_local_experts" in values and values.get("model_type") in _COUNT_EXPERTS_BY_OTHER_NAME:
+        found["num_experts"] = values["num_local_experts"]
     if isinstance(values.get("text_config"), dict):
         found["text_config"] = with_legacy_keys(values["text_config"])
     if not isinstance(values.get("rope_parameters"), dict):
@@ -39,13 +42,16 @@ def _rotary_keys(rope: dict[str, Any], family: str) -> dict[str, Any]:
         rope = rope["full_attention"] or {}
     names = _NEOX_NAMES if family.startswith("gpt_neox") else {}
     keys |= {names.get(key, key): rope[key] for key in _OWN_KEYS if key in rope}
-    if rope.get("rope_type", "default") != "default":
+    if family == "phi3" and "long_factor" in rope:  # version 4 refuses any further key here
+        keys["rope_scaling"] = {"type": "longrope", **{key: rope[key] for key in ("short_factor", "long_factor")}}
+    elif rope.get("rope_type", "default") != "default":
         keys["rope_scaling"] = {key: value for key, value in rope.items() if key not in _OWN_KEYS}
     return keys
 
 
 def _rope_as_read(values: dict[str, Any]) -> object:
     try:
-        return getattr(from_values(copy.deepcopy(values)), "rope_parameters", None)
+        rope = getattr(from_values(copy.deepcopy(values)), "rope_parameters", None) or {}
     except ConfigError:
         return None
+    return {key: value for key, value in rope.items() if key != "type"}  # the older name of rope_type
