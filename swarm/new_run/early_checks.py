@@ -62,7 +62,7 @@ def warn_of_little_text(num_bytes: int) -> str:
 
 
 def check_model_path(model: str) -> None:
-    """Raises ConfigError for a folder that does not exist, or that has no model."""
+    """Raises ConfigError for a folder that does not exist, or that has neither a model nor an adapter."""
     folder = Path(model).expanduser()
     if is_path(model) and not folder.is_dir():
         beside = [path.name for path in folder.parent.iterdir()] if folder.parent.is_dir() else []
@@ -70,8 +70,8 @@ def check_model_path(model: str) -> None:
             f"there is no folder {model}", why="--model is a folder with a model, or its id on the Hugging Face hub",
             do=did_you_mean(folder.name, beside) or "check the path",
         )
-    if folder.is_dir() and not (folder / "config.json").is_file():
+    if folder.is_dir() and not any((folder / name).is_file() for name in ("config.json", "adapter_config.json")):
         raise ConfigError(
             f"there is no model in {model}", why="it has no config.json",
-            do="name the folder that holds config.json and model.safetensors",
+            do="name the folder that holds config.json and model.safetensors, or a PEFT adapter",
         )

@@ -15,6 +15,7 @@ from swarm.events import Check, Warning
 from swarm.host.home import Home
 from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
 from swarm.new_run.commented_yaml import commented_yaml
+from swarm.new_run.from_adapter import merged_model_folder
 from swarm.new_run.overrides import given_settings
 from swarm.new_run.run_files import (
     RunFile,
@@ -47,7 +48,7 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
         if edited is not None:
             run, tokens, remark = load_run(edited.path), 0, "with your edits"
         else:
-            run, size = run_from_model(config)
+            run, size = run_from_model(config, lambda text: emit(Check("model", text, 0.0)))
             tokens = size.tokens
             remark = f"{format_ratio(run.train.total_tokens / max(1, tokens))} times your text"
         if config.new_data:  # without a nonce of its own, the file would resume an earlier run with the same settings
@@ -104,15 +105,16 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
             )
 
 
-def run_from_model(config: PeerConfig) -> tuple[RunConfig, TextSize]:
+def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda text: None) -> tuple[RunConfig, TextSize]:
     """Return the new run that `config` describes, and the size of its text. Raises ConfigError."""
     from swarm.new_run.settings import USUAL_SWARM, choose_settings  # not at the top, since it imports torch
 
     assert config.data is not None, "parse_peer_config asks for it"
     text = choose_text(config.data, all_files=config.all_files)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
+    merged = merged_model_folder(str(config.model), Path(config.home), say)
     run, size = choose_settings(
-        text, options_of(config, text).model, lora=config.lora, chat=config.chat,
+        text, merged or options_of(config, text).model, lora=config.lora, chat=config.chat,
         expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
         epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
         memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config), eval_data=config.eval_data,

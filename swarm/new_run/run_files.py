@@ -26,6 +26,7 @@ from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
 from swarm.new_run.chosen_text import ChosenText, with_tilde
+from swarm.new_run.from_adapter import adapter_digest
 
 RUN_FILES = "run-files"
 """Folder in the home folder."""
@@ -104,6 +105,8 @@ def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
     values = {field.name: getattr(config, field.name) for field in dataclasses.fields(RunOptions)}
     values["set"] = sorted(config.set)
     model = with_tilde(str(folder.absolute())) if folder.is_dir() else config.model
+    if digest := adapter_digest(folder):  # another adapter in the same folder starts another run
+        model = f"{model} {digest}"
     if config.reward is not None:
         reward = RewardSource.read(config.reward)
         values["reward"] = f"{reward.name} {reward.digest}".strip()

@@ -1,0 +1,52 @@
+"""Turns a PEFT adapter that `--model` names into a model folder, from which a run starts as from any other.
+
+Merging suits every kind of adapter and of run, and makes the adapted model the reference of DPO and GRPO.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from pathlib import Path
+
+from swarm.new_run.chosen_text import with_tilde
+
+MERGED_MODELS = "models"
+"""Folder in the home folder."""
+
+
+def adapter_digest(folder: Path) -> str:
+    """A short hash of the adapter in `folder`; empty if that holds a whole model, or no adapter that can be read."""
+    if (folder / "config.json").is_file():
+        return ""
+    digest = hashlib.sha256()
+    try:
+        for name in ("adapter_config.json", "adapter_model.safetensors"):
+            with (folder / name).open("rb") as file:
+                while chunk := file.read(2**20):
+                    digest.update(chunk)
+    except OSError:
+        return ""
+    return digest.hexdigest()[:12]
+
+
+def merged_model_folder(source: str, home: Path, say: Callable[[str], object]) -> str | None:
+    """The folder with the adapter `source` merged into its base; None if `source` is no adapter. Raises SwarmError."""
+    from swarm.model.adapters.peft_folder import find_adapter  # not at the top, since they import torch
+    from swarm.model.export.hf_folder import MARKER, new_folder
+
+    adapter = find_adapter(source)
+    if adapter is None:
+        return None
+    folder = home.expanduser().absolute() / MERGED_MODELS / f"merged-{adapter_digest(adapter.folder)}"
+    if not (folder / MARKER).is_file():
+        say(f"merging the adapter into {adapter.base}")
+        model, tokenizer = adapter.merge_into(adapter.load_base()), adapter.load_tokenizer()
+        try:
+            model.generation_config.validate(strict=True)
+        except ValueError:  # older models set a temperature without sampling, which transformers refuses to save
+            model.generation_config.do_sample = True
+        with new_folder(folder) as fresh:
+            model.save_pretrained(fresh)
+            tokenizer.save_pretrained(fresh)
+    return with_tilde(str(folder))
