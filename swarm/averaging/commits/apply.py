@@ -264,7 +264,7 @@ class Applier:
                 self.ledger.undo_commit()
             proposal_id = commit.opening.id if share is None else share.opening
             self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken)
-            return self._drift_age.on_commit(run, included=bool(kept), replaces=replaces)
+            return self._drift_age.on_commit(run, took_part=bool(kept) or me in commit.signers, replaces=replaces)
 
         await self._change(move)
         return kept

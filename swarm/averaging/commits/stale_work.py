@@ -29,12 +29,12 @@ class DriftAge:
         """The drift is empty."""
         self._base = self._base_before_commit = Position.of(self._ledger.state)
 
-    def on_commit(self, run: RunConfig, *, included: bool, replaces: bool) -> int:
-        """The ledger has applied a commit, which has `included` this peer's contribution or not, and which `replaces`
-        the one before or follows it. Returns the tokens that were discarded."""
+    def on_commit(self, run: RunConfig, *, took_part: bool, replaces: bool) -> int:
+        """The ledger has applied a commit, which `replaces` the one before or follows it. `took_part`: the commit has
+        all that this peer had trained when its round began. Returns the tokens that were discarded."""
         ledger, now = self._ledger, Position.of(self._ledger.state)
         self._base = self._base_before_commit = self._base_before_commit if replaces else self._base
-        if included or not ledger.pending_tokens:
+        if took_part or not ledger.pending_tokens:
             self._base = now
         elif staleness.is_stale(run, self._base, now):
             self.reset()
@@ -53,11 +53,12 @@ class DriftAge:
         self._base = self._base_before_commit = self._base_in(run, own, found) or Position.of(state)
 
     def _base_in(self, run: RunConfig, own: CommitHistory, found: Reconciliation) -> Position | None:
-        """The point of the other history from which this peer's work was trained; None if it is unknown."""
+        """The point of the other history from which this peer's work was trained. None if it is unknown, or if this
+        peer leaves too many commits."""
         left = self._ledger.state
         if found.common is None:
             return None
-        abandoned = own.since(found.common, limit=min(left.version - found.common, staleness.STALE_VERSIONS + 1))
+        abandoned = own.since(found.common, limit=min(left.version - found.common, staleness.MAX_REOFFERED_VERSIONS))
         if len(abandoned) < left.version - found.common:
             return None
         tokens = left.tokens - _progress(run, abandoned)

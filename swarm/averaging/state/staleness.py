@@ -12,7 +12,10 @@ from swarm.averaging.state import scaling
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 
-STALE_VERSIONS = 8
+STALE_VERSIONS = 64
+"""this limit matters only in runs of thousands of rounds"""
+MAX_REOFFERED_VERSIONS = 8
+"""a peer that leaves more commits behind discards its work in them: it is too much for one step"""
 STALE_SHARE = 0.025
 """of the run's tokens: half of the round of a peer that trains alone (`scaling.LONE_ROUNDS`)"""
 FRESH_ROUNDS = 1.5

@@ -49,10 +49,15 @@ class Age:
     versions: int = 0
     tokens: int = 0
     parallelism: float = 1.0
+    abandoned: int = 0
+    """commits of another history that it spans"""
 
     def exceeds(self, run: RunConfig, factor: float = 1.0) -> bool:
         limit = staleness.max_fresh_tokens(run, self.parallelism)
-        return self.versions > factor * staleness.STALE_VERSIONS or self.tokens > factor * limit
+        return (
+            self.versions > factor * staleness.STALE_VERSIONS or self.tokens > factor * limit
+            or self.abandoned > factor * staleness.MAX_REOFFERED_VERSIONS
+        )
 
 
 class HarmChecker:
@@ -66,17 +71,20 @@ class HarmChecker:
 
     def age_of(self, account: str, state: GlobalState, pending: int) -> Age:
         """The age at `state` of the oldest of a process's newest `pending` tokens."""
+        spanned: set[str] = set()
         trained_at = state.digest
         for tokens, digest in reversed(self._steps[account, state.fragment]):
             if pending <= 0:
                 break
             pending, trained_at = pending - tokens, digest
+            spanned.add(digest)
         known = set(self._ancestors(trained_at))
         base = next((
             self._versions[digest].position for digest in self._ancestors(state.digest)
             if digest in known or account in self._versions[digest].accounts
         ), Position(0, 0))
-        return Age(state.version - base.version, state.tokens - base.tokens, base.parallelism)
+        abandoned = (spanned & self._versions.keys()).difference(self._ancestors(state.digest))
+        return Age(state.version - base.version, state.tokens - base.tokens, base.parallelism, len(abandoned))
 
     def _ancestors(self, digest: str) -> Iterator[str]:
         """This state and those before it, except for the run's start."""

@@ -118,7 +118,7 @@ def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: T
         assert contributors(commit) == {peers[0].id: 100, peers[1].id: 200, peers[2].id: 300}
         await asyncio.sleep(1)
         assert len({peer.tip for peer in peers[:3]}) == 1
-        assert victim.averager.pending() == [400], "what it has learnt is still its own"
+        assert victim.averager.ledgers()[0].pending_tokens == 400, "what it has learnt is still its own"
 
     tell(story)
 
