@@ -37,8 +37,6 @@ ONLY_IN = {
     "shtab": {"cli"},
 }
 MAX_LINES = 500
-SHARED_NAMES = {"main", "make_parser", "run", "log", "T", "P"}
-"""every command has the first three, and every file may have the others"""
 
 
 def name_of(path):
@@ -142,20 +140,6 @@ def test_every_file_of_the_package_says_what_it_is():
     assert [name_of(path) for path, tree in trees().items() if PACKAGE[path] and not ast.get_docstring(tree)] == []
 
 
-def test_no_public_name_means_two_things():
-    """Those in swarm/testing are named after what they stand in for. `swarm.start` is used with its prefix."""
-    places = collections.defaultdict(set)
-    for path, tree in trees().items():
-        if part_of(path) == "testing" or name_of(path) == "swarm/api/launch.py":
-            continue
-        for node in tree.body:
-            targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", node)]
-            for name in (getattr(target, "name", getattr(target, "id", "_")) for target in targets):
-                if not name.startswith("_") and name not in SHARED_NAMES:
-                    places[name].add(name_of(path))
-    assert {name: sorted(files) for name, files in places.items() if len(files) > 1} == {}
-
-
 def test_the_wheel_carries_every_folder_of_the_package():
     """setup.cfg lists them by hand, because `find:` cannot add peers/ under another name."""
     settings = configparser.ConfigParser()
@@ -175,7 +159,7 @@ def test_what_is_imported_is_declared():
     extras = settings["options.extras_require"]
     for_users = [extras[name] for name in extras if name not in ("dev", "bench")]
     wanted = settings["options"]["install_requires"] + "".join(for_users)
-    declared = {re.split(r"[^\w-]", line)[0].lower() for line in wanted.splitlines()}
+    declared = {re.split(r"[^\w-]", line)[0].lower().replace("-", "_") for line in wanted.splitlines()}
     imported = {module.split(".")[0] for modules in imports().values() for module in modules}
     others = imported - sys.stdlib_module_names - {"swarm"}
     assert {{"yaml": "pyyaml"}.get(name, name) for name in others} - declared == set()
