@@ -1,0 +1,1 @@
+"""Everyday stories with real peer processes, for scripts/stories.py."""

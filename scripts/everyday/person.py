@@ -1,0 +1,146 @@
+"""A person with a home folder, who types README's commands. Each command is a real process."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import IO, Any
+
+import psutil
+
+from swarm.testing.forked import Forked
+
+COMMAND_S = 180.0
+
+
+class StoryFailed(Exception):
+    pass
+
+
+class Person:
+    def __init__(self, name: str, folder: Path, *, step_s: float, adds_stale_work: bool = False) -> None:
+        """`step_s`: pause in each backward pass, which stands for a larger model."""
+        self.name, self.home, self._pace_file = name, folder / name, folder / f"{name}.pace"
+        self._main = functools.partial(_slowed_swarm, self._pace_file, adds_stale_work)
+        self.command: list[str] = []
+        self.events: list[dict[str, Any]] = []
+        """Since the last start"""
+        self.tokens_of_earlier_starts = 0
+        self._process: Forked | None = None
+        self._frozen: list[psutil.Process] = []
+        self.change_address()
+        self.set_pace(step_s)
+
+    def change_address(self) -> None:
+        """From the next start on."""
+        with socket.socket() as probe:
+            probe.bind(("127.0.0.1", 0))
+            self._address = f"/ip4/127.0.0.1/tcp/{probe.getsockname()[1]}"
+
+    def set_pace(self, step_s: float) -> None:
+        self._pace_file.write_text(str(step_s))
+
+    def start(self) -> None:
+        """The peer waits for the owner as it does on a terminal."""
+        self.tokens_of_earlier_starts += self.last("progress", "tokens") or 0
+        self.events = []
+        self._process = process = Forked(self._main, [
+            *self.command, "--home", str(self.home), "--listen", self._address, "--name", self.name, "--ui", "json",
+            "--threads", "1", "--wait-for-owner", "yes",
+        ])
+        for stream in (process.stdout, process.stderr):
+            threading.Thread(target=self._read, args=(stream, self.events), daemon=True).start()
+
+    @property
+    def is_running(self) -> bool:
+        return self._process is not None and self._process.poll() is None
+
+    @property
+    def exit_code(self) -> int | None:
+        return self._process.poll() if self._process is not None else None
+
+    @property
+    def share(self) -> float:
+        """How much of the run is trained, according to this person's peer."""
+        if self.last("complete", "event"):
+            return 1.0
+        return float(self.last("progress", "trained_tokens") or 0) / float(self.last("progress", "total_tokens") or 1)
+
+    def last(self, kind: str, key: str) -> Any:
+        return next((event[key] for event in reversed(self.events) if event["event"] == kind), None)
+
+    def stop(self, number: int = signal.SIGINT) -> None:
+        if self._process is not None:
+            self._process.send_signal(number)
+            self._process.wait(COMMAND_S)
+
+    def freeze(self, *, network_only: bool) -> None:
+        """Suspend all processes of the peer, or only its libp2p daemon: the peer then trains on without a network."""
+        assert self._process is not None
+        with contextlib.suppress(psutil.NoSuchProcess):
+            peer = psutil.Process(self._process.pid)
+            family = [peer, *peer.children(recursive=True)]
+            self._frozen = [one for one in family if not network_only or one.name() == "p2pd"]
+            for process in self._frozen:
+                process.suspend()
+
+    def thaw(self) -> None:
+        for process in self._frozen:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.resume()
+        self._frozen = []
+
+    def type(self, *words: str) -> str:
+        """Run another command for this home folder, and return its output. Raises StoryFailed."""
+        process = Forked(_swarm, [*words, "--home", str(self.home)])
+        output, errors = process.stdout.read(), process.stderr.read()
+        if process.wait(COMMAND_S):
+            raise StoryFailed(f"swarm {words[0]} failed for {self.name}: {errors.strip()}")
+        return output
+
+    def _read(self, stream: IO[str], events: list[dict[str, Any]]) -> None:
+        with stream, self.home.with_suffix(".log").open("a") as log:
+            for line in stream:
+                print(f"{time.strftime('%H:%M:%S')} {line}", end="", file=log, flush=True)
+                with contextlib.suppress(ValueError, TypeError):
+                    events.append({"event": "", **json.loads(line)})
+
+
+def _swarm(arguments: Sequence[str]) -> int:
+    from swarm.__main__ import main
+
+    sys.argv = ["swarm", *arguments]
+    try:
+        main()
+    except SystemExit as end:
+        return int(end.code or 0)
+
+
+def _slowed_swarm(pace_file: Path, adds_stale_work: bool, arguments: Sequence[str]) -> int:
+    import torch
+
+    from swarm.session.peer_signals import finish_with_parent
+    from swarm.testing.faults.reverts import harmful_reunions
+
+    def slowed(function: Callable[..., Any], share: float) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            time.sleep(share * float(pace_file.read_text() or 0))
+            return function(*args, **kwargs)
+
+        return call
+
+    finish_with_parent()
+    os.chdir(pace_file.parent)
+    torch.autograd.backward = slowed(torch.autograd.backward, 1.0)
+    torch.autograd.grad = slowed(torch.autograd.grad, 0.5)  # pipeline stages
+    with harmful_reunions() if adds_stale_work else contextlib.nullcontext():
+        return _swarm(arguments)
