@@ -21,7 +21,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from swarm.errors import ConfigError, HomeError, NetworkError, SwarmError
 from swarm.host.program import CommandParser, add_join_timeout, guarded
@@ -36,6 +36,12 @@ if TYPE_CHECKING:
 
 MAX_AMENDED_TOKENS = 10**15
 TELL_PEERS_S = 10.0
+
+
+class _Told(NamedTuple):
+    peers: int
+    tokens: int
+    """the run's progress at those peers"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -63,6 +69,7 @@ def run(options: argparse.Namespace) -> int:
     from swarm.host.saved_run import saved_run
     from swarm.network.wire.keys import Keypair
     from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
+    from swarm.train.storage.result_file import save_stopped_tokens
 
     home = Home.open(options.home, exclusive=False)
     config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
@@ -98,7 +105,10 @@ def run(options: argparse.Namespace) -> int:
     elif added_text is not None:
         print("It takes effect when you start your peer: swarm peer. If the run has ended, friends start theirs again")
     elif rollback is None and (told := _tell_peers(home, config, amendment, options.join_timeout_s)):
-        print(f"Notified {told} peer{'' if told == 1 else 's'}; the change takes effect with the next round")
+        print(f"Notified {told.peers} peer{'s' * (told.peers != 1)}; the change takes effect with the next round")
+        if amendment.changes.is_stopped:
+            save_stopped_tokens(folder, told.tokens)
+            print(f"They have trained about {told.tokens:,} tokens. To fetch that model, run: swarm peer")
     else:
         print("It takes effect when you start your peer: swarm peer")
     return 0
@@ -227,8 +237,9 @@ def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float)
     return max(known, default=0)
 
 
-def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> int:
-    """Send the amendment to all live peers. Returns the number of peers that have it now."""
+def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> _Told | None:
+    """Send the amendment to all live peers. None if no peer has received it."""
+    from swarm.averaging.sync.tips import attested_tokens
     from swarm.observer import Observer
 
     async def tell(observer: Observer, peer_id: str) -> bool:
@@ -241,17 +252,20 @@ def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: 
             return False
         return answer.get("amendment") == header["amendment"]
 
-    async def tell_all(observer: Observer) -> int:
-        return sum(await asyncio.gather(*(tell(observer, peer_id) for peer_id in observer.network.directory.alive())))
+    async def tell_all(observer: Observer) -> _Told | None:
+        alive = observer.network.directory.alive()
+        tokens = min(attested_tokens(alive.values()).values(), default=0)
+        peers = sum(await asyncio.gather(*(tell(observer, peer_id) for peer_id in alive)))
+        return _Told(peers, tokens) if peers else None
 
     if not (addresses := [*home.join_maddrs, *home.address_book]):
-        return 0
+        return None
     try:
         with Observer(addresses, run_id=config.run_id, home=home.path, join_timeout_s=timeout_s) as observer:
             observer.ask_everybody()
             return observer.network.run(tell_all(observer))
     except SwarmError:  # no peer of the run answers; the amendment is on disk
-        return 0
+        return None
 
 
 def _in_range(parse: Callable[[str], Any], most: float) -> Callable[[str], Any]:

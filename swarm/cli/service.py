@@ -48,7 +48,9 @@ def run(options: argparse.Namespace) -> int:
         saved_run(Home.open(folder, exclusive=False), config.run_id)
     if not service.file.exists():
         Home.open(folder).close()  # raises if a peer is running there, since the service could not start
-    service.install(peer_command(dataclasses.replace(resume_config(config), home=str(folder))), Path.cwd())
+    waits = "yes" if config.wait_for_owner == "auto" and config.role == "trainer" else config.wait_for_owner
+    config = dataclasses.replace(resume_config(config), home=str(folder), wait_for_owner=waits)
+    service.install(peer_command(config), Path.cwd())
     print(f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}")
     if sys.platform == "linux":
         print("To let it run while you are logged out: loginctl enable-linger")

@@ -147,6 +147,8 @@ class PeerConfig:
     """`PART=NAME`: the column that holds a part of each row; only with `model`"""
     system_prompt: str | None = None
     """System message for the rows that have none; only with `model`"""
+    wait_for_owner: str = "auto"
+    """Whether a complete peer serves the result until the owner has it: `yes`, `no`, or `auto`, on a terminal"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -32,6 +32,7 @@ from swarm.model.fragments import fragments_of
 from swarm.model.model_builder import CausalModel
 from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.participant import Participant
+from swarm.participant.result.own_result import is_best_rolled_back
 from swarm.participant.run_choice import noted_folder
 from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, load_newest, write_checkpoint
@@ -289,7 +290,8 @@ def keep_if_best(
     """Record a result in a run's folder, and save its `states`, if given, when it is the best so far.
     Returns the new record, or None for a loss that is not finite. Raises HomeError.
 
-    The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach."""
+    The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach.
+    Nor does a checkpoint that the owner has rolled back."""
     if not math.isfinite(result.loss):
         return None
     record = read_validations(folder)
@@ -297,6 +299,8 @@ def keep_if_best(
         best, curve = None, extend_curve((), result)
     else:
         best, curve = record.best, extend_curve(record.curve, result)
+        if states is not None and is_best_rolled_back(folder, states[0]):
+            best = None
     if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
         if states is not None and result.swarm_tokens:
             write_checkpoint(folder / BEST_FOLDER, Checkpoint(states), num_fragments=len(states), keep=1)

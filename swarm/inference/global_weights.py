@@ -30,11 +30,15 @@ from swarm.model.stage import Stage
 from swarm.observer import Observer
 from swarm.participant import report, run_choice
 from swarm.participant.contributor_book import read_names
+from swarm.participant.result.own_result import is_best_the_result
 from swarm.train.holding import held_model
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.holding.model_sharing import ModelReceiver
 from swarm.train.storage import checkpoint
+from swarm.train.storage.amendment_file import load_amendment
+from swarm.train.storage.checkpoint import Checkpoint
+from swarm.train.storage.result_file import load_result, load_stopped_tokens
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import JOURNAL_FILE
 from swarm.ui.status import validation_line
@@ -66,6 +70,8 @@ class GlobalWeights:
     """whether this is the checkpoint that did best on held-out text"""
     cache: BaseCache | None = None
     """the home folder's cache of frozen base models, read-only"""
+    missing_tokens: int = 0
+    """tokens that remain until the end of the run; 0 if it is complete"""
 
     @property
     def tokens(self) -> int:
@@ -147,7 +153,11 @@ def from_swarm(
         for note in observer.notes:
             say(note)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
-        return GlobalWeights(observer.run, held, states, given_names(observer), chosen_names, base=base)
+        _say_if_incomplete(observer.run, None, states, say)
+        return GlobalWeights(
+            observer.run, held, states, given_names(observer), chosen_names, base=base,
+            missing_tokens=_missing_tokens(observer.run, None, states),
+        )
 
 
 def fetch_model(observer: Observer, base: str | None, *, with_base: bool, say: Say) -> str | None:
@@ -214,7 +224,7 @@ def _saved(
         checkpoint.load_newest, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers, warn=say
     )
     folder = run_folder / (checkpoint.BEST_FOLDER if which == "best" else "checkpoints")
-    saved: checkpoint.Checkpoint | None
+    saved: Checkpoint | None
     if isinstance(which, Path):
         saved = checkpoint.load(which, numels=numels, num_fragments=run.fragments, num_buffers=num_buffers)
     else:
@@ -237,21 +247,62 @@ def _saved(
             why=f"that peer holds {len(saved.states)} of its {run.fragments} fragments; others hold the rest",
             do="use the live swarm with --initial-peers",
         )
-    is_best, record = which == "best", read_validations(run_folder)
-    if which == "auto" and record is not None and record.prefers_best:
-        changes, tokens = saved.states[0].course.changes, min(state.tokens for state in saved.states)
-        is_complete = changes.is_stopped or tokens >= (changes.total_tokens or run.train.total_tokens)
-        is_wanted = is_complete and run.format >= BEST_BY_DEFAULT_FORMAT
-        best = newest_in(run_folder / checkpoint.BEST_FOLDER) if is_wanted else None
-        saved, is_best = best or saved, best is not None
-        say(
-            f"the checkpoint after {record.best.swarm_tokens:,} tokens did better on held-out text"
-            f" ({validation_line(record.best)}) than the one after {record.newest.swarm_tokens:,}"
-            f" ({validation_line(record.newest)}): "
-            + ("using the better one; --newest gives the last one" if is_best else "--best gives the better one")
-        )
+    is_best, newest = which == "best", saved
+    if which == "auto":
+        saved = _result_of(run, run_folder, newest, partial(newest_in, run_folder / checkpoint.BEST_FOLDER), say)
+        is_best = saved is not newest
+    if not isinstance(which, Path) and which != "best":
+        _say_if_incomplete(run, run_folder, newest.states, say)
     return GlobalWeights(
         run, held, saved.states, journal_names(run_folder / JOURNAL_FILE), read_names(run_folder),
         run_choice.noted_files(run, run_folder) or LocalFiles(), base, is_best,
-        BaseCache(run_folder.parent.parent, writable=False, say=say),
+        BaseCache(run_folder.parent.parent, writable=False, say=say), _missing_tokens(run, run_folder, newest.states),
     )
+
+
+def _result_of(
+    run: RunConfig, folder: Path, newest: Checkpoint, load_best: Callable[[], Checkpoint | None], say: Say
+) -> Checkpoint:
+    """The best checkpoint if it is the result of a complete run, and otherwise `newest`."""
+    result, record = load_result(folder, run), read_validations(folder)
+    if result is not None and result.weights[0] == [state.digest for state in newest.states]:
+        has_best, scores = bool(result.best), (result.best_score, result.final_score)
+    elif record is not None:  # the run is not complete, or an earlier release has completed it
+        result, has_best = None, is_best_the_result(folder, record, newest.states)
+        scores = record.best, record.newest
+    else:
+        return newest
+    if not has_best:
+        return newest
+    is_wanted = _missing_tokens(run, folder, newest.states) == 0 and run.format >= BEST_BY_DEFAULT_FORMAT
+    best = load_best() if is_wanted else None
+    if best is not None and result is not None and result.weights[1] != [state.digest for state in best.states]:
+        best = None
+    better, last = (
+        f" after {score.swarm_tokens:,} tokens ({validation_line(score)})" if score else "" for score in scores
+    )
+    say(
+        f"the best checkpoint{better} did better on held-out text than the last one{last}: "
+        + ("using the better one; --newest gives the last one" if best else "--best gives the better one")
+    )
+    return best or newest
+
+
+def _missing_tokens(run: RunConfig, folder: Path | None, states: list[GlobalState]) -> int:
+    """How far these states are from the end of the run. `folder`: of the run, for the owner's newest change."""
+    known = [state.course.changes for state in states]
+    with contextlib.suppress(HomeError):
+        known += [amendment.changes] if folder and (amendment := load_amendment(folder)) else []
+    changes, tokens = max(known, key=lambda one: one.number), min(state.tokens for state in states)
+    if changes.is_stopped:
+        return max(0, load_stopped_tokens(folder) - tokens) if folder else 0
+    return max(0, (changes.total_tokens or run.train.total_tokens) - tokens)
+
+
+def _say_if_incomplete(run: RunConfig, folder: Path | None, states: list[GlobalState], say: Say) -> None:
+    if missing := _missing_tokens(run, folder, states):
+        tokens = min(state.tokens for state in states)
+        total, is_stopped = tokens + missing, folder is not None and load_stopped_tokens(folder) > 0
+        why = "a friend has the newer one at which the run was stopped" if is_stopped else "the run is incomplete"
+        do = ". Start your peer to continue, or to fetch what others have trained" if folder else ""
+        say(f"this model is {100 * tokens // total} % trained ({tokens:,} of {total:,} tokens): {why}{do}")

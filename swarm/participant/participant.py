@@ -3,6 +3,7 @@
     join    choose a run, enter the swarm, meet its peers, build this peer's part of the model, restore its state
     start   answer other peers, take part in rounds, and train, until told to finish or the run is complete
     leave   the last contribution goes into a round, others get what they lack, a checkpoint is written
+    retire  after a complete run, agree on its result with the other peers and serve it from disk (result/)
 
 Failures raise SwarmError. `close` releases everything from any state.
 """
@@ -13,13 +14,13 @@ import asyncio
 import concurrent.futures
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 import statistics
 import threading
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +37,7 @@ from swarm.errors import NetworkError, SwarmError
 from swarm.events import Activity, Bus, Check, Warning
 from swarm.host.device import available_bytes
 from swarm.host.home import Home
+from swarm.host.retention import FULL_RETENTION, Retention
 from swarm.network.discovery import join
 from swarm.network.network import Network
 from swarm.network.wire.keys import Keypair, friendly_name
@@ -50,14 +52,17 @@ from swarm.participant.contributor_book import ContributorBook
 from swarm.participant.join_line import JoinLine
 from swarm.participant.own_status import OwnStatus, PeerPhase, outdated_model_warning
 from swarm.participant.peer_text import PeerText
+from swarm.participant.presence import Presence
 from swarm.participant.recovery import Recovery
 from swarm.participant.report import ProgressReporter
 from swarm.participant.restore import restore_state
-from swarm.participant.run_choice import choose_run, noted_folder
+from swarm.participant.result.handover import Handover
+from swarm.participant.result.retirement import Retirement
+from swarm.participant.run_choice import RunChoice, choose_run, noted_folder
 from swarm.participant.text.text_origin import sharing_checks
 from swarm.participant.text.training_text import LazyText
 from swarm.train.holding.device_check import choose_checked_device
-from swarm.train.holding.held_model import HeldModel
+from swarm.train.holding.held_model import CPU, HeldModel
 from swarm.train.holding.model_sharing import HeldTensors, ModelSender, tensors_of
 from swarm.train.holding.planner import HoldingPlan
 from swarm.train.loop.boundary import Boundary
@@ -65,10 +70,10 @@ from swarm.train.loop.trainer import Trainer
 from swarm.train.optim.optimizers import OptimizerSet
 from swarm.train.storage.autosave import Autosave
 from swarm.train.storage.paused import PausedState
+from swarm.train.storage.result_file import RESULT_FILE
 from swarm.units import format_bytes
 
 PROGRESS_S = 1.0
-REACHABILITY_CHECK_S = 15.0
 
 log = logging.getLogger(__name__)
 
@@ -113,6 +118,8 @@ class Participant:
         self._alone = AloneWarning(bus.emit)
         self._closing = threading.Lock()
         self.reward: RewardSource | None = None
+        self.retirement: Retirement | None = None
+        """None at a rendezvous peer"""
 
     @property
     def run(self) -> RunConfig:
@@ -134,18 +141,25 @@ class Participant:
         """None for a rendezvous peer."""
         return self._status.plan
 
+    @property
+    def handover(self) -> Handover | None:
+        """None until the peer has retired, or has joined with a stored result."""
+        return self.retirement.handover if self.retirement is not None else None
+
+    @property
+    def has_model(self) -> bool:
+        return self._builder is not None
+
     # -- join -------------------------------------------------------------------------------------------------------
 
     def join(self, *, on_run: Callable[[Path], None] = lambda folder: None, waits: bool = False) -> None:
         """Connect to the swarm and obtain its state. `on_run` gets the run's folder as soon as the run is known.
         `waits`: a newcomer waits for its initial peers without a timeout. Raises SwarmError; then call `close`."""
-        config, network = self.config, self.network
-        began = time.monotonic()
-        device, reason, config = choose_checked_device(config, self.home.path, self.bus.emit)
-        self.config = config
-        self._check("device", f"{device}: {reason}", began)
-
-        began = time.monotonic()
+        network, choose_device = self.network, functools.cache(self._choose_device)
+        last_run = self.home.last_run_id
+        may_be_complete = last_run is not None and (self.home.run_folder(last_run) / RESULT_FILE).is_file()
+        device = choose_device() if self.config.new_swarm or not may_be_complete else CPU  # a GPU stays untouched
+        config, began = self.config, time.monotonic()
         choice = choose_run(config, self.home, device, peer_id=network.peer_id, emit=self.bus.emit)
         if choice.run is not None:  # before any other peer can connect
             for check in sharing_checks(choice.run, self.home.run_folder(choice.run.run_id)):
@@ -159,28 +173,42 @@ class Participant:
         self._contributors = ContributorBook(entry.folder, network, entry.run.fragments)
 
         if config.role == "trainer":
-            self.reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
-            if objective := post_training.describe_objective(entry.run):
-                self.bus.emit(Check("learns", objective, 0.0))
-            text = self._peer_text = PeerText(
-                entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
-            )
-            if text.shared is not None:
-                self._status.shared_text = text.shared
-                text.shared.join()
-            self._builder = PartBuilder(config, entry, network, self._status, self.home, self.bus.emit)
-            plan, self._held = self._builder.build(choice, device)
-            self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
-            ModelSender(
-                entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder,
-                run_folder=entry.folder, cache=self._builder.base_cache,
-            )
-            self._restore_state(plan, self._held, text)
-            if config.new_swarm:
-                self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
+            self.retirement = Retirement(entry, network, self._status, spare_disk=config.spare_disk)
+            self.retirement.resume(self._context(FULL_RETENTION), self._follow_amendments)
+            if self.handover is None or config.stay:  # newcomers need the base model and the text from a peer
+                self._load_model(choice, choose_device())
         was_idle = self._builder is not None and self._builder.is_idle
         self._reporter = ProgressReporter(entry.run, self.blocks, was_idle=was_idle)
         network.submit(self._background())
+
+    def _choose_device(self) -> torch.device:
+        began = time.monotonic()
+        device, reason, self.config = choose_checked_device(self.config, self.home.path, self.bus.emit)
+        self._check("device", f"{device}: {reason}", began)
+        return device
+
+    def _load_model(self, choice: RunChoice, device: torch.device) -> None:
+        config, network, entry = self.config, self.network, self.entry
+        self.reward = post_training.prepare_reward(entry.run, config, entry.folder, device)
+        if objective := post_training.describe_objective(entry.run):
+            self.bus.emit(Check("learns", objective, 0.0))
+        text = self._peer_text = PeerText(
+            entry, network, config, self.bus.emit, cache=self.home.path / "cache", swarm_tokens=self.swarm_tokens
+        )
+        if text.shared is not None:
+            self._status.shared_text = text.shared
+            text.shared.join()
+        self._builder = PartBuilder(config, entry, network, self._status, self.home, self.bus.emit)
+        plan, self._held = self._builder.build(choice, device)
+        self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
+        ModelSender(
+            entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder,
+            run_folder=entry.folder, cache=self._builder.base_cache,
+        )
+        if self.handover is None:
+            self._restore_state(plan, self._held, text)
+        if config.new_swarm:
+            self.write_checkpoint()  # initial weights that came from a folder are on no other disk yet
 
     def _check_network(self, meeting: Meeting, began: float) -> None:
         max_upload, others = self.config.max_upload, meeting.num_others
@@ -192,24 +220,29 @@ class Participant:
     def _restore_state(self, plan: HoldingPlan, held: HeldModel, text: PeerText) -> None:
         """Bring the part of the model to the swarm's newest state, and the text to where this peer was."""
         began, network, entry = time.monotonic(), self.network, self.entry
-        context = Context(
-            entry.run, self.keypair, network.endpoint, network.directory, self._boundary, self.bus.emit,
-            retention=plan.planner.memory_mode.retention,
-            trusted=entry.trusted,
-        )
+        context = self._context(plan.planner.memory_mode.retention)
         disk = self.config.spare_disk if text.shared is None else text.shared.spare_disk()
         restored = restore_state(held, context, network, entry.folder, spare_disk=disk, spares_fit=plan.spares_fit)
         self._status.averager, self._paused = restored.averager, restored.paused
         self._check("state", restored.summary, began)
-        self._amendments = AmendmentKeeper(entry.folder, restored.averager)
-        network.run(restored.averager.amendment_exchange.ask_some())
-        network.run(self._amendments.refresh())
+        self._follow_amendments(restored.averager)
         if text.shared is not None:
             text.shared.follow_additions(restored.averager)
         is_whole = plan.fragment_span == (0, entry.run.fragments)
         self._text = LazyText(lambda: text.open(restored.stream_position, is_whole_model=is_whole))
         if held.fragments[0].index == 0:
             self._text.open()  # now, so that a mistake in the run's data ends the join
+
+    def _context(self, retention: Retention) -> Context:
+        return Context(
+            self.run, self.keypair, self.network.endpoint, self.network.directory, self._boundary, self.bus.emit,
+            retention=retention, trusted=self.entry.trusted,
+        )
+
+    def _follow_amendments(self, averager: Averager) -> None:
+        self._amendments = AmendmentKeeper(self.entry.folder, averager)
+        self.network.run(averager.amendment_exchange.ask_some())
+        self.network.run(self._amendments.refresh())
 
     # -- train ------------------------------------------------------------------------------------------------------
 
@@ -223,7 +256,7 @@ class Participant:
         network = self.network
         if self._paused is not None:
             self._paused.mark_used()
-        if self.averager is not None:
+        if self.averager is not None and self.handover is None:
             network.run(self._start_averager(self.averager))
         line = JoinLine(self.entry, network, self.home, self.bus.emit)
         line.tell()
@@ -252,7 +285,7 @@ class Participant:
                 self._paused.resume_optimizers(setup.optimizers.by_fragment())
             if setup.mover is None and rules_of(self.run).allows_rollback:
                 self._recovery = Recovery(status.averager, self.entry.folder)
-                setup.trainer.on_skipped_step = partial(self._recovery.on_loss, math.inf)
+                setup.trainer.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
             self._alone.begin(status.averager, self.network.directory.alive().values())
             setup.trainer.start()
             if status.shared_text is not None:
@@ -341,8 +374,7 @@ class Participant:
 
     async def _background(self) -> None:
         """Progress once a second, a checkpoint once a minute, the run config before it expires."""
-        loop, connection = asyncio.get_running_loop(), self.entry.connection
-        published = checked = loop.time()
+        loop, presence = asyncio.get_running_loop(), Presence(self.entry, self.network, self.bus.emit)
         while True:
             await asyncio.sleep(PROGRESS_S)
             try:
@@ -355,19 +387,7 @@ class Participant:
             if self._contributors is not None:
                 self._contributors.note_names(self.alive_statuses)
                 self.network.submit(self._contributors.refresh(self.averager))
-            if loop.time() - checked > REACHABILITY_CHECK_S:
-                checked = loop.time()
-                with contextlib.suppress(Exception):  # the next check comes soon
-                    if await connection.refresh_reachability():
-                        self.bus.emit(Check("reachable", connection.reachability.text, 0.0))
-                    if self._join_line is not None and self._status.phase is PeerPhase.ACTIVE:
-                        await asyncio.to_thread(self._join_line.tell)
-            if loop.time() - published > join.CONFIG_TTL_S / 3:
-                published = loop.time()
-                with contextlib.suppress(Exception):  # other peers keep copies, and this one soon tries again
-                    alive = list(self.network.directory.alive())
-                    await join.publish_run(self.network.dht, self.run, alive, self.network.peer_id)
-            await asyncio.to_thread(save_changes, self.entry.folder, self.network.membership)
+            await presence.refresh(self._join_line if self._status.phase is PeerPhase.ACTIVE else None)
             if self._saving.is_due() and self._status.phase is PeerPhase.ACTIVE:
                 await asyncio.to_thread(self.write_checkpoint)
 
@@ -387,14 +407,15 @@ class Participant:
         ):
             self.bus.emit(event)
 
-    def write_checkpoint(self) -> None:
-        """Save the global state as it is now; a full disk is a warning, and training continues."""
+    def write_checkpoint(self) -> str | None:
+        """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
         if self._contributors is not None:
             self._contributors.save(self.averager, self.alive_statuses)
-        if self.averager is not None and self._text is not None:
-            self._saving.write(
-                self.entry.folder / "checkpoints", self.averager, self._text.position, num_fragments=self.run.fragments
-            )
+        if self.averager is None or self._text is None or self.handover is not None:
+            return None
+        return self._saving.write(
+            self.entry.folder / "checkpoints", self.averager, self._text.position, num_fragments=self.run.fragments
+        )
 
     # -- leave ------------------------------------------------------------------------------------------------------
 

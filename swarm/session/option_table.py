@@ -32,6 +32,9 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "join_timeout_s": ("SECONDS", "timeout for joining"),
         "until_tokens": ("N", "leave cleanly once the swarm has trained N tokens (such as 20M)"),
         "stay": ("", "when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"),
+        "wait_for_owner": (
+            "WHEN", "serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal",
+        ),
         "restart": ("", "restart the peer automatically after a crash (not on Windows)"),
     },
     "a new run from --model and --data": {
@@ -102,6 +105,7 @@ PEER_FIELDS = {f.name: f for f in dataclasses.fields(PeerConfig)}
 OPTION_CHOICES = {
     "role": ("trainer", "rendezvous"), "ui": ("auto", "plain", "live", "json"),
     "weights": ("auto", "fp32", "bf16"), "optimizer_bits": ("auto", "32", "8"),
+    "wait_for_owner": ("auto", "yes", "no"),
     "on_battery": ("train", "pause"), "on_busy_gpu": ("train", "pause"),
 }  # fmt: skip
 OPTION_READERS: dict[str, Callable[[str], Any]] = {

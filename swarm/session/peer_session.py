@@ -26,16 +26,17 @@ from swarm.session.joining import join_swarm, watch_first_contact
 from swarm.session.kept_invitation import with_kept_invitation
 from swarm.session.peer_signals import Interrupted, Stop
 from swarm.session.restart import PAUSED, load_libraries
+from swarm.session.run_ending import RunEnding
 from swarm.session.steering import Steering
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
-from swarm.ui.ending import ending_of
 from swarm.ui.journal import Journal
 from swarm.ui.log_file import LogFile
 from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, open_tracker
 
 if TYPE_CHECKING:
+    from swarm.evaluation.validator import Validator
     from swarm.participant.participant import Participant
 
 POLL_S = 0.25
@@ -182,11 +183,14 @@ class PeerSession:
         if self._config.new_swarm:
             for note in start_notes(self._config, peer.run, self._home):
                 self._bus.emit(note)
+        ending = RunEnding(peer, self._config, self._bus, self._stop)
         if peer.is_complete():
-            peer.write_checkpoint()
             if self._config.stay:
                 peer.start_averaging()
-            return self._end_run(peer), 0
+            if peer.handover is None:
+                with contextlib.closing(Validator(peer)) as validator:
+                    self._validate_final_weights(validator)
+            return self._end_run(peer, ending)
         peer.start()
         with contextlib.closing(Validator(peer)) as validator:
             on_ready()
@@ -198,24 +202,23 @@ class PeerSession:
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             peer.leave()
+            ending.save_last_checkpoint()
             if reason:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
-                with contextlib.suppress(Interrupted), self._stop.at_once():
-                    validator.finish()
+                self._validate_final_weights(validator)
         if peer.is_complete():
-            return self._end_run(peer), 0
+            return self._end_run(peer, ending)
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED
 
-    def _end_run(self, peer: Participant) -> str:
-        assert peer.averager is not None
-        tokens, is_whole = peer.swarm_tokens(), len(peer.averager.held()) == peer.run.fragments
+    def _validate_final_weights(self, validator: Validator) -> None:
+        with contextlib.suppress(Interrupted), self._stop.at_once():
+            validator.finish()
+
+    def _end_run(self, peer: Participant, ending: RunEnding) -> tuple[str, int]:
         reason = peer.leave_reason() or TOLD_TO_STOP
-        maddrs = [] if is_whole else [*peer.network.maddrs[:1], *peer.network.rendezvous.own_maddrs(located=True)]
-        self._bus.emit(ending_of(peer.run, self._home, tokens=tokens, swarm=maddrs, stays=self._config.stay))
-        if self._page is not None:
-            self._page.wait_for_browsers()
-        while self._config.stay and not self._stop.asked:
-            time.sleep(POLL_S)
-        return reason
+        if ending.end_run(on_summary=self._page.wait_for_browsers if self._page is not None else lambda: None):
+            is_continued = peer.handover is not None and peer.handover.is_obsolete
+            return "the owner has changed the run" if is_continued else f"{reason}; unloading the model", PAUSED
+        return reason, 0

@@ -13,17 +13,30 @@ from swarm.train.storage.validation_record import ValidationRecord, is_clearly_b
 from swarm.ui.status import validation_line
 
 
-def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] = (), stays: bool = False) -> Complete:
-    """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving."""
+def home_option(home: Home) -> str:
+    """What a command needs to find this home folder, with a leading space."""
+    return "" if home.path == default_home().expanduser().absolute() else f" --home {shlex.quote(str(home.path))}"
+
+
+def ending_of(
+    run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] = (), stays: bool = False,
+    notes: Sequence[str] = (),
+) -> Complete:
+    """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
+    `notes`: further lines of the summary."""
+    from swarm.train.storage.result_file import load_result  # imports torch, which a paused peer has not loaded
+
     summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
-    where = "" if home.path == default_home().expanduser().absolute() else f" --home {shlex.quote(str(home.path))}"
+    where = home_option(home)
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
     record = read_validations(home.run_folder(run.run_id))
     if record is not None:
         summary += held_out_summary(record)
-        if not swarm and record.prefers_best:
-            summary.append("Later weights did worse, so the command below exports the best checkpoint.")
-            source += " --best"
+    result = load_result(home.run_folder(run.run_id), run)
+    has_best = bool(result.best) if result is not None else record is not None and record.prefers_best
+    if has_best and not swarm:
+        summary.append("Later weights did worse, so the command below exports the best checkpoint.")
+        source += " --best"
     steps = {
         "export it": f"{start_words('export')} {out}{source}",
         "try it": f"{start_words('chat')} {out}",
@@ -33,6 +46,7 @@ def ending_of(run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] =
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
+    summary += notes
     summary.append("The model can repeat its training text; its card names the files and the peers.")
     return Complete(summary, steps)
 

@@ -221,7 +221,7 @@ def test_a_released_home_folder_and_a_released_export_are_read(released, joined,
     theirs = json.loads(run_in(released, "scripts/export.py", str(old), *arguments))
     assert export.main([str(new), *arguments]) == 0
     ours = json.loads(capsys.readouterr().out)
-    assert {**ours, "folder": ""} == {**theirs, "folder": "", "is_best": False}
+    assert {**ours, "folder": ""} == {**theirs, "folder": "", "is_best": False, "is_complete": False}
     assert (new / "model.safetensors").read_bytes() == (old / "model.safetensors").read_bytes()
     assert evaluate.main([str(old), "--json", "--sequences", "4"]) == 0
     assert 0 < json.loads(capsys.readouterr().out)["nats_per_token"] < 6

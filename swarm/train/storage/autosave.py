@@ -47,15 +47,15 @@ class Autosave:
 
     def write(
         self, folder: Path, averager: Averager, position: Callable[[], dict[str, Any]], *, num_fragments: int
-    ) -> None:
+    ) -> str | None:
         """Save the global state as it is now, unless the newest checkpoint has it. `position()`: where this peer is in
-        its text; `num_fragments`: of the run. A full disk is a warning, and training continues."""
+        its text; `num_fragments`: of the run. Returns the reason if that fails, and warns while the peer trains."""
         with self._lock:
             began, states = self._clock(), averager.states()
-            newest = [state.digest for state in states]
+            newest, problem = [state.digest for state in states], None
             self._next_at = began + AUTOSAVE_S
             if not states or newest == self._written:
-                return
+                return None
             num_bytes = sum(state.weights.nbytes + sum(buffer.nbytes for buffer in state.buffers) for state in states)
             try:
                 saved = Checkpoint(states, position(), averager.commits(states))
@@ -63,10 +63,13 @@ class Autosave:
                 self._written, num_bytes = newest, checkpoint_bytes(path)
                 thin_out(folder)
             except HomeError as error:  # without its advice, which is for a peer that starts
-                self._emit(Warning(f"a checkpoint was not written; training continues: {error.summary}"))
+                problem = error.summary
             except OSError as error:  # an older checkpoint cannot be read
-                self._emit(Warning(f"a checkpoint was not written; training continues: {error}"))
+                problem = str(error)
+            if problem is not None and not averager.leaving:
+                self._emit(Warning(f"a checkpoint was not written; training continues: {problem}"))
             self._next_at = began + max(AUTOSAVE_S, self._budget.interval_s(num_bytes, began))
+            return None if self._written == newest else problem
 
 
 def checkpoints_to_keep(times: Sequence[float], sizes: Sequence[int], budget_bytes: int) -> set[int]:

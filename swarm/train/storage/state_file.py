@@ -114,14 +114,24 @@ def sha256(path: Path) -> str:
 
 def read_tip(path: Path) -> tuple[int, Tip]:
     """The fragment and tip that a file says it has. Reads only its first bytes. Raises StateError, OSError."""
+    with _metadata(path) as said:
+        tip = {"version": int(said["version"]), "tokens": int(said["tokens"]), "digest": said["digest"]}
+        return int(said["fragment"]), records.parse(Tip, tip)
+
+
+def read_course(path: Path) -> Course:
+    """The course that a file says its state has. Raises like `read_tip`."""
+    with _metadata(path) as said:
+        return records.parse(Course, json.loads(said.get("course", "{}")))
+
+
+@contextlib.contextmanager
+def _metadata(path: Path) -> Iterator[dict[str, str]]:
     with open(path, "rb") as file:
         length = int.from_bytes(file.read(8), "little")
         text = file.read(min(length, MAX_HEADER_BYTES))
     try:
-        said = json.loads(text)["__metadata__"]
-        fragment = int(said["fragment"])
-        tip = {"version": int(said["version"]), "tokens": int(said["tokens"]), "digest": said["digest"]}
-        return fragment, records.parse(Tip, tip)
+        yield dict(json.loads(text)["__metadata__"])
     except (ValueError, KeyError, TypeError, RecursionError, BadMessage):
         raise StateError(f"{path.name} has no valid state metadata") from None
 

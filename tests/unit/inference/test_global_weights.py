@@ -41,7 +41,8 @@ def test_each_folder_leads_to_the_same_weights(found: GlobalWeights, home: Path,
     folder = home / place.format(run=found.run.run_id)
     notes: list[str] = []
     again = from_folder(folder, say=notes.append)
-    assert digests(again) == digests(found) and again.run == found.run and notes == []
+    assert digests(again) == digests(found) and again.run == found.run
+    assert all("the run is incomplete" in note for note in notes)
     assert again.tokens == 1234, "of the fragment that has fewest"
 
 
@@ -131,3 +132,11 @@ def test_places_that_hold_no_run(tmp_path: Path) -> None:
     (tmp_path / "run.json").write_text("{}")
     with pytest.raises(ConfigError, match="missing key"):
         from_folder(tmp_path, say=print)
+
+
+def test_an_incomplete_run_says_how_far_it_is(found: GlobalWeights, tmp_path: Path) -> None:
+    total, notes = found.run.train.total_tokens, []
+    for tokens in (total // 4, total):
+        make_home(tmp_path, dataclasses.replace(found, states=[moved(state, tokens=tokens) for state in found.states]))
+        assert from_folder(tmp_path, say=notes.append, which="auto").missing_tokens == total - tokens
+    assert len(notes) == 1 and "25 % trained" in notes[0]

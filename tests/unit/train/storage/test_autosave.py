@@ -28,6 +28,8 @@ DAY_S = 86_400
 class Books:
     """An averager's."""
 
+    leaving = False
+
     def __init__(self, numel: int = 256) -> None:
         self.state = GlobalState(0, 1, 100, torch.ones(numel), (torch.zeros(numel),))
 

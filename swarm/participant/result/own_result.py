@@ -1,0 +1,60 @@
+"""The result that a peer proposes when its run is complete, from its own states and measurements."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from swarm.averaging.state.global_state import GlobalState
+from swarm.config import RunConfig
+from swarm.errors import StateError
+from swarm.network.wire.records import Tip
+from swarm.train.storage import checkpoint, state_file
+from swarm.train.storage.result_file import RunResult
+from swarm.train.storage.validation_record import ValidationRecord, read_validations
+
+RECENT_SHARE = 0.85
+"""Peers measure the model after each tenth of a run, so the last measurement before the end is at least this far"""
+
+
+def propose_result(run: RunConfig, folder: Path, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
+    """`states`: the final ones that this peer holds; `folder`: of the run."""
+    held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
+    rollback = min((state.course.changes.rollback_number for state in states), default=0)
+    result = RunResult(amendment=amendment, rollback=rollback, final=[held.get(i) for i in range(run.fragments)])
+    record = read_validations(folder)
+    if record is None or not states:
+        return result
+    scores = {"final_score": record.newest} if record.newest.swarm_tokens == result.tokens else {}
+    best = _best_tips(folder) if is_best_the_result(folder, record, states) else []
+    if len(best) != run.fragments or min(tip.tokens for tip in best) != record.best.swarm_tokens:
+        return result.model_copy(update=scores)
+    return result.model_copy(update={**scores, "best": best, "best_score": record.best})
+
+
+def is_best_the_result(folder: Path, record: ValidationRecord, newest: Sequence[GlobalState]) -> bool:
+    """Whether the best checkpoint in a run's folder is clearly better than the `newest` states, and may replace them.
+    An old measurement, as of a peer that was away, says nothing about them."""
+    is_recent = record.newest.swarm_tokens >= RECENT_SHARE * min(state.tokens for state in newest)
+    return record.prefers_best and is_recent and not is_best_rolled_back(folder, newest[0])
+
+
+def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:
+    """Whether the best checkpoint in a run's folder has training that a rollback before `current` has discarded."""
+    for path in checkpoint.all_checkpoints(folder / checkpoint.BEST_FOLDER)[-1:]:
+        with contextlib.suppress(StateError, OSError):
+            file = path / "fragment-000.safetensors"
+            version, applied = state_file.read_tip(file)[1].version, state_file.read_course(file).changes
+            return any(
+                one.changes.rollback_number > applied.rollback_number and one.changes.rollback_version < version
+                for one in current.course.amendments
+            )
+    return False
+
+
+def _best_tips(folder: Path) -> list[Tip]:
+    for path in checkpoint.all_checkpoints(folder / checkpoint.BEST_FOLDER)[-1:]:
+        with contextlib.suppress(StateError, OSError):
+            return [state_file.read_tip(file)[1] for file in sorted(path.glob("fragment-*.safetensors"))]
+    return []

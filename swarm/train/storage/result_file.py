@@ -1,0 +1,133 @@
+"""The result of a complete run: which weights every peer exports, and how peers choose between two proposals.
+
+Each complete peer proposes the result that it has. The owner signs one once it has the weights on disk, and that one is
+final until the owner changes the run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from swarm.config import MAX_FRAGMENTS, RunConfig
+from swarm.errors import BadMessage
+from swarm.events import Validation
+from swarm.host.home import atomic_write
+from swarm.network.wire.keys import Keypair, verify
+from swarm.network.wire.records import Strict, Tip
+
+RESULT_FILE, STOP_FILE = "result.json", "stopped-at.json"
+MAX_RESULT_BYTES = 512 * 1024
+
+
+class RunResult(Strict):
+    amendment: Annotated[int, Field(ge=0, le=2**40)]
+    """Number of the owner's newest change to the run. A later change makes the result obsolete"""
+    rollback: Annotated[int, Field(ge=0, le=2**40)] = 0
+    """Number of the newest rollback that the final states have undergone"""
+    final: Annotated[list[Tip | None], Field(min_length=1, max_length=MAX_FRAGMENTS)]
+    """The last state of each fragment; None while no holder has reported it"""
+    best: Annotated[list[Tip], Field(max_length=MAX_FRAGMENTS)] = []
+    """Earlier states that did clearly better on held-out text, and are exported instead"""
+    final_score: Validation | None = None
+    best_score: Validation | None = None
+    signature: Annotated[str, Field(pattern=r"^([0-9a-f]{128})?$")] = ""
+    """The owner's, of `amendment`, `final` and `best`"""
+
+    @property
+    def is_whole(self) -> bool:
+        return None not in self.final
+
+    @property
+    def tokens(self) -> int:
+        return min((tip.tokens for tip in self.final if tip is not None), default=0)
+
+    @property
+    def weights(self) -> tuple[list[str], list[str]]:
+        """The digests of the final and of the best states."""
+        return [tip.digest if tip else "" for tip in self.final], [tip.digest for tip in self.best]
+
+    def signed_by(self, owner: Keypair, run: RunConfig) -> RunResult:
+        return self.model_copy(update={"signature": owner.sign(self._message(run)).hex()})
+
+    def check(self, run: RunConfig) -> None:
+        """Raises BadMessage unless it fits the run and its signature, if any, is the owner's."""
+        if len(self.final) != run.fragments or len(self.best) not in (0, run.fragments):
+            raise BadMessage("a result that does not fit the run")
+        owner = run.access.owner if run.access is not None else None
+        if self.signature and not (owner and verify(owner, self._message(run), bytes.fromhex(self.signature))):
+            raise BadMessage("a result that the owner of this run did not sign")
+
+    def _message(self, run: RunConfig) -> bytes:
+        return b"swarm result\0" + json.dumps([run.run_id, self.amendment, *self.weights]).encode()
+
+
+def parse_result(text: bytes, run: RunConfig) -> RunResult:
+    """Raises BadMessage."""
+    try:
+        result = RunResult.model_validate_json(text)
+    except ValueError as error:
+        raise BadMessage("a malformed result", why=str(error).splitlines()[0][:200]) from None
+    result.check(run)
+    return result
+
+
+def is_preferred(offer: RunResult, own: RunResult, *, is_trusted: bool) -> bool:
+    """Whether a peer replaces its own result by another peer's. `is_trusted`: whether the run trusts that peer.
+
+    The owner's signature decides. Without one, the final states with the newer rollback win, then those with more
+    tokens, and for the same final states the better checkpoint.
+    Scores on different texts are not compared."""
+    if offer.amendment != own.amendment or own.signature or not offer.is_whole:
+        return False
+    if offer.signature or not is_trusted:
+        return bool(offer.signature)
+    if offer.final != own.final:
+        return (offer.rollback, offer.tokens, offer.weights[0]) > (own.rollback, own.tokens, own.weights[0])
+    if offer.final_score is None or own.final_score is None:
+        return offer.final_score is not None
+    return offer.final_score.held_out == own.final_score.held_out and _rank(offer) > _rank(own)
+
+
+def _rank(result: RunResult) -> tuple[bool, float, list[str]]:
+    score = result.best_score
+    if score is None:
+        return False, 0.0, []
+    return True, -score.loss if score.reward is None else score.reward, result.weights[1]
+
+
+def load_result(folder: Path, run: RunConfig) -> RunResult | None:
+    """The result in a run's folder. None if there is none, or if the owner has changed the run since."""
+    with contextlib.suppress(OSError, BadMessage):
+        result = parse_result((folder / RESULT_FILE).read_bytes(), run)
+        return result if result.amendment >= _amendment_number(folder) else None
+    return None
+
+
+def save_result(folder: Path, result: RunResult) -> None:
+    """Raises HomeError."""
+    atomic_write(folder / RESULT_FILE, result.model_dump_json().encode())
+
+
+def save_stopped_tokens(folder: Path, tokens: int) -> None:
+    """Record how far other peers were when they received the newest amendment, a stop. Raises HomeError."""
+    atomic_write(folder / STOP_FILE, json.dumps({"amendment": _amendment_number(folder), "tokens": tokens}).encode())
+
+
+def load_stopped_tokens(folder: Path) -> int:
+    """What `save_stopped_tokens` has recorded for the newest amendment, or 0."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        found = json.loads((folder / STOP_FILE).read_bytes())
+        return int(found["tokens"]) if found["amendment"] == _amendment_number(folder) else 0
+    return 0
+
+
+def _amendment_number(folder: Path) -> int:
+    """Reads the file of amendment_file.py directly, since that module imports torch."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        return int(json.loads((folder / "amendment.json").read_bytes())["changes"]["number"])
+    return 0

@@ -1,0 +1,99 @@
+"""Real peers end with one result, and it reaches those who were away."""
+
+import pytest
+
+from swarm.cli.run import main as swarm_run
+from swarm.inference.global_weights import from_home
+from tests.swarm.support import QUICK, Swarm, write_run
+
+pytestmark = pytest.mark.ci
+
+
+def wait_for(swarm, condition):
+    swarm.wait_for(condition, timeout_s=120, what="the next step of the story")
+
+
+def wait_for_exit(swarm, *peers):
+    wait_for(swarm, lambda: all("left" in peer.newest and peer.process.poll() == 0 for peer in peers))
+
+
+def exported(peer, say=print):
+    return from_home(peer.home, say=say, which="auto")
+
+
+def digests(peer):
+    return [state.digest for state in exported(peer).states]
+
+
+def start_together(swarm, run, *, owner=(), friend=()):
+    first = swarm.start_peer("--new-swarm", "--run", str(run), *owner)
+    wait_for(swarm, lambda: "ready" in first.newest)
+    second = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), *friend)
+    return first, second
+
+
+def leave_friend_alone(swarm, tmp_path, *friend_options):
+    """The owner's peer stops early in an endless run. Returns both peers."""
+    owner, friend = start_together(swarm, write_run(tmp_path, format=4, averaging=QUICK), friend=friend_options)
+    wait_for(swarm, lambda: owner.last("round", "contributors") == 2)
+    owner.process.terminate()
+    wait_for_exit(swarm, owner)
+    wait_for(swarm, lambda: friend.last("progress", "swarm_tokens") > 2 * owner.last("progress", "swarm_tokens"))
+    return owner, friend
+
+
+def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_path):
+    with Swarm(tmp_path) as swarm:
+        owner, friend = leave_friend_alone(swarm, tmp_path)
+        assert swarm_run(["stop", "--home", str(owner.home)]) == 0
+        wait_for_exit(swarm, friend)  # without a terminal it does not wait for the owner
+        assert "has not reached the owner" in " ".join(friend.last("complete", "summary"))
+        owner, notes = swarm.start_peer(number=0), []
+        wait_for_exit(swarm, owner)
+        assert "is behind" in owner.warnings[-1] and exported(owner, notes.append).missing_tokens > 0
+        assert "a friend has the newer one" in notes[0]
+
+        friend = swarm.start_peer("--wait-for-owner", "yes", number=1)
+        wait_for(swarm, lambda: "to fetch the finished model; Ctrl+C quits" in friend.last("activity", "text", ""))
+        owner = swarm.start_peer(number=0)
+        wait_for_exit(swarm, owner, friend)
+    assert digests(owner) == digests(friend) and exported(owner).missing_tokens == 0
+
+
+def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_extended(tmp_path):
+    checks = []
+
+    def note_check(peer, event):
+        checks.extend([event.get("name", "left")] if event["event"] in ("check", "left") and peer.number else [])
+
+    with Swarm(tmp_path, on_event=note_check) as swarm:
+        owner, friend = leave_friend_alone(swarm, tmp_path, "--wait-for-owner", "yes")
+        assert swarm_run(["stop", "--home", str(owner.home)]) == 0
+        wait_for(swarm, lambda: "to fetch the finished model" in friend.last("activity", "text", ""))
+        assert not {"device", "memory"} & set(checks[checks.index("left"):])
+        stopped_at = exported(friend).tokens
+        assert swarm_run(["set", "--total-tokens", "200M", "--home", str(owner.home)]) == 0
+        wait_for(swarm, lambda: friend.last("progress", "swarm_tokens") > stopped_at)
+
+
+def test_each_stage_ends_with_the_whole_model(tmp_path):
+    run = write_run(tmp_path, format=4, train={"total_tokens": 3_000}, averaging=QUICK)
+    with Swarm(tmp_path) as swarm:
+        peers = start_together(swarm, run, owner=("--fragments", "0:1"), friend=("--fragments", "1:2"))
+        wait_for_exit(swarm, *peers)
+    assert digests(peers[0]) == digests(peers[1]) and exported(peers[0]).tokens >= 3_000
+
+
+def test_a_late_friend_exports_the_owners_best_checkpoint(tmp_path):
+    words = [f"{number * 7919 % 1009:x}" for number in range(1200)]
+    (tmp_path / "text.txt").write_text("".join(f"{' '.join(words[i:i + 6])}\n" for i in range(0, 1200, 6)))
+    run = write_run(
+        tmp_path, format=4, share_text=True, data={"held_out_percent": 50}, averaging=QUICK,
+        train={"total_tokens": 60_000, "learning_rate": 0.005, "weight_decay": 0.0},
+    )
+    with Swarm(tmp_path) as swarm:
+        owner = swarm.start_peer("--new-swarm", "--run", str(run), "--stay")
+        wait_for(swarm, lambda: "complete" in owner.newest)
+        friend = swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"))
+        wait_for_exit(swarm, friend)
+    assert exported(friend).is_best and exported(friend).tokens < 60_000 and digests(friend) == digests(owner)

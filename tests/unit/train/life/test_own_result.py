@@ -1,0 +1,48 @@
+"""When the best checkpoint replaces the final weights, for the proposed result and for an export."""
+
+import dataclasses
+
+import pytest
+
+from swarm.averaging.state.course import Changes
+from swarm.evaluation.validator import keep_if_best
+from swarm.events import Validation
+from swarm.inference.global_weights import from_folder
+from swarm.participant.result.own_result import propose_result
+from tests.unit.inference.support import make_home, make_weights, moved
+
+
+@pytest.fixture(scope="module")
+def weights(tmp_path_factory):
+    found = make_weights(tmp_path_factory.mktemp("run"))
+    train = dataclasses.replace(found.run.train, total_tokens=1000)
+    return dataclasses.replace(found, run=dataclasses.replace(found.run, format=3, train=train))
+
+
+def states_at(weights, tokens, *, rolled_back_to=None):
+    states = [dataclasses.replace(moved(state, tokens=tokens), version=tokens // 100) for state in weights.states]
+    if rolled_back_to is None:
+        return states
+    changes = Changes(number=1, rollback_number=1, rollback_version=rolled_back_to)
+    return [dataclasses.replace(s, course=s.course.with_changes(changes, version=8, tokens=800)) for s in states]
+
+
+@pytest.mark.parametrize(("last_measured", "rolled_back_to", "expected"), [
+    (1000, None, 500), (600, None, 1000), (1000, 2, 1000), (1000, 5, 500),
+], ids=["overfitted", "final weights were not measured", "best was rolled back", "rolled back to the best"])
+def test_the_result_is_the_best_checkpoint_of_the_final_history(
+    weights, tmp_path, last_measured, rolled_back_to, expected
+):
+    final = states_at(weights, 1000, rolled_back_to=rolled_back_to)
+    folder = make_home(tmp_path, dataclasses.replace(weights, states=final))
+    keep_if_best(folder, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
+    keep_if_best(folder, Validation(last_measured, 2.0), None, run=weights.run)
+    result = propose_result(weights.run, folder, final, amendment=0)
+    assert (result.best or result.final)[0].tokens == expected
+    assert from_folder(tmp_path, say=print, which="auto").tokens == expected
+
+
+def test_a_rollback_resets_the_best_checkpoint(weights, tmp_path):
+    keep_if_best(tmp_path, Validation(500, 1.0), states_at(weights, 500), run=weights.run)
+    record = keep_if_best(tmp_path, Validation(900, 2.0), states_at(weights, 900, rolled_back_to=0), run=weights.run)
+    assert record.best.swarm_tokens == 900
