@@ -83,8 +83,8 @@ def run(options: argparse.Namespace) -> int:
         targets.prepare(found)
     result = write(found, options.out, max_shard_bytes=options.max_shard_size, adapter=options.adapter, dtype=dtype)
     if not options.json:
-        versions, which = ", ".join(map(str, result["versions"])), " (the best checkpoint)" if found.is_best else ""
-        what = f"{result['tokens']:,} tokens{which}, versions {versions}"
+        which = " (the best checkpoint)" if found.is_best else ""
+        what = f"{result['tokens']:,} tokens{which}"
         print(f"{result['run_id']}: {what}" + (f", written to {result['folder']}" if result["folder"] else ""))
     if targets is not None:
         result |= targets.write(_torch_dtype(dtype))

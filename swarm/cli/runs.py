@@ -144,7 +144,7 @@ def _folder_bytes(*folders: Path) -> int:
 
 def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[str, Any]:
     folder = home / "runs" / run.run_id
-    stored, record = stored_progress(run, folder), read_validations(folder)
+    stored, record = stored_progress(run, Home.open(home, exclusive=False)), read_validations(folder)
     state, percent = "complete" if stored.ending else "stopped", stored.percent
     if status.get("run_id") == run.run_id and not status["complete"]:
         state, now = status["activity"]["state"], status["progress"]
@@ -177,6 +177,8 @@ def _format_runs(rows: list[dict[str, Any]], home: Path) -> Iterator[str]:
     yield f"\nTo free the space of a run: swarm runs delete {rows[-1]['run_id']}"
     if cached := _folder_bytes(home / "cache"):
         yield f"{home / 'cache'} ({format_bytes(cached)}) can be deleted while no peer runs."
+    if models := _folder_bytes(home / "models"):
+        yield f"{home / 'models'} ({format_bytes(models)}) has base models that runs and adapters may need."
 
 
 def _setting_fields(settings: dict[str, Any]) -> list[str]:

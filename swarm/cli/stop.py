@@ -19,7 +19,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    pid = ask_peer(options.home, "finish")["pid"]
+    status = ask_peer(options.home, "finish")
+    then = "swarm status shows the result" if status.get("complete") else "swarm start resumes from here"
     print("handing over the peer's work ...", flush=True)
     deadline = time.monotonic() + FINISH_S
     while time.monotonic() < deadline:
@@ -27,9 +28,9 @@ def run(options: argparse.Namespace) -> int:
         try:
             ask_peer(options.home, "status")
         except NotRunning:
-            print("the peer has finished; swarm start resumes from here")
+            print(f"the peer has finished; {then}")
             return 0
-    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"stop it now: kill {pid}")
+    raise SwarmError(f"the peer has not finished within {FINISH_S:.0f} s", do=f"stop it now: kill {status['pid']}")
 
 
 def make_parser(command: str = "stop") -> argparse.ArgumentParser:

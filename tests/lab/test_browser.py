@@ -127,8 +127,10 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
 
         score = {"name": "answers right", "before": 0, "after": 0.82, "rows": 50, "is_share": True, "verdict": "better"}
         result = {"scores": [score], "warnings": [], "contributors": []}
+        result["samples"] = [{"prompt": "After 9?", "before": HTML, "after": "10"}]
         page.dashboard(Complete(["The run is complete."], {"export it": "swarm export my-model"}, result))
         expect(tab.locator("#scores")).to_have_text("0.0 % \u2192 82.0 %answers right")
+        expect(tab.locator("#answered")).to_have_text(f"After 9? before: {HTML} after: 10")
         expect(tab.locator("#ending")).to_contain_text("swarm export my-model")
         expect(tab.get_by_role("button", name="Pause")).to_be_hidden()
         tab.screenshot(path=tmp_path / "complete.png")

@@ -61,7 +61,7 @@ def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make
     monkeypatch.setattr(shared_text, "EARLY_TEXT_BYTES", 0)
     first = start(make, tmp_path)
     (leaves,), (readers,) = said(first, Check, "shared"), said(first, Check, "readers")
-    assert leaves.startswith("the text of 1 file (") and leaves.endswith(" leaves this machine: text.txt")
+    assert leaves == "the text of 1 file leaves this machine: text.txt"
     assert readers.startswith("ANYONE who has the address")
     assert [event.to_add for event in first.events if isinstance(event, Ready)] == [""]
     (tmp_path / "text.txt").unlink()

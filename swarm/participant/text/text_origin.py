@@ -85,16 +85,16 @@ def sharing_checks(run: RunConfig, folder: Path) -> Iterator[Check]:
             store.load_additions(amendment.changes.added_text.digest)
     names = (folder / SHARED_FILE_LIST).read_text(encoding="utf-8").splitlines()
     listed = f", all listed in {folder / SHARED_FILE_LIST}" if len(names) > MAX_SHARED_SHOWN else ""
-    yield Check("shared", describe_shared_files(names, store.size) + listed, 0.0)
+    yield Check("shared", describe_shared_files(names) + listed, 0.0)
     yield Check("readers", describe_readers(run), 0.0)
 
 
-def describe_shared_files(names: Sequence[str], num_bytes: int) -> str:
+def describe_shared_files(names: Sequence[str], num_bytes: int | None = None) -> str:
     shown = ", ".join(map(printable, names[:MAX_SHARED_SHOWN]))
     if len(names) > MAX_SHARED_SHOWN:
         shown += f" and {len(names) - MAX_SHARED_SHOWN:,} more"
-    count = f"{len(names):,} file{'' if len(names) == 1 else 's'} ({format_bytes(num_bytes)})"
-    return f"the text of {count} leaves this machine: {shown}"
+    size = "" if num_bytes is None else f" ({format_bytes(num_bytes)})"
+    return f"the text of {len(names):,} file{'' if len(names) == 1 else 's'}{size} leaves this machine: {shown}"
 
 
 def describe_readers(run: RunConfig) -> str:

@@ -86,7 +86,7 @@ def test_only_the_run_of_a_running_peer_is_protected(say, tmp_path):
 def test_status_works_after_the_end(say, tmp_path):
     text = say(status, code=1)
     assert text.startswith("stopped  40 % done\nheld out: better") and "resume it with swarm start" in text
-    assert "swarm export notes-model" in say(status, "--run-id", FIRST.run_id)
+    assert f"swarm export notes-model --run-id {FIRST.run_id}" in say(status, "--run-id", FIRST.run_id)
     (tmp_path / "runs" / FIRST.run_id / "events.jsonl").unlink()
     found = json.loads(say(status, "--run-id", FIRST.run_id, "--json"))
     assert (found["activity"]["state"], found["model"], found["trend"]) == ("complete", "some/model", "better")
