@@ -52,6 +52,8 @@ OBJECTIVES = ("causal", "answers", "prefix", "ul2", "ul2r")
 """The objectives whose loss is the cross-entropy"""
 MAX_SHOTS, MAX_GROUP_SIZE = 64, 256
 BUILTIN_REWARDS = ("exact", "number", "regex", "json")
+COPYING_REWARDS = ("exact", "json")
+"""They reward nothing that is much longer than the given answer"""
 REWARD_FILE = re.compile(r"[^\x00-\x1f]+\.py:[A-Za-z_]\w*")
 COLUMN_PARTS = (
     "messages", "system", "prompt", "context", "choices", "history", "tools", "reasoning", "answer", "chosen",

@@ -87,7 +87,8 @@ def held_out_tokens(
     them. Raises ConfigError."""
     source = SampleSource("data", run.named_sources()["data"], cache=cache, files=files)
     held = held_out_data.sample_held_out(source, chars=max_chars)
-    return join_tokens(tokenise_parts(((found.sample.text, found.is_first) for found in held), tokenizer))
+    parts = ((found.sample.text, found.is_first) for found in held)
+    return join_tokens(tokenise_parts(parts, tokenizer, is_legacy=source.source.is_legacy))
 
 
 def losses(

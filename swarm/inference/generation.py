@@ -55,6 +55,8 @@ class PromptFormat:
     """whether the model answers messages in the tokenizer's chat template; otherwise it continues a text"""
     system_prompt: str = ""
     """the system message of chats that have none"""
+    stops: frozenset[int] = frozenset()
+    """further tokens at which generation ends, such as those of the model's generation config"""
 
 
 def generate_tokens(
@@ -71,7 +73,7 @@ def generate_tokens(
         prompted = len(prompt_format.leading_ids) + max(0, len(prompt) - (len(text) - len(seen)))
         prefix = prompted if prompt_format.has_bidirectional_prompt else 0
         token = choose(model.next_logits([*prompt_format.leading_ids, *seen], prefix=prefix))
-        if token in (prompt_format.end, prompt_format.end_of_turn):
+        if token in (prompt_format.end, prompt_format.end_of_turn, *prompt_format.stops):
             return
         text.append(token)
         yield token

@@ -15,6 +15,7 @@ from swarm.config import RunConfig
 from swarm.config.data import CAUSAL_OBJECTIVES, CHAT_FORMATS
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.special_tokens import SpecialTokens
+from swarm.data.text.stop_tokens import stop_ids
 from swarm.inference.generation import PromptFormat
 from swarm.inference.system_prompt import system_prompt_of
 
@@ -38,7 +39,7 @@ def make_prompt_format(
         has_bidirectional_prompt=kind not in CAUSAL_OBJECTIVES,
         leading_ids=special.modes[:1] if kind in ("ul2", "ul2r") else (),
         end_of_turn=ChatTemplate(tokenizer).end_of_turn() if tokenizer.chat_template else None,
-        is_chat=is_chat and bool(tokenizer.chat_template), system_prompt=system_prompt,
+        is_chat=is_chat and bool(tokenizer.chat_template), system_prompt=system_prompt, stops=stop_ids(tokenizer),
     )
 
 

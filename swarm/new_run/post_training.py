@@ -6,7 +6,7 @@ import contextlib
 import json
 import math
 import statistics
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from swarm.config import PhaseConfig, RunConfig, TrainConfig
+from swarm.config.data import COPYING_REWARDS
 from swarm.data.base.batch import Batch
 from swarm.data.examples.answer_rows import Continuation
 from swarm.data.examples.post_training import AnswerEncoder
@@ -23,7 +24,9 @@ from swarm.data.rewards.reward import Reward, RewardSource
 from swarm.data.rewards.rollouts import Rollout
 from swarm.data.sources.found_format import holds_pairs, with_found_formats
 from swarm.data.sources.shards import find_shards
+from swarm.data.sources.text_size import USUAL_SHARE
 from swarm.data.stream.readable_samples import format_answers
+from swarm.data.text.tokenizer import tokenise_texts
 from swarm.errors import ConfigError
 from swarm.model.compute.segment_attention import IGNORED, targets_of
 
@@ -34,8 +37,7 @@ WANTED_STEPS, MOST_PASSES = 200, 3.0
 PAIRS_PER_STEP, PROMPTS_PER_STEP, PROMPTS_MEASURED = 3, 4, 2_000
 ANSWER_ROOM, SHORTEST_PROMPT_ROW, ROW_MULTIPLE = 1.25, 128, 64
 HELD_OUT_ROWS, MOST_HELD_OUT_PERCENT = 50, 15
-COPYING_REWARDS = ("exact", "json")
-"""they reward nothing that is much longer than the given answer"""
+WORKED_COLUMNS = ("solution", "response")
 
 
 def with_objective(run: RunConfig, *, reward: RewardSource | None, may_use_pairs: bool) -> RunConfig:
@@ -61,10 +63,13 @@ def choose_passes(steps_per_pass: float) -> float:
     return min(MOST_PASSES, max(1.0, WANTED_STEPS / max(1.0, steps_per_pass)))
 
 
-def with_prompt_rows(run: RunConfig, tokenizer: Any, reward: RewardSource, *, most: int) -> RunConfig:
+def with_prompt_rows(
+    run: RunConfig, tokenizer: Any, reward: RewardSource, *, longest_row: Callable[[float], int]
+) -> RunConfig:
     """A GRPO run with the lengths of its answers and rows. A row has room for about one prompt with all its answers.
 
-    `most`: the longest row that the model allows. Raises SwarmError if the prompts or the reward cannot be used."""
+    `longest_row(tokens)`: the longest row that is allowed if one of that length is needed. Raises SwarmError if the
+    prompts or the reward cannot be used."""
     (source,), (phase,), encoder = run.sources.values(), run.phases, AnswerEncoder(tokenizer)
     samples = (sample for shard in find_shards(source, files=LocalFiles()) for sample in shard.samples() if sample.text)
     records = [json.loads(sample.text) for sample in islice(samples, PROMPTS_MEASURED)]
@@ -86,12 +91,26 @@ def with_prompt_rows(run: RunConfig, tokenizer: Any, reward: RewardSource, *, mo
     prompts, answers = ([len(part) for part in parts] for parts in zip(*encoded, strict=True))
     thinks = may_think(tokenizer.decode(list(encoded[0].prompt)), str(tokenizer.chat_template))
     is_copied = phase.reward in COPYING_REWARDS and not thinks
-    longest = math.ceil(ANSWER_ROOM * max(answers)) if is_copied else PhaseConfig.max_answer_tokens
-    longest = min(most // 2, longest + THOUGHT_TOKENS * thinks)
+    worked = 0 if is_copied else _worked_answer_tokens(records, answers, tokenizer)
+    longest = math.ceil(ANSWER_ROOM * (max(answers) if is_copied else worked))
+    longest = max(longest, 0 if is_copied else PhaseConfig.max_answer_tokens) + THOUGHT_TOKENS * thinks
+    most = longest_row(ANSWER_ROOM * _usual_longest(prompts) + longest)
+    longest = min(longest, max(most // 2, most - math.ceil(ANSWER_ROOM * _usual_longest(prompts))))
     group = statistics.fmean(prompts) + phase.group_size * (statistics.fmean(answers) if is_copied else longest / 4)
     length = max(SHORTEST_PROMPT_ROW, ANSWER_ROOM * max(prompts) + longest, group)
     train = TrainConfig(sequence_length=min(most, ROW_MULTIPLE * math.ceil(length / ROW_MULTIPLE)))
     return replace(run, train=train, phases=[replace(phase, max_answer_tokens=longest)])
+
+
+def _worked_answer_tokens(records: list[dict[str, Any]], answers: list[int], tokenizer: Any) -> int:
+    """How long the data's own solutions are, which may be in another column than the final answers."""
+    cells = (record["row"].get(name) for record in records for name in WORKED_COLUMNS)
+    solutions = tokenise_texts([cell for cell in cells if isinstance(cell, str)], tokenizer)
+    return max(_usual_longest(answers), _usual_longest([*map(len, solutions)] or [0]))
+
+
+def _usual_longest(lengths: list[int]) -> int:
+    return sorted(lengths)[math.ceil(USUAL_SHARE * (len(lengths) - 1))]
 
 
 def format_pairs(batch: Batch, tokenizer: Any, *, width: int) -> Iterator[str]:

@@ -7,17 +7,19 @@ import contextlib
 import tempfile
 import textwrap
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import torch
 
-from swarm.config import PeerConfig, RunConfig, load_run
+from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig, load_run
+from swarm.config.reader import load_yaml
 from swarm.data.base.batch import Batch
 from swarm.data.files.local_files import FilesBelow, LocalFiles
 from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.data.sources.found_format import with_found_formats
 from swarm.data.sources.left_out import MAX_SHOWN
-from swarm.data.sources.shards import find_shards
+from swarm.data.sources.shards import find_eval_shards, find_shards
 from swarm.data.sources.text_size import measure_text
 from swarm.data.stream.readable_samples import format_files, format_samples
 from swarm.data.text.tokenizer import load_tokenizer
@@ -56,6 +58,8 @@ def preview_run(config: PeerConfig) -> Iterator[str]:
         for warning in warnings:
             yield from _item("warning", warning)
     run, files = with_found_formats(run), LocalFiles()
+    if config.model is None and "format" not in load_yaml(run_file(config.run)):
+        run = replace(run, format=SPOKEN_FORMATS[1])  # as at its start
     if config.model is None and config.data is not None:
         files = FilesBelow(run, Path(config.data))
     adapters = "" if run.model.lora is None else "adapters of "
@@ -82,6 +86,11 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Iterator[str
         trained = f"the run trains {format_count(total)}, {format_ratio(total / size.tokens)} times the text"
         yield from _item("text", f"{texts}; {trained}")
     warnings: list[str] = []
+    for source in run.named_sources().values():
+        if shards := find_eval_shards(source, files=files, warn=warnings.append):
+            count = sum(bool(sample.text) for shard in shards for sample in shard.samples())
+            names = ", ".join(shard.name for shard in shards[:MAX_SHOWN]) + (", ..." if shards[MAX_SHOWN:] else "")
+            yield from _item("held out", f"{count:,} more in {names}, for validation")
     unreadable = _read_all(run, files, warnings.append)
     with tempfile.TemporaryDirectory() as cache:
         stream = open_text(

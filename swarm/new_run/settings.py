@@ -30,7 +30,7 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.needs import costs_of
-from swarm.model.architecture import architecture, max_positions
+from swarm.model.architecture import architecture
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
 from swarm.new_run.chosen_text import ChosenText, choose_eval_files
@@ -44,12 +44,17 @@ from swarm.new_run.post_training import (
     with_objective,
     with_prompt_rows,
 )
+from swarm.new_run.row_length import row_limit
 
 DEFAULT_EPOCHS = 3.0
 """As in TRL. More than four epochs bring little gain (https://arxiv.org/abs/2305.16264)"""
 HELD_OUT_PERCENT = 5.0
-LONGEST_SEQUENCE, USUAL_SEQUENCE, SHORTEST_SEQUENCE = 1024, 256, 64
+USUAL_SEQUENCE, SHORTEST_SEQUENCE = 256, 64
 """Rows are shortened to the usual length to give a run enough steps, and further only for a tiny text"""
+ESTIMATE_MARGIN = 1.1
+"""The tokens of an example are estimated from its characters"""
+ROW_MEMORY_SHARE = 0.5
+"""Rows grow only while training takes at most this share of the memory, which leaves room for smaller peers"""
 FEWEST_SEQUENCES = 32
 """Minimum number of rows that even a tiny text should fill"""
 CHATS_PER_SEQUENCE = 2
@@ -128,20 +133,28 @@ def choose_settings(
     skeleton = build_skeleton(replace(run, model=ModelConfig(source=model), phases=[]))
     prepare_for_loss(skeleton, loss_of(run))
     parameters = sum(parameter.numel() for parameter in skeleton.parameters())
-    most = min(max_positions(config) or LONGEST_SEQUENCE, LONGEST_SEQUENCE)
-    most = given.get("train.sequence_length", most)
-    run = run if source is None else with_prompt_rows(run, tokenizer, source, most=most)
-    size, objective = measure_text(run, tokenizer, LocalFiles()), run.all_phases()[0].objective
+    base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())
+    run = replace(
+        run, model=replace(run.model, lora=LoraConfig(base=base) if lora else None),
+        fragments=choose_fragments(text_config.num_hidden_layers, parameters),
+    )
+    run, objective = with_settings(run, given, without=("train", "averaging", "phases")), run.all_phases()[0].objective
+
+    def longest_row(needed: float) -> int:
+        sampled = PROMPTS_PER_STEP * PhaseConfig.group_size if objective == "grpo" else 0
+        memory = memory_bytes or int(ROW_MEMORY_SHARE * _memory_bytes())
+        chosen: int | None = given.get("train.sequence_length")
+        return chosen or row_limit(run, config, needed, memory_bytes=memory, sampled_at_once=sampled)
+
+    run = run if source is None else with_prompt_rows(run, tokenizer, source, longest_row=longest_row)
+    size = measure_text(run, tokenizer, LocalFiles())
     run = with_enough_held_out(run, size.documents) if objective in RATE_FACTORS else run
+    has_examples = any(one.format != "text" for one in run.sources.values())
+    most = longest_row(ESTIMATE_MARGIN * size.usual_longest if has_examples else 0)
     train = _steps_for(run, size, most=most, epochs=epochs, given=given)
     rate = choose_rate(layers=text_config.num_hidden_layers, width=text_config.hidden_size, lora=lora)
     rate = float(f"{rate * RATE_FACTORS.get(objective, 1):.2g}")
-    base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())
-    adapters = LoraConfig(base=base) if lora else None
-    run = replace(
-        run, model=replace(run.model, lora=adapters), train=replace(train, learning_rate=learning_rate or rate),
-        fragments=choose_fragments(text_config.num_hidden_layers, parameters),
-    )
+    run = replace(run, train=replace(train, learning_rate=learning_rate or rate))
     run = with_settings(run, given, without=("averaging",))
     return with_settings(replace(run, averaging=choose_rounds(run, expected.upload_bytes_per_s)), given), size
 

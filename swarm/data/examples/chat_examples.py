@@ -21,6 +21,7 @@ from swarm.data.examples.objectives import AnswersObjective
 from swarm.data.text.chat_rows import is_learnt
 from swarm.data.text.chat_template import ChatTemplate
 from swarm.data.text.messages import Message, Turns
+from swarm.data.text.rendered_rows import RenderedRows
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
 from swarm.errors import ConfigError, one_line
 
@@ -38,13 +39,14 @@ class ChatExamples:
 
     def __init__(
         self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, train_on_inputs: bool = False,
-        warn: Callable[[str], None] = lambda text: None,
+        warn: Callable[[str], None] = lambda text: None, is_legacy: bool = False,
     ) -> None:
         """`tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
-        `train_on_inputs`, all turns have a loss."""
+        `train_on_inputs`, all turns have a loss. With `is_legacy`, rendered rows are rendered again."""
         self._tokenizer, self._length, self._warn = tokenizer, length, warn
         self._template, self._completions = ChatTemplate(tokenizer, note=self._warn_once), AnswersObjective(length, end)
-        self._train_on_inputs = train_on_inputs
+        self._train_on_inputs, self._is_legacy = train_on_inputs, is_legacy
+        self._rendered = RenderedRows(tokenizer, self._template, self._warn_once)
         self._warned: set[str] = set()
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
@@ -55,6 +57,7 @@ class ChatExamples:
         num_long = num_made = 0
         for group in groups:
             chat, cut = json.loads(group.samples[-1].text), set[str]()
+            chat = chat if self._is_legacy else self._rendered.restore(chat)
             try:
                 examples = self._of_completion(chat, rng, cut) if "completion" in chat else self._of_chat(chat, cut)
             except TemplateError as error:
@@ -84,7 +87,7 @@ class ChatExamples:
             self._warn(text)
 
     def _of_completion(self, chat: dict[str, str], rng: np.random.RandomState, cut: set[str]) -> list[TrainingExample]:
-        (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer)
+        (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer, is_legacy=self._is_legacy)
         (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
         is_given = bool(chat["prompt"]) and not self._train_on_inputs
         kept = max(self._length // 2, self._length - 1 - len(answer))

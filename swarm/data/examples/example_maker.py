@@ -16,7 +16,7 @@ from swarm.data.examples.objectives import make_objective
 from swarm.data.examples.post_training import PairRows, PromptRows
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.text.special_tokens import SpecialTokens
-from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
+from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts, without_end
 
 
 class ExampleMaker(Protocol):
@@ -27,28 +27,48 @@ class ExampleMaker(Protocol):
 class WordedExamples:
     """An ExampleMaker for documents and tasks. Tasks are rendered with a prompt template first."""
 
-    def __init__(self, objective: Objective, tokenizer: PreTrainedTokenizerBase) -> None:
-        self._objective, self._tokenizer = objective, tokenizer
+    def __init__(
+        self, objective: Objective, tokenizer: PreTrainedTokenizerBase, *, length: int, warn: Callable[[str], None],
+        is_legacy: bool,
+    ) -> None:
+        self._objective, self._tokenizer, self._length, self._is_legacy = objective, tokenizer, length, is_legacy
+        self._warn, self._has_warned = warn, False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[TrainingExample]:
+        """Warns once about tasks that are too long. Documents continue in further rows."""
         texts = [render_prompt_and_answer(group, rng) for group in groups]
-        prompts = tokenise_texts([prompt for prompt, _ in texts], self._tokenizer)
-        answers = tokenise_answers(texts, self._tokenizer)
-        for (asked, _), prompt, answer in zip(texts, prompts, answers, strict=True):
+        if not self._is_legacy:
+            texts = [(asked, without_end(answer, self._tokenizer)) for asked, answer in texts]
+        # the prompt of a document is empty, and its text may begin with the start token
+        heads = [asked or ("" if self._is_legacy else answer) for asked, answer in texts]
+        tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]
+        prompts = tokenise_texts(heads, self._tokenizer, is_legacy=self._is_legacy)
+        num_long = 0
+        for (asked, _), prompt, answer in zip(texts, prompts, tokenise_answers(tails, self._tokenizer), strict=True):
             ids = np.concatenate([prompt, answer])
+            num_long += bool(asked) and len(ids) >= self._length
             yield from self._objective.examples(ids, rng, prompt=len(prompt) if asked else 0)
+        if num_long and not self._has_warned:
+            self._has_warned = True
+            self._warn(
+                f"{num_long:,} of {len(groups):,} tasks read are longer than sequence_length ({self._length:,}), and "
+                "are cut. To learn them whole, raise train.sequence_length"
+            )
 
 
 def make_example_maker(
     format_name: str, objective: str, tokenizer: PreTrainedTokenizerBase, special: SpecialTokens, *, length: int,
-    train_on_inputs: bool = False, warn: Callable[[str], None] = lambda text: None,
+    train_on_inputs: bool = False, warn: Callable[[str], None] = lambda text: None, is_legacy: bool = False,
 ) -> ExampleMaker:
-    """`length` is the row length. Raises ConfigError if it or the vocabulary does not suit the objective."""
+    """`length` is the row length; `is_legacy`: that of the source. Raises ConfigError if the length or the vocabulary
+    does not suit the objective."""
     if objective == "dpo":
-        return PairRows(tokenizer, length=length, end=special.end, warn=warn)
+        return PairRows(tokenizer, length=length, end=special.end, warn=warn, is_legacy=is_legacy)
     if objective == "grpo":
         return PromptRows(length=length, end=special.end)
     learnt = make_objective(objective, sequence_length=length, special=special)
     if format_name in CHAT_FORMATS:
-        return ChatExamples(tokenizer, length=length, end=special.end, train_on_inputs=train_on_inputs, warn=warn)
-    return WordedExamples(learnt, tokenizer)
+        return ChatExamples(
+            tokenizer, length=length, end=special.end, train_on_inputs=train_on_inputs, warn=warn, is_legacy=is_legacy
+        )
+    return WordedExamples(learnt, tokenizer, length=length, warn=warn, is_legacy=is_legacy)

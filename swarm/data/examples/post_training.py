@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Iterator, Sequence
 from itertools import takewhile
 from typing import Any
@@ -16,6 +17,7 @@ from swarm.data.examples.few_shot import SampleGroup
 from swarm.data.examples.row_packing import PackedRow
 from swarm.data.text.chat_rows import is_learnt
 from swarm.data.text.chat_template import ChatTemplate
+from swarm.data.text.rendered_rows import RenderedRows
 from swarm.data.text.tokenizer import tokenise_answers, tokenise_texts
 from swarm.errors import ConfigError, one_line
 
@@ -26,9 +28,14 @@ Pair = tuple[Continuation, Continuation]
 class AnswerEncoder:
     """Tokenises prompts and answers as they are in supervised training and at inference."""
 
-    def __init__(self, tokenizer: PreTrainedTokenizerBase, *, warn: Callable[[str], None] = lambda text: None) -> None:
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, *, warn: Callable[[str], None] = lambda text: None,
+        is_legacy: bool = False,
+    ) -> None:
+        """With `is_legacy`, rendered rows are rendered again."""
         self._tokenizer, self._warn, self._warned = tokenizer, warn, set[str]()
         self.template = ChatTemplate(tokenizer, note=self.warn_once)
+        self._rendered, self._is_legacy = RenderedRows(tokenizer, self.template, self.warn_once), is_legacy
 
     def warn_once(self, text: str) -> None:
         if text not in self._warned:
@@ -57,8 +64,9 @@ class AnswerEncoder:
 
     def _encode(self, chat: dict[str, Any], *, given: int) -> Continuation | None:
         """`given`: the number of messages that belong to the prompt."""
+        chat = chat if self._is_legacy else self._rendered.restore(chat)
         if "completion" in chat:
-            (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer)
+            (prompt,) = tokenise_texts([chat["prompt"]], self._tokenizer, is_legacy=self._is_legacy)
             (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], self._tokenizer)
             ids, start = [*prompt.tolist(), *answer.tolist(), self._tokenizer.eos_token_id], len(prompt)
         else:
@@ -80,14 +88,26 @@ class PairRows:
     """An ExampleMaker for DPO. It packs its rows itself, since a pair must stay in one row."""
 
     def __init__(
-        self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, warn: Callable[[str], None]
+        self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, warn: Callable[[str], None],
+        is_legacy: bool = False,
     ) -> None:
-        self._encoder, self._length, self._pad = AnswerEncoder(tokenizer, warn=warn), length, end
+        self._encoder, self._length, self._pad = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy), length, end
+        self._is_legacy, self._has_warned = is_legacy, False
 
     def make(self, groups: Sequence[SampleGroup], rng: np.random.RandomState) -> Iterator[PackedRow]:
         """Raises ConfigError if none of these pairs can be learnt."""
         encoded = (self._encoder.pair(json.loads(group.samples[-1].text)) for group in groups)
-        pairs = [self._shortened(pair) for pair in encoded if pair is not None]
+        whole = [pair for pair in encoded if pair is not None]
+        pairs = [self._shortened(pair) for pair in whole]
+        if pairs != whole and not self._has_warned:
+            self._has_warned, num_long = True, sum(packed_length(pair) > self._length for pair in whole)
+            num_equal = sum(chosen == rejected for chosen, rejected in pairs)
+            equal = f", which leaves {num_equal:,} with equal answers that teach nothing" if num_equal else ""
+            self._encoder.warn_once(
+                f"{num_long:,} of {len(whole):,} pairs read are longer than sequence_length ({self._length:,}), and "
+                f"lose the middle of their prompt or the end of their answers{equal}. To learn them whole, raise "
+                "train.sequence_length"
+            )
         if groups and not pairs:
             raise ConfigError(
                 "none of these pairs can be learnt", why="they have no prompt, or the chat template refuses them",
@@ -96,14 +116,14 @@ class PairRows:
         return pack_groups(pairs, length=self._length, pad=self._pad)
 
     def _shortened(self, pair: Pair) -> Pair:
-        """A pair that is too long loses the middle of its prompt, down to half of the row, and then its ends."""
+        """A pair that is too long loses the middle of its prompt, down to half of the row, and then its ends.
+
+        What both answers begin with cancels in the loss. It counts as part of the prompt, so the difference is kept."""
         if packed_length(pair) <= self._length:
             return pair
-        self._encoder.warn_once(
-            f"pairs that are longer than sequence_length ({self._length:,}) lose the middle of their prompt or the end "
-            "of their answers. To learn them whole, raise train.sequence_length"
-        )
         (prompt, chosen), (_, rejected) = pair
+        shared = 0 if self._is_legacy else len(os.path.commonprefix([chosen[:-1], rejected[:-1]]))  # noqa: RUF071
+        prompt, chosen, rejected = prompt + chosen[:shared], chosen[shared:], rejected[shared:]
         kept = max(self._length // 2, self._length - 1 - len(chosen) - len(rejected))
         if len(prompt) > kept:
             prompt = prompt[: kept // 2] + prompt[kept // 2 - kept :]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import csv
 import io
+import re
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import chain, dropwhile, islice
 from pathlib import Path
 
 from swarm.data.files.file_content import MAX_ROW_BYTES, ending, not_utf8, open_utf8, too_large
@@ -19,20 +20,26 @@ DELIMITERS = (",", ";", "\t", "|")
 CODE_FENCE = "```"
 """Ends a table that was copied from Markdown."""
 MAX_HEADER_CHARS = 2**16
+LINES_SEARCHED, LINES_COMPARED = 1_000_000, 2_000
+_QUOTED_CELL = re.compile(r'"[^"]*(?:""[^"]*)*"')
 csv.field_size_limit(MAX_ROW_BYTES)  # the module's own is 128 KB, and texts are longer
 
 
-def read_csv(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
-    """Read the rows, always from the start of the file. Raises ConfigError if the header lacks the columns that `pick`
-    selects, and the errors of `open_utf8`."""
-    with io.TextIOWrapper(open_utf8(path), "utf-8", errors="surrogateescape", newline="") as text:
+def read_csv(path: Path, pick: Pick, position: FilePosition, *, is_always_quoted: bool = False) -> Iterator[Row]:
+    """Read the rows, always from the start of the file. `is_always_quoted`: quotes have their meaning in CSV even
+    between tabs.
+
+    Raises ConfigError if the header lacks the columns that `pick` selects, and the errors of `open_utf8`."""
+    with _open_text(path) as text:
         lines = _bounded_lines(text, path)
         first = list(islice(lines, HEADER_LINES))
         if not any(map(str.strip, first)):
             return
         skipped, delimiter = _find_header_line(first, path, pick)
+        is_quoted = is_always_quoted or delimiter != "\t" or _has_quoted_cells(path, skipped)
         rows = csv.reader(
             chain(["\n"] * skipped, first[skipped:], lines), delimiter=delimiter, strict=True,
+            quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
             skipinitialspace=f"{delimiter} " in first[skipped],  # typed by hand, as in "question, answer"
         )
         header = _names(next(islice(rows, skipped, None)))
@@ -63,6 +70,44 @@ def read_csv(path: Path, pick: Pick, position: FilePosition) -> Iterator[Row]:
                 yield where, number, not_utf8(where, UnicodeError("it has bytes of another encoding"))
             else:
                 yield where, number, row
+
+
+def _open_text(path: Path) -> io.TextIOWrapper:
+    return io.TextIOWrapper(open_utf8(path), "utf-8", errors="surrogateescape", newline="")
+
+
+def _has_quoted_cells(path: Path, header_line: int) -> bool:
+    """Whether the quotes in a file with tabs enclose cells, as pandas and spreadsheets write them. In most such files
+    they belong to the text. The lines from the first quote on decide."""
+    with _open_text(path) as text:
+        lines = islice(_bounded_lines(text, path), header_line, header_line + LINES_SEARCHED)
+        header = next(lines)
+        sample = list(islice(dropwhile(lambda line: '"' not in line, lines), LINES_COMPARED))
+    if '"' in header:
+        return True
+    width = header.count("\t") + 1
+    as_written = [line.rstrip("\r\n").split("\t") for line in sample if line.strip()]
+    misfits, quoted_misfits = sum(len(cells) != width for cells in as_written), _count_misfits(sample, width)
+    if misfits != quoted_misfits:
+        return quoted_misfits < misfits
+    with_quotes = [cell for cells in as_written for cell in cells if '"' in cell]
+    if width == 1 and any(cell.count('"') % 2 for cell in with_quotes):  # cells of several lines have no misfits
+        return quoted_misfits == 0
+    # programs enclose a cell because it has a quote, and spreadsheets also because of a comma
+    enclosed = [cell[1:-1] for cell in with_quotes if _QUOTED_CELL.fullmatch(cell)]
+    return any('"' in cell for cell in enclosed) or 0 < sum("," in cell for cell in enclosed) == len(with_quotes)
+
+
+def _count_misfits(lines: list[str], width: int) -> int:
+    """The rows that are invalid if quotes enclose cells."""
+    rows, count = csv.reader(lines, delimiter="\t", strict=True), 0
+    while True:
+        try:
+            for cells in rows:
+                count += bool("".join(cells).strip()) and len(cells) != width
+            return count
+        except csv.Error:
+            count += 1
 
 
 def _bounded_lines(text: io.TextIOWrapper, path: Path) -> Iterator[str]:

@@ -29,6 +29,10 @@ class FilePosition:
     offset: int = 0
     """Number of bytes before this row."""
 
+    def reset(self) -> None:
+        """For rows at which reading cannot resume."""
+        self.row = self.offset = 0
+
     def skip_to(self, text: io.BufferedReader) -> None:
         """Advance a newly opened stream to `offset`."""
         if text.seekable():

@@ -64,7 +64,7 @@ def _unwrap(values: _Values, path: Path, pick: Pick, position: FilePosition) -> 
         return
     others = (_rows_inside(value, pick) or [value] if isinstance(value, dict) else [value] for _, _, value in values)
     for number, row in enumerate(chain(rows, chain.from_iterable(others))):
-        position.row = position.offset = 0  # reading cannot resume inside a value
+        position.reset()
         yield f"{path}, row {number}", number, row
 
 
@@ -76,6 +76,8 @@ def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
         return [{name: column.get(index) for name, column in table.items()} for index in columns[0]]
     if _is_row(table, pick):
         return None
+    if questions := _squad_questions(table):
+        return questions
     if isinstance(table.get("columns"), list) and isinstance(table.get("data"), list):  # pandas' orient="split"
         names = [str(name) for name in table["columns"]]
         return [dict(zip(names, row, strict=False)) if isinstance(row, list) else row for row in table["data"]]
@@ -83,6 +85,15 @@ def _rows_inside(table: dict[str, Any], pick: Pick) -> list[Any] | None:
     if len(lists) == 1 and _is_row(lists[0][0], pick):
         return lists[0]
     return columns if are_objects and _is_row(columns[0], pick) else None
+
+
+def _squad_questions(table: dict[str, Any]) -> list[dict[str, Any]]:
+    """One row for each question of a file with the structure of SQuAD, or of one of its articles or paragraphs."""
+    try:
+        paragraphs = (one for article in table.get("data", [table]) for one in article.get("paragraphs", [article]))
+        return [{"context": paragraph["context"], **asked} for paragraph in paragraphs for asked in paragraph["qas"]]
+    except (LookupError, TypeError, AttributeError):
+        return []
 
 
 def _is_row(value: dict[str, Any], pick: Pick) -> bool:

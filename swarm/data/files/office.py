@@ -13,13 +13,14 @@ from collections.abc import Callable, Iterator
 from io import BytesIO
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open_utf8, read_whole, too_large
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header
 from swarm.data.files.text_cache import stamp_of
-from swarm.data.text.cell_values import cell_text
+from swarm.data.files.word_parts import note_texts, parts_left_out, with_written_formulas
+from swarm.data.text.cell_values import Note, cell_text, ignore_note
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
 from swarm.host.installation import require
@@ -70,34 +71,51 @@ def _spreadsheet_text(cell: object) -> str:
     return str(cell).partition(" ")[0] if is_date else cell_text(cell)
 
 
-def extract_text(path: Path) -> str:
-    """The text of a file whose type is in `EXTRACTORS`. Raises ConfigError and OSError."""
-    return _extract(path, stamp_of(path))
+class Extracted(NamedTuple):
+    text: str
+    left_out: tuple[str, ...] = ()
+    """A remark on each kind of content that the text lacks."""
+
+
+def extract_text(path: Path, note: Note = ignore_note, *, is_legacy: bool = False) -> str:
+    """The text of a file whose type is in `EXTRACTORS`. `is_legacy`: without the formulas and notes of a Word document.
+    Raises ConfigError and OSError."""
+    text, left_out = _extract(path, stamp_of(path), is_legacy)
+    for remark in left_out:
+        note(remark)
+    return text
 
 
 @functools.lru_cache(CACHED_DOCUMENTS)
-def _extract(path: Path, stamp: str) -> str:
+def _extract(path: Path, stamp: str, is_legacy: bool) -> Extracted:
     """Cached, because a start reads its files several times and a PDF can take seconds."""
     with _library_errors(path):
-        return EXTRACTORS[ending(path)](path).encode("utf-8", "replace").decode().replace("\0", "")
+        kind = ending(path)
+        text, left_out = _docx_text(path, is_legacy) if kind == ".docx" else EXTRACTORS[kind](path)
+        return Extracted(text.encode("utf-8", "replace").decode().replace("\0", ""), left_out)
 
 
-def _notebook_text(path: Path) -> str:
-    """The sources of the cells, without their outputs."""
+def _notebook_text(path: Path) -> Extracted:
     notebook = json.loads(read_whole(path, open_utf8))
     cells = notebook["cells"] if "cells" in notebook else notebook["worksheets"][0]["cells"]
     sources = ("".join(cell.get("source", cell.get("input", ""))).strip("\n") for cell in cells)
-    return "\n\n".join(filter(None, sources))
+    has_outputs = any(cell.get("outputs") for cell in cells)
+    return Extracted("\n\n".join(filter(None, sources)), ("the outputs of notebooks are left out",) * has_outputs)
 
 
-def _docx_text(path: Path) -> str:
+def _docx_text(path: Path, is_legacy: bool = False) -> Extracted:
     require("mammoth", path.name)
     import mammoth
 
-    return str(mammoth.extract_raw_text(_read_zip(path, MAX_DOCX_XML_BYTES)).value).strip()
+    content = _read_zip(path, MAX_DOCX_XML_BYTES)
+    with zipfile.ZipFile(content) as archive:
+        kinds = parts_left_out(archive, with_formulas_and_notes=not is_legacy)
+        notes = "" if is_legacy else note_texts(archive)
+        text = mammoth.extract_raw_text(content if is_legacy else with_written_formulas(archive) or content).value
+    return Extracted(f"{text}{notes}".strip(), tuple(f"the {kind} of Word documents are left out" for kind in kinds))
 
 
-def _pdf_text(path: Path) -> str:
+def _pdf_text(path: Path) -> Extracted:
     require("pypdf", path.name)
     import pypdf
 
@@ -105,13 +123,14 @@ def _pdf_text(path: Path) -> str:
     reader = pypdf.PdfReader(BytesIO(read_whole(path)))
     if reader.is_encrypted and not reader.decrypt(""):
         raise ConfigError(f"{path} is protected by a password", do="save a copy without one")
-    text = "\n\n".join(page.extract_text().strip() for page in reader.pages).strip()
-    if not text:
+    pages = [page.extract_text().strip() for page in reader.pages]
+    if not any(pages):
         raise ConfigError(f"{path} has no text", why="its pages may be scans", do="add it, for example with ocrmypdf")
-    return text
+    remark = "pages of PDFs that have no text, such as scans, are left out"
+    return Extracted("\n\n".join(pages).strip(), () if all(pages) else (remark,))
 
 
-EXTRACTORS: dict[str, Callable[[Path], str]] = {".ipynb": _notebook_text, ".docx": _docx_text, ".pdf": _pdf_text}
+EXTRACTORS: dict[str, Callable[[Path], Extracted]] = {".ipynb": _notebook_text, ".docx": _docx_text, ".pdf": _pdf_text}
 
 
 def _read_zip(path: Path, limit: int) -> BytesIO:

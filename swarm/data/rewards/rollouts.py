@@ -10,15 +10,19 @@ import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
+from swarm.config.data import COPYING_REWARDS
 from swarm.data.examples.post_training import AnswerEncoder
 from swarm.data.rewards.answers import opens_thought, without_thought
 from swarm.data.rewards.reward import Completion, Reward, RewardRaised, RewardSource
+from swarm.data.text.stop_tokens import stop_ids
 from swarm.model.objectives.sampling import sample_answers
 
 MAX_ROWS_NAMED = 5
 FAILURES_AT_FIRST, FAILURES_LATER = 3, 32
 """If a function fails for this many prompts in a row, before or after its first success, the fault is its own"""
 PROMPT_END_TOKENS = 12
+CUT_SHARE = 0.1
+"""The share of sampled answers that may reach `max_answer_tokens` without a warning"""
 
 
 class Prompt(NamedTuple):
@@ -44,13 +48,16 @@ class RolloutSampler:
         warn: Callable[[str], None] = lambda text: None, swarm_tokens: Callable[[], int] = lambda: 0,
     ) -> None:
         self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
-        self._encoder = AnswerEncoder(tokenizer, warn=warn)
+        is_legacy = any(one.is_legacy for one in run.named_sources().values())
+        self._encoder = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy)
         self._longest_prompt = run.train.sequence_length - self._phase.max_answer_tokens
         self._train, self._swarm_tokens = run.train, swarm_tokens
         self._left_out: set[str] = set()
         self._failures, self._max_failures = 0, FAILURES_AT_FIRST
         self.end: int = tokenizer.eos_token_id
-        self._stops = {self.end, self._encoder.template.end_of_turn() or self.end}
+        self._stops = stop_ids(tokenizer)
+        self._num_sampled = self._num_cut = 0
+        self._warn_of_cuts_at = CUT_SHARE
 
     def read_prompts(self, records: Iterable[str]) -> list[Prompt]:
         """Prompts that cannot be used are left out with a warning."""
@@ -85,6 +92,7 @@ class RolloutSampler:
         ]
         answers = [(prompt, answer) for prompt, group in zip(prompts, groups, strict=True) for answer in group]
         completions = [self._completion(prompt, answer.ids) for prompt, answer in answers]
+        self._count_cuts(completions)
         scored = zip(answers, completions, self._score(completions, size) if answers else [], strict=True)
         rollouts = [
             Rollout(prompt, tuple(answer.ids), completion.text, answer.nats, reward)
@@ -94,6 +102,23 @@ class RolloutSampler:
 
     def close(self) -> None:
         self.reward.close()
+
+    def _count_cuts(self, completions: list[Completion]) -> None:
+        """Warns when the share of cut answers exceeds `CUT_SHARE`, and again each time it has doubled. With a reward
+        for copying, a reply that has outgrown the row's answer is wrong however it continues."""
+        is_copied = self._phase.reward in COPYING_REWARDS
+        self._num_sampled += len(completions)
+        self._num_cut += sum(
+            one.ids[-1] not in self._stops and not (is_copied and len(one.reply or "") > len(one.record["answer"]))
+            for one in completions
+        )
+        if self._num_cut > self._warn_of_cuts_at * self._num_sampled:
+            self._warn_of_cuts_at = 2 * self._num_cut / self._num_sampled
+            self._encoder.warn_once(
+                f"{self._num_cut:,} of {self._num_sampled:,} sampled answers are cut off at max_answer_tokens "
+                f"({self._phase.max_answer_tokens:,}), and are scored unfinished. If right answers need more, raise it "
+                "(--set max_answer_tokens=N)"
+            )
 
     def _completion(self, prompt: Prompt, ids: list[int]) -> Completion:
         written = ids[:-1] if ids[-1] in self._stops else ids

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import csv
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 from swarm.config import SourceConfig
@@ -17,8 +18,8 @@ from swarm.data.files.json_rows import read_json
 from swarm.data.files.office import EXTRACTORS, extract_text, read_workbook
 from swarm.data.files.task_files import JSON_READERS
 from swarm.data.files.text_documents import read_documents
+from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, ignore_note
-from swarm.data.text.row_formats import Columns, find_columns, to_sample
 from swarm.errors import ConfigError
 
 JSON, JSON_LINES = ".json", ".jsonl"
@@ -46,7 +47,7 @@ def read_samples(
         elif kind in ROW_READERS:
             yield from _read_rows(ROW_READERS[kind], path, name, source, position, note)
         elif source.format == "text" and kind in EXTRACTORS:
-            yield Sample(name, extract_text(path))
+            yield Sample(name, extract_text(path, note, is_legacy=source.is_legacy))
         elif source.format == "text":
             yield from read_documents(path, name, position, is_streamed=source.streaming)
         else:
@@ -73,21 +74,7 @@ def _read_rows(
     read: Callable[[Path, Pick, FilePosition], Iterator[Row]], path: Path, name: str, source: SourceConfig,
     position: FilePosition, note: Note,
 ) -> Iterator[Sample | ConfigError]:
-    columns: Columns | None = None
-
-    def pick(fields: Sequence[str], where: str) -> list[str]:
-        nonlocal columns
-        columns = find_columns(
-            source.format, fields, where, text_field=source.text_field, prompt_field=source.prompt_field
-        )
-        return columns.names()
-
-    for where, number, row in read(path, pick, position):
-        if isinstance(row, ConfigError):
-            yield row
-            continue
-        assert columns is not None
-        try:
-            yield to_sample(columns, row, where, name=f"{name}#{number}", task=name, note=note)
-        except ConfigError as error:
-            yield error
+    if read is read_csv:
+        read = partial(read_csv, is_always_quoted=source.is_legacy)
+    reader = RowReader(source, lambda pick: read(path, pick, FilePosition()))
+    return reader.samples(read(path, reader.pick, position), name, note, on_joined=position.reset)

@@ -63,7 +63,9 @@ def _with_found_format(source: SourceConfig) -> SourceConfig:
         reading = other.format_name, source.text_field
     except (SwarmError, OSError):
         return source
-    return source if reading is None else replace(source, format=reading[0], text_field=reading[1])
+    found = source if reading is None else replace(source, format=reading[0], text_field=reading[1])
+    # the only column may hold messages
+    return found if found.text_field == source.text_field or source.is_legacy else _with_found_format(found)
 
 
 def _reading_of_most(paths: list[Path], source: SourceConfig) -> _Reading | None:

@@ -24,6 +24,8 @@ LONG_DOCUMENT_CHARS = 2**26
 """Longer documents have more pieces instead of larger ones."""
 GREETING_CHARS = 24
 """Many unrelated chats open with the same few words. A chat's prompt extends until the user has written this much."""
+UNEVEN_ROWS, UNEVEN_FACTOR = 20, 2
+"""Chance alone does not hold out this many rows more than this multiple of the wanted share."""
 
 ReadSamples = Callable[[], Iterable[Sample]]
 
@@ -114,7 +116,15 @@ def split_samples(
     elif (lengths := _document_chars(shards, rule)) is not None:
         yield from _split_documents(shards, lengths, rule.percent)
     elif rule.by_name or not all(found.is_held_out for found in _mark_documents(shards, rule.excludes)):
-        yield from _mark_documents(shards, rule.excludes)
+        held = total = 0
+        for found in _mark_documents(shards, rule.excludes):
+            held, total = held + (found.is_held_out and found.is_first), total + found.is_first
+            yield found
+        if held > UNEVEN_ROWS + UNEVEN_FACTOR * total * rule.percent / 100:
+            warn(
+                f"{held:,} of {total:,} rows are held out, because many have the same prompt or text. To train on "
+                "them, name other rows for validation: --eval-data FILE"
+            )
     else:  # as with many answers to a single prompt
         yield from _mark_documents(shards, lambda sample: False)
 

@@ -24,9 +24,11 @@ from datasets.packaged_modules.parquet.parquet import ParquetConfig
 
 from swarm.config import SourceConfig
 from swarm.data.base.sample import Sample
+from swarm.data.files.file_rows import Pick, Row
 from swarm.data.files.text_cache import stamp_of
+from swarm.data.sources.row_reader import RowReader
 from swarm.data.text.cell_values import Note, without_nulls
-from swarm.data.text.row_formats import Columns, find_columns, is_scored_task, to_sample
+from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
 from swarm.units import printable
@@ -107,9 +109,7 @@ def _read_wanted_columns(builder: DatasetBuilder, source: SourceConfig) -> None:
         for files in builder.config.data_files.values():
             files[:] = [name for name in files if not is_scored_task(name)] or files
     fields = builder.as_streaming_dataset(split=source.split).column_names or []
-    builder.config.columns = find_columns(
-        source.format, fields, f"data set {source.hub}", text_field=source.text_field, prompt_field=source.prompt_field
-    ).names()
+    builder.config.columns = RowReader(source, lambda pick: ()).pick(fields, f"data set {source.hub}")
 
 
 def check_leads_to_hub(source: SourceConfig) -> None:
@@ -176,26 +176,19 @@ def _stamp(part: Any) -> str:
 
 def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterator[Sample | ConfigError]:
     """Raises ConfigError if a part is damaged or has other columns, and NetworkError if the download is interrupted."""
-    columns: Columns | None = None
+    def rows(pick: Pick) -> Iterator[Row]:
+        table, is_picked = part, isinstance(part, Dataset)
+        if is_picked:  # on disk: other columns, which may be long, need not be read
+            table = part.select_columns(list(pick(part.column_names, f"data set {name}")))
+        for number, row in enumerate(table):
+            if not is_picked:
+                pick(list(row), f"data set {name}")
+            is_picked = True
+            yield f"data set {name}, row {number}", number, without_nulls(row)
 
-    def pick(fields: list[str]) -> Columns:
-        return find_columns(
-            source.format, fields, f"data set {name}", text_field=source.text_field, prompt_field=source.prompt_field
-        )
-
+    reader = RowReader(source, rows)
     try:
-        if isinstance(part, Dataset):  # on disk: other columns, which may be long, need not be read
-            columns = pick(part.column_names)
-            part = part.select_columns(columns.names())
-        for number, row in enumerate(part):
-            columns = columns or pick(list(row))
-            where = f"data set {name}, row {number}"
-            sample: Sample | ConfigError
-            try:
-                sample = to_sample(columns, without_nulls(row), where, name=f"{name}#{number}", task=name, note=note)
-            except ConfigError as error:
-                sample = error
-            yield sample
+        yield from reader.samples(rows(reader.pick), name, note)
     except ConfigError:
         raise
     except Exception as error:  # sockets and their libraries each raise errors of their own

@@ -119,7 +119,8 @@ class LeftOut:
                 total.update(counted)
             _, rows = self._count_rows()
         self._report({
-            remark: remark if count == rows else f"{remark} ({count:,} times in {rows:,} rows)"
+            remark: remark if count == rows
+            else f"{remark} ({'once' if count == 1 else f'{count:,} times'} in {rows:,} rows)"
             for remark, count in total.items()
         })  # fmt: skip
 

@@ -179,7 +179,7 @@ def _divided_files(
             continue
         matches = files.find(patterns, all_files=source.all_files, warn=warn)
         matches = [match for match in matches if source.format != "p3" or not is_scored_task(match[0])]
-        if source.is_legacy:
+        if source.is_legacy or len(matches) == len(patterns):  # files that are named one by one are all meant
             splits.append(SplitFiles(keep_data_files(matches, source.split), [], []))
         else:
             splits.append(divide_files(matches, source.split))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from array import array
 from typing import NamedTuple
 
+import numpy as np
 from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
@@ -17,6 +19,7 @@ from swarm.data.text.tokenizer import tokenise_texts
 
 SAMPLE_CHARS = 1_000_000
 """Number of characters that are tokenised. Their ratio of tokens to characters is applied to the rest."""
+USUAL_SHARE = 0.99
 
 
 class TextSize(NamedTuple):
@@ -25,11 +28,14 @@ class TextSize(NamedTuple):
     tokens: int
     longest: int
     """Length of the longest text in tokens."""
+    usual_longest: int = 0
+    """The same without the longest hundredth of the texts."""
 
 
 def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> TextSize:
     """The size of all local sources of the run. Raises ConfigError for text that cannot be read."""
-    documents = chars = longest = sample_chars = sample_tokens = 0
+    sample_chars = sample_tokens = 0
+    lengths = array("Q")
     template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
     for source in run.named_sources().values():
         if source.hub is not None:
@@ -37,19 +43,20 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
         for shard in find_shards(source, files=files):
             for sample in shard.samples():
                 text = sample.prompt + sample.text
-                documents += bool(text)
-                chars += len(text)
-                longest = max(longest, len(text))
+                if text:
+                    lengths.append(len(text))
                 if sample_chars < SAMPLE_CHARS:
                     part = text if sample.prompt == CHAT else text[:SAMPLE_CHARS]
                     written = _written_chat(sample.text, template) if sample.prompt == CHAT else part
                     measured = written[:SAMPLE_CHARS]
                     sample_chars += len(part) * len(measured) // max(1, len(written))
                     sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text
+    documents = len(lengths)
     if run.all_phases()[0].objective == "grpo":  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
     tokens_per_char = sample_tokens / max(1, sample_chars)
-    return TextSize(documents, round(chars * tokens_per_char), round(longest * tokens_per_char))
+    longest = np.quantile(lengths or [0], [1, USUAL_SHARE], method="higher")
+    return TextSize(documents, *(round(float(count) * tokens_per_char) for count in (sum(lengths), *longest)))
 
 
 def _written_chat(text: str, template: ChatTemplate | None) -> str:

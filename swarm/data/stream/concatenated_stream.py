@@ -28,7 +28,7 @@ from swarm.data.files.text_cache import CachedFile
 from swarm.data.files.text_documents import split_text
 from swarm.data.sources.held_out_split import SplitSample
 from swarm.data.stream.row_source import SampleSource
-from swarm.data.text.tokenizer import is_byte_tokenizer, start_ids, tokenise_texts
+from swarm.data.text.tokenizer import has_end, is_byte_tokenizer, start_ids, tokenise_texts
 from swarm.errors import ConfigError, NetworkError, StateError
 
 if TYPE_CHECKING:
@@ -78,24 +78,27 @@ def join_tokens(blocks: Iterable[Ids]) -> torch.Tensor:
 
 
 def tokenise_parts(
-    parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase
+    parts: Iterable[tuple[str, bool]], tokenizer: PreTrainedTokenizerBase, *, is_legacy: bool = False
 ) -> Iterator[Ids]:
     """Yield the token ids of the documents, each followed by the end-of-text token, in blocks of uint16 or int32.
 
-    Each of `parts` is (text, whether it starts a document)."""
+    Each of `parts` is (text, whether it starts a document). A document that has its start or end token gets no second
+    one, except with `is_legacy`."""
     dtype = np.uint16 if token_dtype(tokenizer) == torch.uint16 else np.int32
     end, start = np.array([tokenizer.eos_token_id], dtype=dtype), np.array(start_ids(tokenizer), dtype=dtype)
-    num_documents = 0
+    needs_end = False
     for batch in _batches(parts):
         block: list[Ids] = []
         found = tokenise_texts([text for text, _ in batch], tokenizer, starts=False)
-        for ids, (_, is_first) in zip(found, batch, strict=True):
-            if is_first:
-                block += [end, start] if num_documents else [start]
-            num_documents += is_first
+        for ids, (text, is_first) in zip(found, batch, strict=True):
+            if is_first and needs_end:
+                block.append(end)
+            if is_first and (is_legacy or ids[:1].tolist() != start.tolist()):
+                block.append(start)
             block.append(ids.astype(dtype))
+            needs_end = is_legacy or not has_end(text, tokenizer)
         yield np.concatenate(block)
-    if num_documents:
+    if needs_end:
         yield end
 
 
@@ -264,7 +267,7 @@ def open_data(
     if store.path(_ENDING).exists():
         return open_file(store.path(_ENDING))
     parts = ((text.sample.text, text.is_first) for text in read_split(samples) if not text.is_held_out)
-    blocks, first = tokenise_parts(parts, tokenizer), list[Ids]()
+    blocks, first = tokenise_parts(parts, tokenizer, is_legacy=samples.source.is_legacy), list[Ids]()
     while sum(map(len, first)) < (PREFIX_CHARS if is_byte_tokenizer(tokenizer) else PREFIX_CHARS // 4):
         if (block := next(blocks, None)) is None:
             return make_stream(join_tokens(first))

@@ -163,7 +163,7 @@ class RowSource:
         self._length, self._pad = length, special.end
         self._examples = make_example_maker(
             samples.source.format, objective, tokenizer, special, length=length, warn=samples.warn,
-            train_on_inputs=samples.source.train_on_inputs,
+            train_on_inputs=samples.source.train_on_inputs, is_legacy=samples.source.is_legacy,
         )
         self._settings = make_read_settings(run, samples.source, tokenizer)
         self._reader: SampleReader | None = None

@@ -8,7 +8,7 @@ import json
 import math
 import re
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from swarm.errors import ConfigError
@@ -83,6 +83,18 @@ def parse_verdict(value: object) -> bool | None:
         return False if False in verdicts else (True if verdicts == {True} else None)
     word = str(value).strip().lower()
     return False if word in _FALSE else (True if word in _TRUE else None)
+
+
+def is_verdict_column(labels: Iterable[object]) -> bool:
+    """Whether labels judge the answers, as in KTO. A third value shows that they are classes, such as topics. "yes" and
+    "no" answer the question, and a column of zeros alone is a class as well."""
+    words = set()
+    for label in labels:
+        if word := str("" if label is None or label != label else label).strip().lower():
+            if parse_verdict(label) is None or word in ("yes", "no"):
+                return False
+            words.add(word)
+    return words != {"0"}
 
 
 def without_nulls(value: Any) -> Any:

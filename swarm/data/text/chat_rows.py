@@ -24,10 +24,21 @@ from swarm.data.text.cell_values import (
 )
 from swarm.data.text.chat_columns import CLAUDE_MESSAGES, ChatColumns
 from swarm.data.text.chat_exports import read_chatgpt_tree, read_claude_messages
-from swarm.data.text.messages import REASONING, Message, is_message, read_messages, read_tools, read_transcript
+from swarm.data.text.layouts import rank_answers
+from swarm.data.text.messages import (
+    REASONING,
+    SYSTEM_ROLES,
+    Message,
+    is_message,
+    read_messages,
+    read_tools,
+    read_transcript,
+)
 from swarm.errors import ConfigError
 
 MAX_MESSAGES = 10_000
+MIN_REPEATED_CHARS = 8
+"""A shorter context may occur in the question by chance."""
 NO_ANSWER = "rows without a question or an answer are left out"
 
 
@@ -37,6 +48,8 @@ def to_chat(columns: ChatColumns, row: dict[str, Any], where: str, note: Note = 
         if is_too_deep([row.get(name) for name in columns.names()]):
             raise ConfigError(f"it is nested more than {MAX_ROW_DEPTH} levels deep", do="leave the row out")
         chat = _read_chat(columns, {name: row.get(name) for name in columns.names()}, note)
+        if chat and columns.not_asked:
+            _note_not_asked(chat, {name: row.get(name) for name in columns.not_asked}, note)
     except ConfigError as error:
         raise ConfigError(f"{where}: {error.what}", why=error.why, do=error.do) from None
     text = json.dumps(chat, ensure_ascii=False, default=str) if chat else ""
@@ -49,6 +62,30 @@ def is_learnt(message: Message) -> bool:
     return message["role"] == "assistant" and bool(says) and message.get("weight") != 0
 
 
+def reference_answers(column: str, value: object) -> list[str] | None:
+    """The right answers in a cell of a question-answering set, such as SQuAD or TriviaQA. None for any other cell."""
+    value = parse_cell(value)
+    spans = value if isinstance(value, list) else [value]
+    if not all(isinstance(span, dict) for span in spans) or not (spans or normalise_key(column) == "answers"):
+        return None
+    texts = []
+    for span in spans:
+        if "aliases" in span and "value" in span:
+            texts += [span["value"], *(span["aliases"] if isinstance(span["aliases"], list) else ())]
+        elif "text" in span and ("answer_start" in span or normalise_key(column) == "answers"):
+            texts += span["text"] if isinstance(span["text"], list) else [span["text"]]
+        else:
+            return None
+    return list(dict.fromkeys(map(cell_text, texts)))
+
+
+def _note_not_asked(chat: dict[str, Any], cells: dict[str, Any], note: Note) -> None:
+    asked = chat["prompt"] if "completion" in chat else _text_of(chat["messages"])
+    for name, value in cells.items():
+        if _lines(value).strip() not in asked:
+            note(f"the column {name!r} is not part of the prompt: to append it, use --column context={name}")
+
+
 def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[str, Any] | None:
     if cell_text(row.get(columns.verdict)):
         verdict = parse_verdict(row[columns.verdict])
@@ -57,6 +94,8 @@ def _read_chat(columns: ChatColumns, row: dict[str, Any], note: Note) -> dict[st
             return None
         if verdict is None:
             note(f"the column {columns.verdict!r} is ignored")
+    if not columns.is_legacy:
+        row = {**row, columns.answer: _best_answer(columns.answer, row.get(columns.answer), note)}
     asked, answer = (_as_messages(row.get(name), note) for name in (columns.prompt, columns.answer))
     if columns.is_completion and asked is None and answer is None:
         prompt, completion = _lines(row[columns.prompt]), _answer_text(columns.answer, row[columns.answer], note)
@@ -85,12 +124,14 @@ def _all_messages(
         answer = _said("assistant", text) if columns.prompt or columns.messages else _transcript(columns.answer, text)
     if answer and (reasoning := _lines(row.get(columns.reasoning))):
         answer[-1].setdefault(REASONING, reasoning)
-    context = _context(columns, row)
+    context = _context(columns, row, _lines(row.get(columns.prompt)) if asked is None else _text_of(asked))
     if asked is None:
         asked = _said("user", "\n".join(filter(None, [_lines(row.get(columns.prompt)), context])))
     elif asked and context:
         asked[-1]["content"] += f"\n{context}"
     is_complete = bool(columns.messages and asked) and asked[-1]["role"] == "assistant"
+    if is_complete and columns.replaces_answer and answer:
+        asked, is_complete = asked[:-1], False
     if len(answer) > 1 and answer[0]["role"] != "assistant":  # the whole chat, which usually repeats the prompt
         if not {message["content"] for message in asked} <= {message["content"] for message in answer}:
             note(f"the column {columns.prompt or columns.messages!r} is ignored: {columns.answer!r} is a whole chat")
@@ -102,10 +143,33 @@ def _all_messages(
     else:
         messages = [{**message, "weight": 0} for message in asked] + answer
     own_system = [message for message in messages[:1] if message["role"] == "system"]
-    system = _said("system", _lines(row.get(columns.system)))
+    system = _said("system", _system_text(row.get(columns.system)))
     if system and own_system and own_system[0]["content"] != system[0]["content"]:
         note(f"the column {columns.system!r} is ignored in chats that have their own system message")
-    return (own_system or system) + _history(row.get(columns.history), note) + messages[len(own_system) :]
+    turns = _history(row.get(columns.history), note) + messages[len(own_system) :]
+    has_rules = bool(turns) and turns[0]["role"] in SYSTEM_ROLES
+    return (own_system or system or _said("system", "" if has_rules else columns.default_system)) + turns
+
+
+def _system_text(value: object) -> str:
+    """Gemini has a message there."""
+    if isinstance(value, dict) and "parts" in value:
+        return _text_of(read_messages([{**value, "role": "system"}], ignore_note))
+    return _lines(value)
+
+
+def _text_of(messages: list[Message]) -> str:
+    return "\n".join(message["content"] for message in messages)
+
+
+def _best_answer(column: str, value: object, note: Note) -> object:
+    """The cell, or the answers in it if it has a structure of scored or reference answers."""
+    if normalise_key(column) in ("answers", "completions", "responses") and (ranked := rank_answers(value)):
+        if len(ranked) > 1:
+            note(f"of several answers in {column!r}, only the best is learnt")
+        return ranked[0][1]
+    answers = reference_answers(column, value)
+    return value if answers is None else answers
 
 
 def _conversation(columns: ChatColumns, row: dict[str, Any], note: Note) -> list[Message]:
@@ -155,10 +219,13 @@ def _history(value: object, note: Note) -> list[Message]:
     return read_messages(turns, note)
 
 
-def _context(columns: ChatColumns, row: dict[str, Any]) -> str:
+def _context(columns: ChatColumns, row: dict[str, Any], asked: str) -> str:
+    """What is appended to the question. `Dataset.map` leaves the columns from which a `prompt` was made beside it."""
     parts = [_lines(row[name]) for name in columns.contexts]
+    if not columns.is_legacy and normalise_key(columns.prompt) == "prompt":
+        parts = [part for part in parts if len(part) < MIN_REPEATED_CHARS or part.strip() not in asked]
     if columns.choices:
-        parts.append(_choices(parse_cell(row[columns.choices]), row[columns.answer]))
+        parts.append(_choices(parse_cell(row[columns.choices]), row.get(columns.answer)))
     return "\n".join(filter(None, parts))
 
 

@@ -20,7 +20,7 @@ REASONING = "reasoning_content"
 _CALL = "function_call"
 _SPELLINGS = {
     "user": ("user", "human", "prompter"),
-    "assistant": ("assistant", "gpt", "model", "bot", "ai", "chatgpt", "bard", "bing"),
+    "assistant": ("assistant", "gpt", "model", "bot", "ai", "chatgpt", "bard", "bing", "chatbot"),
     "system": ("system",),
     "developer": ("developer",),
     "tool": (
@@ -30,12 +30,12 @@ _SPELLINGS = {
     _CALL: (_CALL, "tool_call"),
 }  # fmt: skip
 _ROLES = {spelling: role for role, spellings in _SPELLINGS.items() for spelling in spellings}
-_ROLE_KEYS = ("role", "from", "sender", "speaker")
+_ROLE_KEYS = ("role", "from", "sender", "speaker", "author")
 _CONTENT_KEYS = ("content", "value", "text", "parts", "output", "refusal")
 _WEIGHT_KEYS = ("weight", "loss_weight", "train", "training", "label")
 _TEXT_PARTS = ("text", "input_text", "output_text", "refusal")
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant|USER|ASSISTANT|SYSTEM|FUNCTION RESPONSE): ")
-_SYSTEM_ROLES = ("system", "developer")
+SYSTEM_ROLES = ("system", "developer")
 
 
 def is_message(value: object) -> bool:
@@ -76,12 +76,24 @@ def read_transcript(text: str) -> list[Message]:
 def read_tools(value: object) -> list[Any]:
     """Descriptions of tools, each as {"type": "function", "function": {"name": .., "parameters": ..}}."""
     tools = []
-    for tool in _dictionaries(value, "the list of tools"):
+    for tool in (tool for entry in _dictionaries(value, "the list of tools") for tool in _unwrapped_tools(entry)):
         if "function" not in tool and "name" in tool:
             function = {("parameters" if key == "input_schema" else key): tool[key] for key in tool if key != "type"}
             tool = {"function": function}
         tools.append({"type": "function", **tool})
     return tools
+
+
+def _unwrapped_tools(entry: dict[str, Any]) -> list[dict[str, Any]]:
+    """Gemini and Bedrock wrap their tools in further objects."""
+    keys = _by_key(entry)
+    if inner := _pop(keys, "functiondeclarations", "function_declarations", "tools"):
+        return [tool for one in _dictionaries(inner, "the list of tools") for tool in _unwrapped_tools(one)]
+    if not isinstance(spec := keys.get("toolspec"), dict):
+        return [entry]
+    schema = spec.get("inputSchema")
+    parameters = parse_cell(schema.get("json", schema)) if isinstance(schema, dict) else {}
+    return [{**{key: value for key, value in spec.items() if key != "inputSchema"}, "parameters": parameters}]
 
 
 def _read_message(role: str, keys: dict[str, Any], note: Note) -> list[Message]:
@@ -125,11 +137,22 @@ def _is_part(part: object, role: str) -> bool:
 def _add_part(part: str | dict[str, Any], message: Message, results: list[Message]) -> None:
     keys = {"text": part} if isinstance(part, str) else _by_key(part)
     kind = keys.pop("type", "text" if keys.keys() & {"text", "value"} else next(iter(keys), "text"))
+    if kind in _TEXT_PARTS and keys.get("thought") is True:  # Gemini
+        kind = "thinking"
     if kind in _TEXT_PARTS:
         message["content"] += cell_text(_pop(keys, "text", "value", "content", "refusal"))
     elif kind in ("reasoning", "thinking"):
         message[REASONING] = message.get(REASONING, "") + cell_text(_pop(keys, kind, "text", "value"))
-    elif kind in ("tool_call", "tool_use", _CALL, "functioncall"):
+    elif kind == "reasoningcontent":  # Bedrock: {"reasoningText": {"text": ..}}
+        thought = keys.get(kind)
+        while isinstance(thought, dict):
+            thought = _pop(_by_key(thought), "reasoningtext", "text")
+        message[REASONING] = message.get(REASONING, "") + cell_text(thought)
+    elif kind == "toolresult" and isinstance(found := keys.get(kind), dict):
+        texts = (_pop(_by_key(one), "text", "json") for one in _dictionaries(found.get("content"), "a result"))
+        result = {"content": "".join(map(cell_text, texts)), "tool_call_id": found.get("toolUseId")}
+        results += _read_message("tool", _by_key(result), lambda remark: None)
+    elif kind in ("tool_call", "tool_use", "tooluse", _CALL, "functioncall"):
         calls = _dictionaries(_pop(keys, kind, "value") or keys, "a tool call")
         message.setdefault("tool_calls", []).extend(map(_read_call, calls))
     elif kind in ("tool_result", "functionresponse"):
@@ -149,7 +172,7 @@ def _read_call(call: dict[str, Any]) -> dict[str, Any]:
     if not isinstance(name := function.get("name"), str):
         raise ConfigError("a tool call has no name", do='write it as {"name": "...", "arguments": {...}}')
     arguments = parse_cell(_pop(function, "arguments", "parameters", "args", "input")) or {}
-    call_id = _pop(keys, "call_id", "id")
+    call_id = _pop(keys, "call_id", "id", "tooluseid")
     found = {"type": "function", "function": {"name": name, "arguments": arguments}}
     return found if call_id is None else {"id": cell_text(call_id), **found}
 
@@ -186,7 +209,7 @@ class Turns:
 
     def __init__(self, messages: list[Message]) -> None:
         self._messages = messages
-        start = next((at for at, message in enumerate(messages) if message["role"] not in _SYSTEM_ROLES), len(messages))
+        start = next((at for at, message in enumerate(messages) if message["role"] not in SYSTEM_ROLES), len(messages))
         self._starts, self._questions = [start], [slice(0, 0)]
         question, has_answer = slice(start, start), False
         for at in range(start, len(messages)):

@@ -13,44 +13,31 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from swarm.data.text.cell_values import Note, cell_text, parse_cell
-from swarm.data.text.chat_columns import QUESTIONS, ChatColumns, find_chat_columns, find_field
-from swarm.data.text.chat_rows import NO_ANSWER, to_chat
+from swarm.data.text.chat_columns import ChatColumns
+from swarm.data.text.chat_rows import NO_ANSWER, reference_answers, to_chat
 from swarm.data.text.messages import is_message, read_transcript
 from swarm.errors import ConfigError
 
-REJECTED = ("rejected", "non_preferred_output", "rejected_response")
 _NO_COLUMN = "\0"
 
 
-def find_rejected_column(fields: Sequence[str]) -> str:
-    return next(filter(None, (find_field(name, fields) for name in REJECTED)), "")
-
-
-def find_prompt_columns(fields: Sequence[str], *, text_field: str, prompt_field: str | None) -> ChatColumns | None:
-    """As `find_chat_columns`, but rows need no answer."""
-    found = find_chat_columns(fields, text_field=text_field, prompt_field=prompt_field)
-    if found is not None or text_field != "text":
-        return found and replace(found, verdict="")
-    if prompt_field is None and not any(find_field(name, fields) for name in QUESTIONS):
+def to_pair(columns: ChatColumns, row: dict[str, Any], where: str, note: Note) -> dict[str, Any] | None:
+    """None if the row has no preference. Raises ConfigError."""
+    names = columns.answer, columns.rejected
+    texts = [row.get(name) for name in names]
+    if texts == [None, None]:
+        note(NO_ANSWER)
         return None
-    found = find_chat_columns([*fields, _NO_COLUMN], text_field=_NO_COLUMN, prompt_field=prompt_field)
-    return found and replace(found, answer="", verdict="")
-
-
-def to_pair(columns: ChatColumns, rejected: str, row: dict[str, Any], where: str, note: Note) -> dict[str, Any] | None:
-    """`columns.answer` and `rejected` hold the two answers. None if the row has no preference. Raises ConfigError."""
-    texts = [row.get(columns.answer), row.get(rejected)]
     if texts[0] == texts[1]:
         note("pairs whose two answers are equal are left out")
         return None
     if continued := _as_continuations(columns, row, texts):
         return {**continued[0], "rejected": continued[1]}
-    chats = [to_chat(replace(columns, answer=name), row, where, note) for name in (columns.answer, rejected)]
+    chats = [to_chat(replace(columns, answer=name), row, where, note) for name in names]
     if not all(chats):
         return None
     if chats[0] == chats[1]:
@@ -62,7 +49,8 @@ def to_pair(columns: ChatColumns, rejected: str, row: dict[str, Any], where: str
 def _as_continuations(columns: ChatColumns, row: dict[str, Any], texts: list[Any]) -> list[dict[str, str]] | None:
     """TRL's pairs for models without a chat template: a text that both answers continue, in a column or in both."""
     prompt = row.get(columns.prompt, "")
-    if {*columns.names()} - {columns.prompt, columns.answer} or not all(map(_is_plain_text, [prompt, *texts])):
+    has_more = columns.default_system or {*columns.names()} - {columns.prompt, columns.answer}
+    if has_more or not all(map(_is_plain_text, [prompt, *texts])):
         return None
     if not columns.prompt and not read_transcript(texts[0]):
         prompt = re.sub(r"\s*\S*\Z", "", os.path.commonprefix(texts))  # noqa: RUF071 - characters
@@ -77,12 +65,15 @@ def _is_plain_text(value: object) -> bool:
 
 
 def to_prompt(columns: ChatColumns, row: dict[str, Any], where: str, note: Note) -> dict[str, Any] | None:
-    """None if the row has no prompt. Raises ConfigError."""
+    """The record without `row`; None if the row has no prompt. Raises ConfigError."""
     def note_others(remark: str) -> None:
         if remark != NO_ANSWER:
             note(remark)
 
     answer = row.get(columns.answer)
+    if not columns.is_legacy and (answers := reference_answers(columns.answer, answer)) is not None:
+        answer = answers if len(answers) > 1 else "".join(answers)
+        row = {**row, columns.answer: answer}
     if isinstance(answer, (list, dict)) and not any(map(is_message, answer if isinstance(answer, list) else [answer])):
         cells = {**row, columns.answer: cell_text(answer)}  # a JSON value, not a choice of answers
     else:
@@ -105,7 +96,7 @@ def to_prompt(columns: ChatColumns, row: dict[str, Any], where: str, note: Note)
         asked = [{key: value for key, value in one.items() if key != "weight"} for one in chat["messages"][:-1]]
         if columns.prompt and _is_plain_text(row.get(columns.prompt)):
             asked = asked[-1]["content"]
-    return {**chat, "answer": answer, "asked": asked, "row": row}
+    return {**chat, "answer": answer, "asked": asked}
 
 
 def prompt_text(record: dict[str, Any]) -> str:

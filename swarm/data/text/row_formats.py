@@ -7,19 +7,27 @@ import hashlib
 import json
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from swarm.config.data import FORMATS, TASK_COLUMNS, one_of
+from swarm.config.data import CHAT_FORMATS, FORMATS, TASK_COLUMNS, one_of
 from swarm.data.base.sample import CHAT, Sample
 from swarm.data.text.cell_values import Note, cell_text, ignore_note, normalise_key, parse_verdict
-from swarm.data.text.chat_columns import ChatColumns, find_chat_columns, find_field
+from swarm.data.text.chat_columns import (
+    CHATS,
+    GEMINI_MESSAGES,
+    REJECTED,
+    ChatColumns,
+    FreeColumns,
+    find_chat_columns,
+    find_field,
+)
 from swarm.data.text.chat_rows import to_chat
+from swarm.data.text.layouts import TREE_COLUMNS, Derived, derive_layout, derive_nested
+from swarm.data.text.legacy_columns import find_legacy_columns
 from swarm.data.text.messages import REASONING
 from swarm.data.text.post_training_rows import (
-    find_prompt_columns,
-    find_rejected_column,
     prompt_text,
     to_pair,
     to_prompt,
@@ -35,6 +43,7 @@ _METADATA = re.compile(
 )
 """Names of columns that hold neither a text nor an answer."""
 SCORED = "_score_eval"
+_REQUIRED_PARTS = ("answer", "prompt", "messages", "rejected")
 
 
 def is_scored_task(path: str) -> bool:
@@ -57,18 +66,32 @@ class Columns:
     chat: ChatColumns | None = None
     is_task: bool = False
     """Whether the question and answer of `chat` are read as a task."""
-    rejected: str = ""
-    """The rejected answer of a preference pair. The chosen one is in `chat`."""
     kept: tuple[str, ...] = ()
     """All columns of a prompt, which a reward function may read."""
     remark: str = field(default="", compare=False)
     """A warning that names the ignored columns."""
 
-    def names(self) -> list[str]:
-        if self.chat is not None:
-            return list(self.kept) or [*self.chat.names(), *filter(None, [self.task, self.rejected])]
-        parts = (self.text, self.prompt, self.task, self.definition, self.row_id, self.is_correct)
+    derived: Mapping[str, Derived] = field(default_factory=dict, compare=False)
+    """The columns among the others that the file does not have itself."""
+    missing: tuple[str, ...] = ()
+    """Optional columns that the run names and these rows lack."""
+
+    def parts(self) -> list[str]:
+        """The columns that hold a part, derived ones included."""
+        chat = () if self.chat is None else (*self.chat.names(), self.chat.rejected, *self.chat.not_asked)
+        parts = (*chat, self.text, self.prompt, self.task, self.definition, self.row_id, self.is_correct)
         return [name for name in parts if name]
+
+    def names(self) -> list[str]:
+        """The columns to read from the file."""
+        reads = (self.derived[name].reads if name in self.derived else (name,) for name in self.parts())
+        return list(self.kept or dict.fromkeys(name for names in reads for name in names))
+
+    @property
+    def joins_rows(self) -> bool:
+        """Whether each row is one message of a tree (see `join_trees`)."""
+        reads = self.derived["messages"].reads if "messages" in self.derived else ()
+        return {*TREE_COLUMNS} <= {*reads} and "replies" not in reads
 
 
 class OtherFormat(ConfigError):
@@ -91,29 +114,73 @@ class MissingColumn(ConfigError):
 
 
 def find_columns(
-    format_name: str, fields: Sequence[str], where: str, *, text_field: str, prompt_field: str | None = None
+    format_name: str, fields: Sequence[str], where: str, *, text_field: str, prompt_field: str | None = None,
+    named: Mapping[str, str] | None = None, system_prompt: str = "", is_legacy: bool = False,
 ) -> Columns:
-    """The columns to read of rows that have these `fields`. `where` names the file or row in errors.
+    """The columns to read of rows that have these `fields`. `where` names the file or row in errors. The keywords are
+    those of a `SourceConfig`, whose `columns` are `named`.
 
     Raises ConfigError, which lists the fields, if the format needs one that is not there."""
-    columns = _find_columns(format_name, fields, where, text_field, prompt_field)
+    if is_legacy:
+        chat = find_legacy_columns(fields, format_name, text_field=text_field, prompt_field=prompt_field)
+        columns = _find_columns(format_name, fields, where, text_field, prompt_field, chat)
+    else:
+        columns = _find_derived_columns(format_name, fields, where, text_field, prompt_field, named or {})
+    if columns.chat is not None:
+        chat = replace(columns.chat, default_system=system_prompt)
+        columns = replace(columns, chat=chat, kept=tuple(fields) if format_name == "prompts" else ())
     used = columns.names()
     ignored = [name for name in fields if name not in used and f"{name}_pretokenized" not in used]
     return replace(columns, remark=_describe_ignored(ignored, columns, fields)) if ignored else columns
+
+
+def _find_derived_columns(
+    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None,
+    named: Mapping[str, str],
+) -> Columns:
+    """`_find_columns` among the file's own columns, the nested ones that the run names, and those of its layout."""
+    parts = {"answer" if part == "chosen" else part: name for part, name in named.items()}
+    if prompt_field is not None:
+        parts.setdefault("prompt", prompt_field)
+    if text_field != "text" or (prompt_field not in (None, "text") and find_field("text", fields)):
+        is_chat = normalise_key(text_field) in (*CHATS, GEMINI_MESSAGES) and prompt_field is None
+        parts.setdefault("messages" if is_chat else "answer", text_field)
+    derived = {} if parts.keys() & {"messages", "answer"} else derive_layout(fields, format_name)
+    consumed = {name for one in derived.values() for name in one.reads}
+    for part, path in parts.items():
+        nested = derive_nested(path, fields, is_required=part in _REQUIRED_PARTS)
+        if nested is not None and not find_field(path, fields):
+            derived[path] = nested
+    found = list(dict.fromkeys([*(name for name in fields if name not in consumed), *derived]))
+    missing = {part: name for part, name in parts.items() if name and not find_field(name, found)}
+    if required := [missing[part] for part in _REQUIRED_PARTS if part in missing]:
+        do = "name a column that the rows have with --text-field, --prompt-field or --column; a nested one as a.b"
+        raise MissingColumn(f"{where}: no field {required[0]!r}", fields, why=_fields_are(fields), do=do)
+    parts = {part: name and find_field(name, found) for part, name in parts.items()}
+    chat = find_chat_columns(found, format_name, parts)
+    if format_name == "text" and chat is not None and chat.names() == [GEMINI_MESSAGES]:
+        chat = None  # search indexes have plain text in this column, so its first value decides
+    columns = _find_columns(format_name, found if chat else fields, where, text_field, prompt_field, chat)
+    used = {name: one for name, one in derived.items() if name in columns.parts()}
+    return replace(columns, derived=used, missing=tuple(missing.values()))
 
 
 def _describe_ignored(ignored: Sequence[str], columns: Columns, fields: Sequence[str]) -> str:
     names = _listed([repr(name) for name in ignored])
     remark = f"the column {names} is ignored" if len(ignored) == 1 else f"the columns {names} are ignored"
     candidates = _without_metadata(ignored)
-    if columns.chat is not None and find_rejected_column(ignored):
+    if columns.chat is not None and FreeColumns(ignored, {}).take(*REJECTED):
         return f"{remark}: to learn the preferences, use --lora without --chat (format: pairs)"
     if columns.chat is not None or columns.prompt or not candidates:
         return remark
-    if find_chat_columns(fields, text_field="text", prompt_field=None) is not None:
+    if find_chat_columns(fields, "chat", {}) is not None:
         return f"{remark}: to learn the rows as chats, use --chat (format: chat)"
     options = f"--prompt-field {shlex.quote(columns.text)} --text-field {shlex.quote(candidates[0][:60])}"
     return f"{remark}: to learn {candidates[0][:60]!r} as the answer to {columns.text!r}, use {options}"
+
+
+def _fields_are(fields: Sequence[str]) -> str:
+    return f"the fields are: {_listed(fields)}"
 
 
 def _without_metadata(fields: Sequence[str]) -> list[str]:
@@ -126,18 +193,25 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _find_columns(
-    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None
+    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None,
+    chat: ChatColumns | None,
 ) -> Columns:
+    """`chat`: the columns of these rows as chats, if they can be read so."""
     wanted = FORMATS[format_name]
     if format_name == "text" and prompt_field is None and (text := find_field(text_field, fields)):
         return Columns(text)
-    if format_name == "prompts":
-        return _prompt_columns(fields, where, text_field, prompt_field)
-    chat = find_chat_columns(fields, text_field=text_field, prompt_field=prompt_field)
-    if format_name == "pairs":
-        return _pair_columns(chat, fields, where)
+    if format_name == "prompts" and chat is None:
+        raise ConfigError(
+            f"{where}: these are not prompts", why=_fields_are(fields),
+            do="name the columns of the prompt and the answer with --prompt-field and --text-field",
+        )
+    if format_name == "pairs" and not (chat and chat.answer and chat.rejected):
+        raise ConfigError(
+            f"{where}: these are not preference pairs", why=_fields_are(fields),
+            do="give each row the columns prompt, chosen and rejected, or name them with --column",
+        )
     if not wanted.prompt_and_answer:
-        if chat is not None and format_name == "chat":
+        if chat is not None and format_name in CHAT_FORMATS:
             return Columns("", chat=chat)
         raise _no_columns(format_name, fields, where, text_field, prompt_field, is_chat=chat is not None)
     pairs = ([find_field(name, fields) for name in pair] for pair in wanted.prompt_and_answer)
@@ -158,31 +232,11 @@ def _find_columns(
     return Columns(answer, prompt, task, definition, row_id, is_correct)
 
 
-def _pair_columns(chat: ChatColumns | None, fields: Sequence[str], where: str) -> Columns:
-    rejected = find_rejected_column(fields)
-    if chat is None or not chat.answer or not rejected:
-        raise ConfigError(
-            f"{where}: these are not preference pairs", why=f"the fields are: {_listed(fields)}",
-            do="give each row the columns prompt, chosen and rejected",
-        )
-    return Columns("", chat=replace(chat, verdict=""), rejected=rejected)
-
-
-def _prompt_columns(fields: Sequence[str], where: str, text_field: str, prompt_field: str | None) -> Columns:
-    chat = find_prompt_columns(fields, text_field=text_field, prompt_field=prompt_field)
-    if chat is None:
-        raise ConfigError(
-            f"{where}: these are not prompts", why=f"the fields are: {_listed(fields)}",
-            do="name the columns of the prompt and the answer with --prompt-field and --text-field",
-        )
-    return Columns("", chat=chat, kept=tuple(fields))
-
-
 def _no_columns(
     format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None, *, is_chat: bool
 ) -> ConfigError:
     """The error for rows without the columns of a text or chat."""
-    found = f"the fields are: {_listed(fields)}"
+    found = _fields_are(fields)
     if is_chat:
         return OtherFormat(f"{where}: no text, but chats or instructions", "chat", why=found)
     keys = {*map(normalise_key, fields)}
@@ -193,7 +247,7 @@ def _no_columns(
     if prompt_field is None and any({*names} <= keys for names in UNRANKED_PAIRS):
         return ConfigError(
             f"{where}: these are preference pairs", why=f"no column is called chosen; {found}",
-            do="put the better answer of each row into a column `chosen`",
+            do="put the better answer of each row into a column `chosen`, or name it: --column chosen=A rejected=B",
         )
     if format_name == "chat" and prompt_field is None and text_field == "text":
         why = f"they need messages, or a prompt and an answer; {found}"
@@ -210,11 +264,21 @@ def to_sample(
     `note` receives remarks on what is not learnt. Raises ConfigError for a value that is not text."""
     if columns.remark:
         note(columns.remark)
+    for column in columns.missing:
+        note(f"rows without {column!r} are read without it")
+    written = row
+    try:
+        row = row | {column: one.value(row, note) for column, one in columns.derived.items()}
+    except ConfigError as error:
+        raise ConfigError(f"{where}: {error.what}", why=error.why, do=error.do) from None
     if columns.chat is not None and columns.kept:
-        return Sample(name, _as_json(to_prompt(columns.chat, row, where, note)), CHAT)
-    if columns.chat is not None and columns.rejected:
-        pair = to_pair(columns.chat, columns.rejected, row, where, note)
-        # named by its prompt, so that all pairs of one prompt are held out together
+        prompt = to_prompt(columns.chat, row, where, note)
+        if columns.joins_rows:
+            written = {column: value for column, value in written.items() if column != "replies"}
+        return Sample(name, _as_json(prompt and {**prompt, "row": written}), CHAT)
+    if columns.chat is not None and columns.chat.rejected:
+        pair = to_pair(columns.chat, row, where, note)
+        # a legacy source holds out by name, and all pairs of one prompt belong on one side
         name = name if pair is None else f"pair {hashlib.sha256(prompt_text(pair).encode()).hexdigest()[:16]}"
         return Sample(name, _as_json(pair), CHAT)
     if columns.chat is not None:

@@ -144,16 +144,28 @@ def is_byte_tokenizer(tokenizer: PreTrainedTokenizerBase) -> bool:
     return len(tokenizer) == EOS_ID + 1 and tokenizer.eos_token == EOS and tokenizer.eos_token_id == EOS_ID
 
 
-def tokenise_texts(texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True) -> list[Ids]:
+def tokenise_texts(
+    texts: Sequence[str], tokenizer: PreTrainedTokenizerBase, *, starts: bool = True, is_legacy: bool = False
+) -> list[Ids]:
     """Token ids of each text, int32, without an end-of-text token. `starts`: each is the beginning of a text, so that
-    it gets the start token."""
+    it gets the start token unless it has one; with `is_legacy`, even then."""
     if is_byte_tokenizer(tokenizer):  # 100 times faster than calling it
         return [np.frombuffer(text.encode("utf-8"), dtype=np.uint8).astype(np.int32) for text in texts]
     if not texts:
         return []
     ids = tokenizer(list(texts), add_special_tokens=False, return_attention_mask=False, verbose=False)["input_ids"]
     before = start_ids(tokenizer) if starts else []
-    return [np.asarray([*before, *document], dtype=np.int32) for document in ids]
+    return [np.asarray(one if one[:1] == before and not is_legacy else before + one, dtype=np.int32) for one in ids]
+
+
+def has_end(text: str, tokenizer: PreTrainedTokenizerBase) -> bool:
+    """Whether the text ends with the end-of-text token, apart from white space."""
+    return text[-100:].rstrip().endswith(str(tokenizer.eos_token)) and not is_byte_tokenizer(tokenizer)
+
+
+def without_end(text: str, tokenizer: PreTrainedTokenizerBase) -> str:
+    """For a text to which the end-of-text token is about to be added."""
+    return (text.rstrip().removesuffix(str(tokenizer.eos_token)) or text) if has_end(text, tokenizer) else text
 
 
 def tokenise_answers(pairs: Sequence[tuple[str, str]], tokenizer: PreTrainedTokenizerBase) -> list[Ids]:

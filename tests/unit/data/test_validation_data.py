@@ -95,6 +95,14 @@ def test_answers_to_a_single_prompt_are_all_trained_on(tmp_path):
         assert sides(source) == ({number}, set())
 
 
+def test_a_held_out_prompt_with_many_rows_is_reported(tmp_path):
+    source = SourceConfig("chat", files=[write(tmp_path / "a.jsonl", range(60))], held_out_percent=10)
+    write(tmp_path / "a.jsonl", [*range(60), *[min(sides(source)[1])] * 140])
+    warnings = []
+    sides(source, warn=warnings.append)
+    assert "of 200 rows are held out, because many have the same prompt" in warnings[0]
+
+
 def test_a_run_of_format_3_keeps_its_split(tmp_path):
     write(tmp_path / "validation.jsonl", range(60, 70))
     write(tmp_path / "train.jsonl", range(60))

@@ -45,6 +45,20 @@ def test_pairs_are_learnt_as_preferences_only_with_adapters_and_in_new_runs(aske
     assert file_of(asked) == stored and not load_run(stored).phases
 
 
+def test_rows_and_answers_follow_the_data_the_model_and_the_memory(asked, tmp_path):
+    def chosen(row, *, positions=4096, **options):
+        model = save_model(tmp_path / str(positions), positions=positions)
+        data = write_rows(tmp_path / "long.jsonl", [{"question": f"{n}?", **row} for n in range(20)])
+        return run_from_model(dataclasses.replace(asked, model=str(model), data=str(data), **options))[0]
+
+    row = {"answer": "x" * 1500 + " 7"}
+    assert chosen(row).train.sequence_length == 2048
+    assert chosen(row, positions=1200).train.sequence_length == 1200
+    assert chosen(row, max_memory=10**6).train.sequence_length == 1024
+    run = chosen({"answer": "7", "solution": row["answer"]}, reward="regex")
+    assert 1500 < run.phases[0].max_answer_tokens < run.train.sequence_length == 2048
+
+
 def test_check_shows_pairs(asked):
     text = "\n".join(preview.preview_run(asked))
     assert "trains on preferences" in text and "chosen      |  yes<eos>" in text and "rejected    |  no<eos>" in text

@@ -57,12 +57,21 @@ def test_pairs_of_one_prompt_are_held_out_together_and_equal_answers_are_left_ou
         sample_of("pairs", {"prompt": "Q", "chosen": "y"})
 
 
-@pytest.mark.parametrize(("sizes", "kept"), [((200, 3, 4), [5, 6]), ((1, 200, 200), [22, 22]), ((1, 3, 200), [5, 40])])
+@pytest.mark.parametrize(("sizes", "kept"), [((200, 3, 4), [4, 5]), ((1, 200, 200), [22, 22]), ((1, 3, 200), [4, 40])])
 def test_a_long_pair_is_shortened_with_a_warning(sizes, kept):
     row, warnings = dict(zip(("prompt", "chosen", "rejected"), map(str.__mul__, "Qyn", sizes), strict=True)), []
     maker = PairRows(TOKENIZER, length=64, end=END, warn=warnings.append)
     assert to_batch(list(maker.make([SampleGroup((sample_of("pairs", row),))], None))).answer_lengths == [kept]
     assert sum("longer than sequence_length" in warning for warning in warnings) == 1
+
+
+def test_long_answers_that_differ_only_at_their_end_keep_the_difference():
+    row = {"prompt": "Q", "chosen": "x" * 200 + "good", "rejected": "x" * 200 + "bad"}
+    groups, warnings = [SampleGroup((sample_of("pairs", row),))], []
+    (packed,) = PairRows(TOKENIZER, length=64, end=END, warn=warnings.append).make(groups, None)
+    assert "xxgood<eos>xbad<eos>" in TOKENIZER.decode(packed.tokens.tolist())
+    list(PairRows(TOKENIZER, length=64, end=END, warn=warnings.append, is_legacy=True).make(groups, None))
+    assert "leaves 1 with equal answers" in warnings[-1]
 
 
 @pytest.mark.parametrize(("row", "fields", "asked", "answer"), [

@@ -52,6 +52,30 @@ def test_a_word_document_is_its_paragraphs(tmp_path, monkeypatch):
         text_of(write_docx(tmp_path / "b.docx"))
 
 
+def test_formulas_and_footnotes_are_text_and_the_rest_is_reported(tmp_path):
+    def run(text, kind="m"):
+        return f"<{kind}:r><{kind}:t>{text}</{kind}:t></{kind}:r>"
+
+    spaces = (
+        'xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main" '
+        'xmlns:m="http://schemas.openxmlformats.org/officeDocument/2006/math"'
+    )
+    square = f"<m:sSup><m:e>{run('x')}</m:e><m:sup>{run('2')}</m:sup></m:sSup>"
+    root = f"<m:rad><m:deg/><m:e>{run('y')}</m:e></m:rad>"
+    fraction = f"<m:f><m:num>{square}{run('+1')}</m:num><m:den>{root}</m:den></m:f>"
+    with zipfile.ZipFile(path := tmp_path / "a.docx", "w") as archive:
+        paragraph = f"<w:p>{run('It is ', 'w')}<m:oMath>{fraction}</m:oMath>{run('.', 'w')}</w:p>"
+        archive.writestr("word/document.xml", f"<w:document {spaces}><w:body>{paragraph}</w:body></w:document>")
+        note = f'<w:footnote w:id="1"><w:p>{run("A note.", "w")}</w:p></w:footnote>'
+        archive.writestr("word/footnotes.xml", f"<w:footnotes {spaces}>{note}</w:footnotes>")
+        archive.writestr("word/media/image1.png", b"")
+    notes = []
+    assert office.extract_text(path, notes.append) == "It is (x^2+1)/(sqrt(y)).\n\nA note."
+    assert notes == ["the pictures, charts and embedded objects of Word documents are left out"]
+    assert office.extract_text(path, notes.append, is_legacy=True) == "It is ."
+    assert "the formulas of Word documents are left out" in notes
+
+
 def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):
     assert text_of(write_pdf(tmp_path / "a.pdf", b"BT /F 12 Tf (Dear Zoe) Tj ET")) == "Dear Zoe"
     with pytest.raises(ConfigError, match="has no text"):
@@ -62,5 +86,5 @@ def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):
 def test_a_missing_library_is_named_with_its_command(name, package, tmp_path, monkeypatch):
     (tmp_path / name).write_bytes(b"x")
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=f"pip install {package}"):
+    with pytest.raises(ConfigError, match=f"pip install .*{package}"):
         text_of(tmp_path / name)

@@ -1,0 +1,223 @@
+"""Files in the layouts of trainers, tuning services and public data sets, read as a new run reads them."""
+
+from __future__ import annotations
+
+import csv
+import json
+import random
+
+import pyarrow.parquet
+import pytest
+
+from swarm.config import ModelConfig, RunConfig, SourceConfig
+from swarm.data.sources.found_format import holds_pairs, with_found_formats
+from swarm.data.sources.shards import find_shards
+from swarm.errors import ConfigError
+
+SYSTEM, Q, A, B = (
+    {"role": role, "content": text}
+    for role, text in (("system", "S"), ("user", "Which one?"), ("assistant", "A"), ("assistant", "B"))
+)
+ASKED = Q["content"]
+
+
+@pytest.fixture
+def read(tmp_path):
+    """`read(rows)` returns the records; `read.source` and `read.warnings` are those of the last call."""
+    def read(rows, format_name="text", *, name="a.jsonl", run_format=4, **keys):
+        path = tmp_path / name
+        if isinstance(rows, str):
+            path.write_text(rows)
+        elif path.suffix == ".parquet":
+            pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
+        else:
+            path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+        sources = {"a": SourceConfig(format_name, files=[str(path)], **keys)}
+        run = with_found_formats(RunConfig("a", ModelConfig(source="a/b"), sources=sources, format=run_format))
+        read.source, read.warnings = run.named_sources()["a"], []
+        texts = [one.text for shard in find_shards(read.source, warn=read.warnings.append) for one in shard.samples()]
+        return [text if read.source.format == "text" else json.loads(text) for text in texts if text]
+
+    return read
+
+
+def said(record):
+    return [message["content"] for message in record["messages"]]
+
+
+def gemini(role, text):
+    return {"role": role, "parts": [{"text": text}]}
+
+
+def reply(text, rank=None, *replies, role="assistant"):
+    return {"role": role, "text": text, "rank": rank, "replies": list(replies)}
+
+
+FOLLOW_UP = reply("Why?", None, reply("So."), role="prompter")
+TREE = reply(ASKED, None, reply("B", 1), reply("A", 0, FOLLOW_UP), role="prompter")
+SPANS = {"text": ["A", "An A"], "answer_start": [0, 3]}
+
+
+@pytest.mark.parametrize(("row", "wanted"), [
+    ({"systemInstruction": gemini("system", "S"), "contents": [gemini("user", ASKED), gemini("model", "A")]},
+     ["S", ASKED, "A"]),
+    ({"contents": [gemini("user", ASKED), gemini("model", "A")]}, [ASKED, "A"]),
+    ({"input_text": ASKED, "output_text": "A"}, [ASKED, "A"]),
+    ({"schemaVersion": "1", "system": [{"text": "S"}], "messages": [
+        {"role": "user", "content": [{"text": ASKED}]},
+        {"role": "assistant", "content": [{"reasoningContent": {"reasoningText": {"text": "Hm."}}}, {"text": "A"}]},
+    ]}, ["S", ASKED, "A"]),
+    ({"messages": [{"role": "User", "content": ASKED}, {"role": "Chatbot", "content": "A"}]}, [ASKED, "A"]),
+    ({"question": ASKED, "answer": "A", "prompt": [SYSTEM, Q]}, ["S", ASKED, "A"]),
+    ({"instruction": ASKED, "output": "A", "prompt": f"Task: {ASKED}"}, [f"Task: {ASKED}", "A"]),
+    ({"prompt": "Be brief.", "question": ASKED, "response": "A"}, [f"Be brief.\n{ASKED}", "A"]),
+    ({"question": ASKED, "context": "C", "answers": SPANS}, [f"{ASKED}\nC", "A"]),
+    ({"question": ASKED, "answer": {"value": "A", "aliases": ["a"]}}, [ASKED, "A"]),
+    ({"version": "2", "data": [{"title": "T", "paragraphs": [{"context": "C", "qas": [
+        {"question": ASKED, "answers": [{"text": "A", "answer_start": 0}]}, {"question": "What?", "answers": []},
+    ]}]}]}, [f"{ASKED}\nC", "A"]),
+    ({"story": "C", "questions": [ASKED, "Why?"], "answers": {"input_text": ["A", "So."]}},
+     [f"C\n\n{ASKED}", "A", "Why?", "So."]),
+    (TREE, [ASKED, "A", "Why?", "So."]),
+    ({"message_tree_id": "1", "prompt": TREE}, [ASKED, "A", "Why?", "So."]),
+    ({"question": ASKED, "answers": [{"text": "B", "score": 1}, {"text": "A", "score": 7}]}, [ASKED, "A"]),
+    ({"prompt": ASKED, "response_a": "B", "response_b": "A", "winner": "model_b"}, [ASKED, "A"]),
+])
+def test_chats(read, row, wanted):
+    assert [*map(said, read([row]))] == [wanted]
+
+
+def test_a_table_of_messages_is_joined_into_trees_in_any_order(read):
+    rows = [
+        {"message_id": own, "parent_id": parent, "text": text, "role": role, "rank": rank}
+        for own, parent, text, role, rank in (
+            ("1", None, ASKED, "prompter", None), ("2", "1", "B", "assistant", 1), ("3", "1", "A", "assistant", 0),
+            ("4", None, "Why?", "prompter", None), ("5", "4", "So.", "assistant", None),
+        )
+    ]
+    random.Random(0).shuffle(rows)
+    assert sorted(map(said, read(rows, name="a.parquet"))) == [[ASKED, "A"], ["Why?", "So."]]
+    assert any("only the one with the best rank" in warning for warning in read.warnings)
+
+
+def test_the_tools_of_gemini_and_bedrock_are_unwrapped(read):
+    function = {"name": "f", "description": "D", "parameters": {"type": "object"}}
+    spec = {"toolSpec": {"name": "f", "description": "D", "inputSchema": {"json": {"type": "object"}}}}
+    call, result = {"toolUseId": "1", "name": "f", "input": {"x": 1}}, {"toolUseId": "1", "content": [{"text": "R"}]}
+    first, second = read([
+        {"contents": [gemini("user", ASKED), gemini("model", "A")], "tools": [{"functionDeclarations": [function]}]},
+        {"toolConfig": {"tools": [spec]}, "messages": [
+            Q, {"role": "assistant", "content": [{"toolUse": call}]},
+            {"role": "user", "content": [{"toolResult": result}]}, A,
+        ]},
+    ])
+    assert first["tools"] == second["tools"] == [{"type": "function", "function": function}]
+    assert second["messages"][1]["tool_calls"][0]["function"] == {"name": "f", "arguments": {"x": 1}}
+    assert second["messages"][2] == {"role": "tool", "content": "R", "tool_call_id": "1"}
+
+
+def test_plain_text_in_a_column_called_contents_stays_text(read):
+    assert read([{"id": 1, "contents": "Words."}]) == ["Words."]
+
+
+@pytest.mark.parametrize("row", [
+    {"prompt": [Q], "question": ASKED, "chosen": [A], "rejected": [B], "messages": [Q, A]},
+    {"messages": [Q, A], "chosen": "A", "rejected": "B"},
+    {"prompt": ASKED, "response_0": "B", "response_1": "A", "better_response_id": 1},
+    {"conversation_a": [Q, A], "conversation_b": [Q, B], "winner": "model_a"},
+    {"context": [Q], "response1": "A", "response2": "B", "overall_preference": -2},
+    {"history": ASKED, "human_ref_A": "A", "human_ref_B": "B", "labels": 1},
+    {"question": ASKED, "response_j": "A", "response_k": "B"},
+    {"prompt": ASKED, "answers": [{"answer": text, "rank": rank} for text, rank in (("B", 3), ("A", 1), ("C", 2))]},
+    {"instruction": ASKED, "completions": [{"response": text, "overall_score": n} for n, text in enumerate("BA")]},
+    {"contents": [gemini("user", ASKED)], "completions": [
+        {"score": 0, "completion": gemini("model", "B")}, {"score": 1, "completion": gemini("model", "A")},
+    ]},
+])
+def test_pairs(read, row):
+    assert said(*read([row])) == [ASKED, "A"] and holds_pairs(read.source)
+    (pair,) = read([row], "pairs")
+    assert (said(pair), said(pair["rejected"])) == ([ASKED, "A"], [ASKED, "B"])
+
+
+def test_a_tie_is_left_out_and_reported(read):
+    rows = [{"prompt": ASKED, "response_a": "A", "response_b": "B", "winner": winner} for winner in ("a", "tie")]
+    assert len(read(rows, "pairs")) == 1 and "prefers neither answer" in read.warnings[0]
+
+
+@pytest.mark.parametrize(("row", "asked", "answer"), [
+    ({"question": ASKED, "answer": "7", "prompt": [SYSTEM, Q]}, [SYSTEM, Q], "7"),
+    ({"question": ASKED, "solution": "By rule 3.", "final_answer": "7"}, ASKED, "7"),
+    ({"problem": ASKED, "solution": "By rule 3.", "answer": 7}, ASKED, "7"),
+    ({"prompt": ASKED, "response": "3", "ground_truth": "7"}, ASKED, "7"),
+    ({"messages": [Q, B], "answer": "7"}, [Q], "7"),
+    ({"messages": [Q], "reference_answer": "7"}, [Q], "7"),
+    ({"prompt": [Q], "reward_model": {"style": "rule", "ground_truth": "7"}, "extra_info": {"n": 1}}, [Q], "7"),
+    ({"prompt": ASKED, "label": "7"}, ASKED, "7"),
+    ({"question": ASKED, "answers": SPANS}, ASKED, '["A", "An A"]'),
+])
+@pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
+def test_prompts_for_rewards(read, name, row, asked, answer):
+    (record,) = read([row], "prompts", name=name)
+    assert (record["asked"], record["answer"], record["row"], read.warnings) == (asked, answer, row, [])
+
+
+def test_a_context_beside_a_prompt_is_reported_and_can_be_appended(read):
+    rows = [{"prompt": ASKED, "context": "C", "answer": "7"}]
+    assert read(rows, "prompts")[0]["asked"] == ASKED and "--column context=context" in read.warnings[0]
+    assert read(rows, "prompts", columns={"context": "context"})[0]["asked"] == f"{ASKED}\nC"
+
+
+def test_any_column_can_be_named(read):
+    row = {"a": {"rules": "S", "turns": [ASKED, "A"]}, "b.c": '{"worse": "B"}'}
+    columns = {"system": "a.rules", "prompt": "a.turns.0", "chosen": "a.turns.-1", "rejected": "b.c.worse"}
+    (pair,) = read([row], "pairs", columns=columns, name="a.parquet")
+    assert (said(pair), said(pair["rejected"])) == (["S", ASKED, "A"], ["S", ASKED, "B"])
+    assert read([row], text_field="a.rules") == ["S"]
+    assert said(*read([row], "chat", prompt_field="a.turns.0", text_field="b.c.worse")) == [ASKED, "B"]
+    with pytest.raises(ConfigError, match=r"no field 'a\.rule'[\s\S]*the keys rules, turns"):
+        read([row], text_field="a.rule")
+    with pytest.raises(ConfigError, match="no field 'worse'"):
+        read([row], "pairs", columns=columns | {"rejected": "worse"})
+    assert said(*read([{"messages": [Q, A]}], "chat", columns={"system": "rules"})) == [ASKED, "A"]
+    assert read.warnings == ["rows without 'rules' are read without it"]
+
+
+@pytest.mark.parametrize("format_name", ["chat", "pairs", "prompts"])
+def test_the_system_prompt_is_for_rows_that_have_none(read, format_name):
+    rows = [{"prompt": prompt, "chosen": "A", "rejected": "B"} for prompt in (ASKED, [SYSTEM, Q])]
+    assert [said(record)[:2] for record in read(rows, format_name, system_prompt="T")] == [["T", ASKED], ["S", ASKED]]
+
+
+@pytest.mark.parametrize(("labels", "kept"), [
+    ([True, False], 1), ([1, 0, None], 2), (["good", "bad"], 1), ([0, 1, 2], 3), ([0, 0], 2), (["yes", "no"], 2),
+    (["bad", "good", "neutral"], 3),
+])
+def test_a_label_is_a_verdict_only_if_all_its_values_are(read, labels, kept):
+    rows = [{"question": ASKED, "answer": "A", "label": label} for label in labels]
+    assert len(read(rows)) == kept
+    assert len(read(rows, "chat", columns={"label": ""})) == len(rows)
+
+
+def test_a_run_of_format_3_reads_its_rows_as_before(read):
+    rows = [{"question": ASKED, "answer": "A", "prompt": [SYSTEM, Q], "label": label} for label in (0, 1, 2)]
+    assert [*map(said, read(rows, run_format=3))] == [[ASKED, "A"]] * 2
+    assert read([TREE], run_format=3) == [ASKED]
+    assert read('id\ttext\n1\t"Hi."\n', name="a.tsv", run_format=3) == ["Hi."]
+
+
+@pytest.mark.parametrize("texts", [
+    ['"Hello," she said.', '"It began.', "It went on.", 'It ended."'], ['"It began.', 'It ended."'], ['"Hi."', "Bye."],
+    ['A 5" nail', '"Well, well."'],
+])
+def test_unquoted_tsv_is_read_as_written(read, texts):
+    assert read("id\ttext\n" + "".join(f"1\t{text}\n" for text in texts), name="a.tsv") == texts
+
+
+@pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
+@pytest.mark.parametrize("texts", [['"Hi."', "Bye."], ["Two\nlines", "Bye."], ["A\ttab"], ['A 5" nail\n\nis long']])
+@pytest.mark.parametrize("width", [1, 2])
+def test_quoted_tsv_is_unquoted(read, tmp_path, texts, quoting, width):
+    with (tmp_path / "written").open("w", newline="") as file:
+        csv.writer(file, delimiter="\t", quoting=quoting).writerows([text, "id"][:width] for text in ["text", *texts])
+    assert read((tmp_path / "written").read_text(), name="a.tsv") == texts
