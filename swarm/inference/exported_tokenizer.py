@@ -16,6 +16,7 @@ from tokenizers import Tokenizer, decoders, models, normalizers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
 from swarm.config import RunConfig
+from swarm.data.text.template_traits import with_fixed_date
 from swarm.data.text.tokenizer import BYTES, EOS, EOS_ID, load_tokenizer, tokenizer_source
 from swarm.data.text.tokenizer_files import VOCABULARY_FILES
 from swarm.inference.prompt_format import special_tokens_of
@@ -36,6 +37,8 @@ def exported_tokenizer(
     if is_gguf_byte_model(run, model_type=model_type, rows=rows):
         return _sentencepiece_bytes()
     tokenizer = load_tokenizer(run, base=base)
+    if isinstance(tokenizer.chat_template, str):  # Llama 3.2 writes the date into each prompt, and training fixes it
+        tokenizer.chat_template = with_fixed_date(tokenizer.chat_template)
     uses_ul2 = any(phase.objective.startswith("ul2") for phase in run.all_phases())
     return with_names(tokenizer, special_tokens_of(tokenizer, rows).names) if uses_ul2 else tokenizer
 

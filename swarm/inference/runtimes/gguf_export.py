@@ -18,6 +18,7 @@ from swarm.inference.runtimes.ollama_model import OllamaModel
 from swarm.inference.runtimes.ollama_template import go_template
 from swarm.model.architecture import architecture
 from swarm.model.export.gguf_file import find_converter, write_gguf
+from swarm.model.export.hf_folder import scratch_folder
 
 
 def check_gguf_replaceable(file: Path) -> None:
@@ -48,20 +49,17 @@ class GgufExport:
         """Yields the GGUF file, which is temporary without `file`. Raises SwarmError.
 
         The default `dtype` is fp16, which keeps three more bits of the training's small changes than bf16."""
-        dtype, parent = dtype or torch.float16, None if file is None else file.parent
+        dtype, place = dtype or torch.float16, file or Path(tempfile.gettempdir(), "swarm.gguf")
         with contextlib.ExitStack() as stack:
             try:
-                if parent is not None:
-                    parent.mkdir(parents=True, exist_ok=True)
-                temporary = stack.enter_context(tempfile.TemporaryDirectory(prefix=".swarm-gguf-", dir=parent))
-                made = Path(temporary, "model.gguf")
-                with tempfile.TemporaryDirectory(dir=temporary) as folder:
-                    export_run(self._found, Path(folder), dtype=dtype, say=self._say)
-                    write_gguf(Path(folder), made, name=self._found.run.name, dtype=dtype, converter=self._converter)
+                made = stack.enter_context(scratch_folder(place)) / "model.gguf"
+                with scratch_folder(made) as folder:
+                    export_run(self._found, folder, dtype=dtype, say=self._say)
+                    write_gguf(folder, made, name=self._found.run.name, dtype=dtype, converter=self._converter)
                 made = made if file is None else made.replace(file)
             except OSError as error:
                 raise HomeError(
-                    f"cannot write the GGUF file in {parent or tempfile.gettempdir()}", why=one_line(error),
+                    f"cannot write the GGUF file in {place.parent}", why=one_line(error),
                     do="check permissions, and that there is free space for twice the model",
                 ) from None
             yield made

@@ -14,6 +14,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 from swarm.errors import ConfigError, SwarmError, one_line
 from swarm.inference.runtimes.comparison import ProbePrompt
@@ -27,11 +28,17 @@ class LlamaServer:
         self._url = url
 
     def ask(self, prompt: ProbePrompt, max_tokens: int) -> str:
-        """The greedy answer. Raises SwarmError."""
+        """The greedy answer, or the error with which the server refuses this prompt. It does so if the model writes
+        bytes that are not UTF-8. Raises SwarmError if it has stopped."""
         greedy = {"temperature": 0, "max_tokens": max_tokens}
-        if isinstance(prompt, str):
-            return str(self.request("/v1/completions", {"prompt": prompt, **greedy})["choices"][0]["text"])
-        [choice] = self.request("/v1/chat/completions", {"messages": prompt, **greedy})["choices"]
+        try:
+            if isinstance(prompt, str):
+                return str(self.request("/v1/completions", {"prompt": prompt, **greedy})["choices"][0]["text"])
+            [choice] = self.request("/v1/chat/completions", {"messages": prompt, **greedy})["choices"]
+        except SwarmError as error:
+            if not self.is_ready():
+                raise
+            return f"(no answer: {error.why})"
         return str(choice["message"]["content"] or "")
 
     def is_ready(self) -> bool:
@@ -49,7 +56,8 @@ class LlamaServer:
             with opener.open(request, timeout=SERVER_TIMEOUT_S) as response:
                 return json.load(response)
         except OSError as error:
-            raise SwarmError("llama.cpp does not answer", why=one_line(error), do="update llama.cpp") from None
+            why = error.read(300).decode(errors="replace") if isinstance(error, HTTPError) else one_line(error)
+            raise SwarmError("llama.cpp does not answer", why=why, do="update llama.cpp") from None
 
 
 def find_llama_server(program: str = SERVER_PROGRAM) -> str:

@@ -88,6 +88,18 @@ def new_folder(folder: Path) -> Iterator[Path]:
     _remove_leftovers(folder, "old")  # only now, because one of them may have been the only complete export
 
 
+@contextlib.contextmanager
+def scratch_folder(beside: Path) -> Iterator[Path]:
+    """A private temporary folder next to this path. One that a killed export has left is deleted. Raises OSError."""
+    _remove_leftovers(beside, "scratch")
+    folder = beside.parent / f".{beside.name}.scratch-{os.getpid()}"
+    folder.mkdir(mode=0o700, parents=True)
+    try:
+        yield folder
+    finally:
+        _remove(folder)
+
+
 def check_replaceable(folder: Path) -> None:
     """Raises ConfigError if `folder` holds anything but an earlier export. Call it before a long download."""
     if not folder.exists():

@@ -25,11 +25,14 @@ def test_the_exported_template_gives_the_tokens_of_the_training(template):
 
 
 def test_chat_and_the_export_use_that_of_the_run(tmp_path, monkeypatch):
-    home, seen, next_logits = chat_home(tmp_path, source={"system_prompt": "Count"}), [], LocalModel.next_logits
+    dated = letter_tokenizer(CHATML + "{{ strftime_now('%Y') }}")
+    home = chat_home(tmp_path, source={"system_prompt": "Count"}, tokenizer=dated)
+    seen, next_logits = [], LocalModel.next_logits
     monkeypatch.setattr(LocalModel, "next_logits", lambda self, ids, prefix: seen.append(ids) or next_logits(self, ids))
     assert export.main([str(tmp_path / "out"), "--home", str(home)]) == 0
     tokenizer = AutoTokenizer.from_pretrained(tmp_path / "out")
-    assert "system: Count" in tokenizer.apply_chat_template(CHAT, tokenize=False)
+    text = tokenizer.apply_chat_template(CHAT, tokenize=False)
+    assert text == "<|start|>system: Count<|end|><|start|>user: Hello<|end|>2025", "with the date of the training"
     for target, words, system in ((home, [], "Count"), (tmp_path / "out", ["--system", "Rhyme"], "Rhyme")):
         assert chat.main([str(target), "--prompt", "Hi", "--max-tokens", "1", "--device", "cpu", *words]) == 0
         assert tokenizer.decode(seen[-1]).startswith(f"<|start|>system: {system}<|end|><|start|>user: Hi")

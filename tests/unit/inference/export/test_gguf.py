@@ -77,6 +77,7 @@ def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
 
 
 def test_the_file_has_the_template_the_stop_tokens_and_the_rotary_scaling(command, tmp_path):
+    (tmp_path / ".model.gguf.scratch-999999999").mkdir()  # left by a killed export
     code, said = command("model", "--gguf")
     assert code == 0 and "answers are not checked" in said and "install llama.cpp" in said
     assert sorted(path.name for path in tmp_path.iterdir()) == ["model", "model.gguf"]
