@@ -22,6 +22,7 @@ from swarm.events import Failed
 from swarm.host.pasted import plain_arguments
 from swarm.host.program import guarded, quiet_libraries
 from swarm.new_run.early_checks import check_early
+from swarm.new_run.moved_text import run_of_moved_text
 from swarm.session import every_gpu, peer_options, restart
 from swarm.session.peer_options import make_parser
 from swarm.session.peer_session import ECHO_S, POLL_S, PeerSession
@@ -51,6 +52,9 @@ def note_altered_line(arguments: list[str]) -> None:
 
 def launch(config: PeerConfig) -> int:
     """Do all that `swarm peer` does after it has read its options, and return the exit code. Raises SwarmError."""
+    if run_id := run_of_moved_text(config):
+        print(f"note: there is no {config.data}; {run_id} resumes with its own copy of the text", file=sys.stderr)
+        config = dataclasses.replace(restart.resume_config(config), run_id=run_id)
     if warning := check_early(config):
         print(warning, file=sys.stderr, flush=True)
     check_trackers(config.report_to)

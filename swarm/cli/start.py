@@ -24,6 +24,7 @@ from swarm.errors import ConfigError
 from swarm.host.program import confirm, guarded, print_stderr
 from swarm.new_run.chosen_text import choose_text
 from swarm.new_run.early_checks import check_early
+from swarm.new_run.moved_text import run_of_moved_text
 from swarm.new_run.run_files import list_run_files, options_of
 from swarm.session.peer_options import parse_peer_config
 from swarm.session.verbs import split_operands, verb_parser
@@ -71,6 +72,8 @@ def start_config(arguments: Sequence[str]) -> PeerConfig:
 
 def _agrees_to_share(config: PeerConfig) -> bool:
     """The answer given for the run that this command resumes. For a new run, the user is asked."""
+    if run_of_moved_text(config):
+        return True
     check_early(config)  # a wrong path should not wait for an answer
     text = choose_text(str(config.data), all_files=config.all_files)
     options = options_of(config, text)
