@@ -42,6 +42,7 @@ def run(options: argparse.Namespace) -> int:
     from swarm.observer import Observer
     from swarm.participant.access_file import load_access
     from swarm.participant.contributor_book import read_names
+    from swarm.participant.mailbox.owner_changes import deposit_changes
 
     home = Home.open(options.home, exclusive=False)
     config, keypair = saved_run(home, options.run_id), Keypair(home.key_bytes())
@@ -71,6 +72,7 @@ def run(options: argparse.Namespace) -> int:
         print(f"Its invitation is for a crowd and stays valid.\nswarm remove {invitation}")
         print("withdraws it, and also removes all who came with it and whom your peer has not met.")
     keep(home, config, members)
+    deposit_changes(home.path, config, print)
     return 0
 
 

@@ -68,6 +68,7 @@ def run(options: argparse.Namespace) -> int:
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
     from swarm.network.wire.keys import Keypair
+    from swarm.participant.mailbox.owner_changes import deposit_changes
     from swarm.train.storage.amendment_file import kept_versions, load_amendment, next_amendment, save_amendment
     from swarm.train.storage.result_file import save_stopped_tokens
 
@@ -111,6 +112,7 @@ def run(options: argparse.Namespace) -> int:
             print(f"They have trained about {told.tokens:,} tokens. To fetch that model, run: swarm peer")
     else:
         print("It takes effect when you start your peer: swarm peer")
+    deposit_changes(home.path, config, print)
     return 0
 
 

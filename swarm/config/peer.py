@@ -149,6 +149,10 @@ class PeerConfig:
     """System message for the rows that have none; only with `model`"""
     wait_for_owner: str = "auto"
     """Whether a complete peer serves the result until the owner has it: `yes`, `no`, or `auto`, on a terminal"""
+    mailbox: int | None = None
+    """Bytes on disk in which a rendezvous peer keeps the encrypted state of private runs. Default: it keeps nothing"""
+    mailbox_owners: list[str] = field(default_factory=list)
+    """Ids of the peers whose runs the mailbox keeps. Default: anybody's"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

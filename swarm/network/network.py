@@ -26,6 +26,8 @@ from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.discovery.removal_notices import RemovalNotices
+from swarm.network.mailbox.server import MailboxServer
+from swarm.network.mailbox.store import MailboxStore
 from swarm.network.nat import reachability
 from swarm.network.nat.forwarded_links import ForwardedLinks
 from swarm.network.nat.forwarder import RENDEZVOUS_CAPACITY, RUN_PEER_CAPACITY, Forwarder
@@ -79,6 +81,7 @@ class Network:
         self.forwarder: Forwarder
         self.forwarded_links: ForwardedLinks
         self.notices: RemovalNotices
+        self.mailbox: MailboxServer
         self.maddrs: list[str] = []
         self._listen: list[str] = []
         self._mapping: PortMapping | None = None
@@ -121,6 +124,7 @@ class Network:
         daemon = await self._start_daemon(folder, listen, announce, accept_incoming=not observe)
         self.endpoint = self._make_endpoint(daemon, PROTOCOL, self.membership, self._find_maddrs)
         outside = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
+        outside.share_upload_limit(self.endpoint)
         self.rendezvous = RendezvousLinks(outside, [*rendezvous, *located_forwarders(initial_peers)])
         self.forwarded_links = ForwardedLinks(
             self.endpoint, self.rendezvous, TlsIdentity(self.keypair, daemon.folder),
@@ -149,11 +153,17 @@ class Network:
         self.maddrs = with_usable_addresses(visible, self._listen)
         return answered
 
-    async def start_as_rendezvous(self, *, folder: Path, listen: list[str], announce: list[str]) -> None:
-        """In place of `start`: connect the peers of any run, and join none (nat/rendezvous.py). Raises NetworkError."""
+    async def start_as_rendezvous(
+        self, *, folder: Path, listen: list[str], announce: list[str], mailbox: MailboxStore | None = None,
+        mailbox_owners: Sequence[str] = (),
+    ) -> None:
+        """In place of `start`: connect the peers of any run, and join none (nat/rendezvous.py). `mailbox_owners`: see
+        `MailboxServer`. Raises NetworkError."""
         daemon = await self._start_daemon(folder, listen, announce, share_contacts=False)
         self.endpoint = self._make_endpoint(daemon, RENDEZVOUS_PROTOCOL, Membership(), _as_given)
         serve_pings(self.endpoint)
+        if mailbox is not None:
+            self.mailbox = MailboxServer(self.endpoint, mailbox, owners=mailbox_owners)
         self.hole_puncher = HolePuncher(self.endpoint, inside=None, willing=True)
         self.maddrs = with_usable_addresses(await self._serve(daemon, capacity=RENDEZVOUS_CAPACITY), self._listen)
 

@@ -14,6 +14,7 @@ from swarm.network.access.membership import AccessMemory, Membership, run_of_tic
 from swarm.network.access.tickets import AHEAD_S, GUEST_S, Ticket, decode, encode
 from swarm.network.discovery.join import not_admitted
 from swarm.network.wire.keys import Keypair
+from swarm.participant.mailbox.run_key import save_run_key
 
 ACCESS_FILE = "access.json"
 
@@ -100,6 +101,8 @@ def prepare_membership(
     members.ticket = encode(ticket) if ticket is not None else members.ticket
     if reason := members.admit(keypair.peer_id, members.ticket):
         raise not_admitted(reason)
+    if word and ticket is not None and ticket.grants:
+        save_run_key(home.run_folder(ticket.run_id), decode(word.strip().lower())[1])
     if ticket is not None and run is None:
         save_ticket(home, ticket)  # now, because the invitation may expire before a peer of the run is online
     return ticket.run_id if ticket is not None else run_id

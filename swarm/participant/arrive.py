@@ -32,9 +32,20 @@ from swarm.network.wire.interfaces import listen_choices
 from swarm.network.wire.maddr import host_and_port, is_forwarded, located_forwarders, peer_id_of, ranked
 from swarm.network.wire.records import Status
 from swarm.participant.access_file import load_access, prepare_membership, save_changes
+from swarm.participant.mailbox.run_key import can_use_mailbox
+from swarm.participant.mailbox.run_mailbox import RunMailbox
 from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
-from swarm.participant.run_choice import RunChoice, choose_files, resolve_base_folder, run_joined_before, trusted_peers
+from swarm.participant.run_choice import (
+    RunChoice,
+    choose_files,
+    needs_model_from_peers,
+    resolve_base_folder,
+    run_joined_before,
+    trusted_peers,
+)
+from swarm.participant.text.shared_text import FEWEST_TEXT_BYTES
 from swarm.train.storage.checkpoint import all_checkpoints
+from swarm.train.storage.spare_disk import spare_budget_bytes
 
 MEET_S = 5.0
 """how long a newcomer waits until it knows a holder of every fragment"""
@@ -48,7 +59,7 @@ REMEMBER_S = 600.0
 that stay"""
 ADDRESSES_PER_PEER = 3
 """Cap that keeps one peer from filling the address book. The most widely reachable addresses are kept"""
-WAITING = "for the peer that invited you: ask them to start it. Ctrl+C quits, and the same command waits again"
+WAITING = "for the peer that invited you: ask them to start it"
 
 
 @dataclass(frozen=True)
@@ -63,6 +74,8 @@ class SwarmEntry:
     trusted: Sequence[str]
     """the peers that this one trusts before it has a history of its own"""
     connection: SwarmConnection
+    mailbox: RunMailbox | None = None
+    """None unless the run is private and has a rendezvous peer"""
 
 
 @dataclass(frozen=True)
@@ -85,10 +98,14 @@ def enter_swarm(
     run_id = prepare_membership(
         network.membership, home, network.keypair, word=config.ticket, run=choice.run, run_id=config.run_id
     )
-    connection = SwarmConnection(config, home, network, waits=waits, emit=emit)
+    rendezvous, mailbox = named_rendezvous(config, home, choice.run), None
+    is_private = can_use_mailbox(choice.run) if choice.run is not None else not network.membership.is_open
+    if run_id and is_private and config.role == "trainer" and (rendezvous or located_forwarders(config.initial_peers)):
+        mailbox = RunMailbox(network, home.run_folder(run_id), emit)
+    connection = SwarmConnection(config, home, network, waits=waits, emit=emit, mailbox=mailbox)
     expected = choice.run or run_joined_before(config, home)
-    connection.connect(named_rendezvous(config, home, choice.run), run=expected)
-    run = choice.run or (None if connection.named_that_answered() else expected)
+    connection.connect(rendezvous, run=expected)
+    run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
     run = run or network.run(connection.find_run(run_id))
     folder = save_run(run, home)
     save_rendezvous(folder, network.rendezvous.maddrs)
@@ -98,7 +115,9 @@ def enter_swarm(
     files = choose_files(run, folder, config, is_resumed=not config.initial_peers)
     told = network.run(connection.trusted_by_others())
     trusted = trusted_peers(folder, config, me=network.peer_id, told=told)
-    return SwarmEntry(run, folder, base_folder, files, trusted, connection)
+    if mailbox is not None:
+        network.run(connection.use_mailbox(run, folder))
+    return SwarmEntry(run, folder, base_folder, files, trusted, connection, mailbox)
 
 
 class SwarmConnection:
@@ -107,11 +126,13 @@ class SwarmConnection:
 
     def __init__(
         self, config: PeerConfig, home: Home, network: Network, *, waits: bool = False,
-        emit: Callable[[Event], None] = lambda event: None,
+        emit: Callable[[Event], None] = lambda event: None, mailbox: RunMailbox | None = None,
     ) -> None:
         self._config, self._home, self._network, self._waits, self._emit = config, home, network, waits, emit
         self._needs_peers = False
         """this peer has no state of the run to begin with"""
+        self._mailbox = mailbox
+        self._depositing: asyncio.Task[None] | None = None
         self._book = AddressBook(home, me=network.peer_id)
         self._initial_maddrs: list[str] = []
         self._answered: list[str] = []
@@ -180,7 +201,12 @@ class SwarmConnection:
     async def _dial(self, wanted: list[str]) -> list[str]:
         """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""
         endpoint, maddrs = self._network.endpoint, self._initial_maddrs
-        if not self._needs_peers:
+        if self._mailbox is not None:
+            await self._mailbox.look()
+            if reason := endpoint.membership.reason_to_leave(endpoint.peer_id, is_alone=False):
+                raise join.not_admitted(reason)
+            maddrs += [maddr for maddr in self._mailbox.online_members.values() if maddr not in maddrs]
+        if not self._needs_peers or self._can_start_from_mailbox():
             return await join.try_once(endpoint, maddrs, named=wanted) if maddrs else []
         if not self._waits:
             return await join.connect(endpoint, maddrs, deadline_s=self._config.join_timeout_s)
@@ -190,6 +216,29 @@ class SwarmConnection:
         answered = await join.connect(endpoint, maddrs, deadline_s=math.inf)
         self._emit(Activity("starting"))
         return answered
+
+    def _can_start_from_mailbox(self) -> bool:
+        run = self._mailbox.run if self._mailbox is not None else None
+        return run is not None and not needs_model_from_peers(run, self._config.base)
+
+    async def use_mailbox(self, run: RunConfig, folder: Path) -> None:
+        """Collect what the mailbox has, and deposit from now on. Raises JoinError if this peer cannot start otherwise.
+        `folder`: of the run."""
+        mailbox, config = self._mailbox, self._config
+        assert mailbox is not None
+        is_online = mailbox.snapshot is not None and mailbox.snapshot.signer in self._answered  # and it is further
+        is_usable = not self._needs_peers or self._can_start_from_mailbox()
+        is_collected = await mailbox.collect(
+            run, with_files=is_usable and not is_online,
+            text_bytes=max(FEWEST_TEXT_BYTES, spare_budget_bytes(config.spare_disk, folder)),
+        )
+        self._needs_peers = self._needs_peers and not is_collected
+        if self._needs_peers and not self._answered:
+            raise NobodyAnswers(
+                "no peer of the run is online, and its mailbox has not sent the model", why=mailbox.problem,
+                do="repeat this command, or ask the person who sent you the line to start their peer",
+            )
+        self._depositing = asyncio.create_task(mailbox.run_forever(run))
 
     def named_that_answered(self) -> list[str]:
         """The ids of the peers in the join command that answered at the start."""

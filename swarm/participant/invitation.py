@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import shlex
 from dataclasses import dataclass
 
@@ -14,6 +13,7 @@ from swarm.network.access.tickets import MAX_RELEASED_USES, GrantKind, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import join_command
 from swarm.participant.access_file import own_ticket
+from swarm.participant.mailbox.run_key import invitation_secret
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,8 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
             f"an invitation to this run is for at most {MAX_RELEASED_USES} people",
             why=f"it has format {run.format}, whose peers may refuse a larger one", do="make several invitations",
         )
-    keypair, key = Keypair(home.key_bytes()), secrets.token_bytes(32)
+    keypair = Keypair(home.key_bytes())
+    key = invitation_secret(run, home.run_folder(run.run_id, make=False), keypair)
     invited = Keypair(key).peer_id
     try:
         invitation = own_ticket(run, home, keypair.peer_id).grant(keypair, role, invited, date=until, uses=uses)

@@ -286,7 +286,8 @@ class Participant:
             if setup.mover is None and rules_of(self.run).allows_rollback:
                 self._recovery = Recovery(status.averager, self.entry.folder)
                 setup.trainer.on_skipped_step = functools.partial(self._recovery.on_loss, math.inf)
-            self._alone.begin(status.averager, self.network.directory.alive().values())
+            if self.entry.mailbox is None or not self.entry.mailbox.is_working:
+                self._alone.begin(status.averager, self.network.directory.alive().values())
             setup.trainer.start()
             if status.shared_text is not None:
                 status.shared_text.start()

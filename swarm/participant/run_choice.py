@@ -251,10 +251,15 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
         atomic_write(file, str(Path(base).expanduser().resolve()).encode())
     if file.is_file():
         return file.read_text(encoding="utf-8")
-    is_from_folder = run.extras_digest or (shares_base(run) and run.model.source is None)
-    if base == FROM_PEERS or shares_tokenizer(run) or is_from_folder:
+    if needs_model_from_peers(run, base):
         received.mkdir(exist_ok=True)
     return str(received) if received.is_dir() else None
+
+
+def needs_model_from_peers(run: RunConfig, base: str | None) -> bool:
+    """Whether a newcomer with this `--base` depends on other peers for the frozen base, the tokenizer or the extras."""
+    is_from_folder = run.extras_digest or (shares_base(run) and run.model.source is None) or shares_tokenizer(run)
+    return base == FROM_PEERS or (base is None and bool(is_from_folder))
 
 
 def join_command_note(run: RunConfig) -> str:

@@ -142,6 +142,18 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(name is None or (0 < len(name) <= 40 and name.isprintable()), "name", "must be 1 to 40 visible characters")
     known_run_id = config.run_id is None or re.fullmatch(RUN_ID_PATTERN, config.run_id)
     need(bool(known_run_id), "run_id", "must look like demo-0123456789ab")
+    has_no_run = config.role == "rendezvous" and not (config.new_swarm or config.initial_peers or config.run_id)
+    need(
+        not config.mailbox or has_no_run, "mailbox", "is only for a rendezvous peer without a run",
+        why="the peers of a run use the mailbox of their rendezvous peer by themselves",
+        do="run swarm peer --role rendezvous --mailbox 10GB on a machine that stays on, and name it with --rendezvous",
+    )
+    need(not config.mailbox or config.mailbox >= 10**6, "mailbox", "must be 1 MB or more", do="write it as 10GB")
+    need(bool(config.mailbox or not config.mailbox_owners), "mailbox_owners", "needs --mailbox", do="give it a size")
+    need(
+        all(re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", one) for one in config.mailbox_owners), "mailbox_owners",
+        "must be peer ids", do="the id of a peer is the last part of its address, after /p2p/",
+    )
     for maddr in config.rendezvous:
         need(
             "/p2p-circuit" not in maddr, "rendezvous", "must be the address of the rendezvous peer itself",

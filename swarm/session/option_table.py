@@ -89,6 +89,11 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "announce": (_MADDR, "addresses to advertise, if they differ from --listen, as with port forwarding"),
         "open_port": ("", "ask your router to forward the port while this peer runs (UPnP)"),
         "rendezvous": (_MADDR, "a rendezvous peer through which friends reach you if your router blocks connections"),
+        "mailbox": (
+            "SIZE", "with --role rendezvous: keep the encrypted state and text of private runs in this much disk, so "
+            "that friends can take turns",
+        ),
+        "mailbox_owners": ("ID", "keep only the runs of these peers in the mailbox (default: anybody's)"),
         "no_introductions": ("", "do not introduce peers behind routers to each other, or forward their links"),
     },
     "limits (swarm limits changes them while the peer runs)": LIMITS_HELP,
@@ -110,7 +115,7 @@ OPTION_CHOICES = {
 }  # fmt: skip
 OPTION_READERS: dict[str, Callable[[str], Any]] = {
     "join_timeout_s": float, "until_tokens": parse_count, "threads": parse_count, "max_memory": parse_bytes,
-    "spare_disk": parse_bytes, "max_upload": parse_rate, "max_temperature": parse_count,
+    "spare_disk": parse_bytes, "mailbox": parse_bytes, "max_upload": parse_rate, "max_temperature": parse_count,
     "expected_peers": parse_count, "expected_upload": parse_rate, "learning_rate": parse_number,
     "epochs": parse_number, "rank": int, "sequence_length": parse_count, "batch_size": parse_count, "seed": int,
 }  # fmt: skip

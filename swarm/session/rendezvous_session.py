@@ -25,15 +25,20 @@ from swarm.ui.status import activity_line
 from swarm.units import format_bytes
 
 if TYPE_CHECKING:
+    from swarm.network.mailbox.store import MailboxStore
     from swarm.network.network import Network
 
 _POLL_S, _ADDRESSES_S, _ECHO_S = 0.25, 15.0, 1.0
+_MEMORY_BYTES = 2**29
+"""what a small server can spare; it limits the uploads to the mailbox that are in memory at once"""
+MAILBOX_FOLDER = "mailbox"
 
 
 def is_rendezvous_without_run(config: PeerConfig) -> bool:
     if config.role != "rendezvous" or config.new_swarm or config.initial_peers or config.run_id:
         return False
-    return not Path(config.home).expanduser().is_dir() or Home.open(config.home, exclusive=False).last_run_id is None
+    home = Path(config.home).expanduser()
+    return bool(config.mailbox) or not home.is_dir() or Home.open(home, exclusive=False).last_run_id is None
 
 
 def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> int:
@@ -71,6 +76,7 @@ class _RendezvousSession:
         self._activity = Activity("starting")
         self._maddrs: list[str] = []
         self._forwarded_bytes = 0
+        self._mailbox: MailboxStore | None = None
 
     def run(self, on_ready: Callable[[], object]) -> None:
         with self._stop.at_once():
@@ -81,7 +87,7 @@ class _RendezvousSession:
                 self._show(Activity("paused", reason))
                 time.sleep(_POLL_S)
                 continue
-            network = Network(Keypair(self._home.key_bytes()))
+            network = Network(Keypair(self._home.key_bytes()), memory_bytes=_MEMORY_BYTES)
             try:
                 self._start(network)
                 on_ready()
@@ -90,12 +96,23 @@ class _RendezvousSession:
                 network.stop()
 
     def _start(self, network: Network) -> None:
+        from swarm.network.mailbox.store import MailboxStore
         from swarm.network.wire.interfaces import listen_choices
         from swarm.network.wire.maddr import host_and_port
 
         config, home = self._steering.config, self._home
         listen = config.listen or next(listen_choices(home.listen_port))
-        network.run(network.start_as_rendezvous(folder=home.path, listen=listen, announce=config.announce))
+        if config.mailbox:
+            try:
+                self._mailbox = MailboxStore(home.path / MAILBOX_FOLDER, config.mailbox)
+            except OSError as error:
+                raise HomeError("cannot open the mailbox", why=str(error), do="check its permissions") from None
+            whose = _counted(len(config.mailbox_owners), "owner") if config.mailbox_owners else "anyone"
+            self._emit(Check("mailbox", f"keeps the private runs of {whose}; {self._mailbox_use()}", 0.0))
+        network.run(network.start_as_rendezvous(
+            folder=home.path, listen=listen, announce=config.announce, mailbox=self._mailbox,
+            mailbox_owners=config.mailbox_owners,
+        ))
         port = next((place[1] for place in map(host_and_port, network.maddrs) if place is not None), None)
         if port is not None and not config.listen:
             home.remember_listen_port(port)
@@ -135,6 +152,11 @@ class _RendezvousSession:
         ))
         self._maddrs = maddrs
 
+    def _mailbox_use(self) -> str:
+        assert self._mailbox is not None
+        used, quota = format_bytes(self._mailbox.used_bytes), format_bytes(self._mailbox.quota_bytes)
+        return f"{_counted(len(self._mailbox), 'run')} in {used} of {quota}"
+
     def _show(self, activity: Activity) -> None:
         if activity != self._activity:
             self._activity = activity
@@ -148,9 +170,12 @@ class _RendezvousSession:
             "limits": lambda: steering.set_limits(dict(request["changes"])), "finish": self._stop.ask,
         }
         commands[request["command"]]()
+        lines = [activity_line(activity), f"forwarded {format_bytes(self._forwarded_bytes)}"]
+        if self._mailbox is not None:
+            lines.append(f"mailbox: {self._mailbox_use()}")
         return {
             "activity": {"state": activity.state, "text": activity.text}, "maddrs": self._maddrs, "pid": os.getpid(),
-            "lines": [activity_line(activity), f"forwarded {format_bytes(self._forwarded_bytes)}", *self._maddrs],
+            "lines": [*lines, *self._maddrs],
             "forwarded_bytes": self._forwarded_bytes, "pause": steering.pause_reason(), "limits": steering.limits(),
         }
 

@@ -119,6 +119,10 @@ class Endpoint:
     def limit_upload(self, bytes_per_s: float) -> None:
         self._throttle.set_rate(bytes_per_s)
 
+    def share_upload_limit(self, other: Endpoint) -> None:
+        """Count this endpoint's bytes towards the other one's limit. Call it before the first link."""
+        self._throttle = other._throttle
+
     async def wait_to_forward(self, size: int) -> None:
         """Count bytes that are forwarded for other peers, and wait until the upload limit allows them."""
         now = asyncio.get_running_loop().time()

@@ -10,9 +10,10 @@ from swarm.config import SPOKEN_FORMATS
 from swarm.errors import PeerRefused
 
 MAX_CLOCK_S = 1e12
-HINT_LIMITS = {"forwards": 1, "depth": 16}
+HINT_LIMITS = {"forwards": 1, "depth": 16, "mailbox": 1}
 """Hint -> its highest value. `forwards`: the peer forwards links (nat/forwarder.py); `depth`: where its record is on
-the tree of the run's peers (discovery/record_tree.py). A wrong hint costs a few calls and nothing else"""
+the tree of the run's peers (discovery/record_tree.py); `mailbox`: it has one (mailbox/server.py). A wrong hint costs a
+few calls and nothing else"""
 
 
 @dataclass(frozen=True)

@@ -1,0 +1,1 @@
+"""The mailbox of a rendezvous peer, which stores encrypted data for the members of private runs."""

@@ -1,0 +1,173 @@
+"""Answers the members of private runs from a rendezvous peer's mailbox (store.py).
+
+    mailbox_open     {ticket, generation} + notice     ->  {generation, members, notice_bytes} + notice + index
+    mailbox_read     {piece}                           ->  the piece
+    mailbox_begin    {size}
+    mailbox_write    a piece
+    mailbox_commit   {after, pieces} + their ids + index  ->  {is_stored}
+
+The ticket selects the box, so that only members reach it, and the owner's removal notice shuts removed members out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection
+from typing import Annotated, Any, ParamSpec, TypeVar
+
+from pydantic import Field
+
+from swarm.errors import BadMessage, HomeError, PeerRefused
+from swarm.network.access.membership import MAX_NOTICE_BYTES, Membership
+from swarm.network.access.tickets import MAX_WORD_CHARACTERS, PEERS, decode
+from swarm.network.mailbox.store import (
+    MAX_INDEX_BYTES,
+    MAX_PIECES,
+    PIECE_BYTES,
+    PIECE_ID_BYTES,
+    MailboxStore,
+    split_piece_ids,
+)
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.background_tasks import BackgroundTasks
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Strict, parse
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+MAILBOX_HINT = "mailbox"
+"""in the greeting of a peer that has one; other rendezvous peers are sent no tickets"""
+BOX_CALLS, PIECE_CALLS = CallRate(2.0, burst=30), CallRate(200.0, burst=200)
+MAX_LISTED_MEMBERS = 16
+EXPIRE_EVERY_S = 3600.0
+
+PieceId = Annotated[str, Field(pattern=rf"^[0-9a-f]{{{2 * PIECE_ID_BYTES}}}$")]
+BoxGeneration = Annotated[int, Field(ge=0, lt=2**53)]
+
+log = logging.getLogger(__name__)
+
+
+class _Open(Strict):
+    ticket: Annotated[str, Field(max_length=MAX_WORD_CHARACTERS)]
+    generation: BoxGeneration
+    """whose index the caller has"""
+
+
+class _Read(Strict):
+    piece: PieceId
+
+
+class _Begin(Strict):
+    size: Annotated[int, Field(ge=0, lt=2**53)]
+
+
+class _Commit(Strict):
+    after: BoxGeneration
+    pieces: Annotated[int, Field(ge=0, le=MAX_PIECES)]
+
+
+class MailboxServer:
+    """On the network's event loop."""
+
+    def __init__(self, endpoint: Endpoint, store: MailboxStore, *, owners: Collection[str] = ()) -> None:
+        """`owners`: the ids of the peers whose runs are kept; empty: anybody's."""
+        self._endpoint, self._store, self._owners = endpoint, store, owners
+        self._opened: dict[str, str] = {}
+        """linked peer -> the box that it was admitted to"""
+        self._disk, self._admission = asyncio.Lock(), asyncio.Lock()
+        self._background = BackgroundTasks()
+        commit_bytes = MAX_PIECES * PIECE_ID_BYTES + MAX_INDEX_BYTES
+        endpoint.hints[MAILBOX_HINT] = 1
+        endpoint.register_handler("mailbox_open", self._on_open, rate=BOX_CALLS, max_body=MAX_NOTICE_BYTES)
+        endpoint.register_handler("mailbox_read", self._on_read, rate=PIECE_CALLS, steady=True)
+        endpoint.register_handler("mailbox_begin", self._on_begin, rate=BOX_CALLS)
+        endpoint.register_handler("mailbox_write", self._on_write, rate=PIECE_CALLS, max_body=PIECE_BYTES)
+        endpoint.register_handler("mailbox_commit", self._on_commit, rate=BOX_CALLS, max_body=commit_bytes)
+        endpoint.subscribe(on_link_closed=self._close)
+        self._background.spawn(self._expire_forever())
+
+    async def _on_open(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        asked, store = parse(_Open, header), self._store
+        ticket = decode(asked.ticket)[0]
+        if ticket.chain not in PEERS or ticket.holder != link.peer_id:
+            raise PeerRefused("that is not the ticket of this peer")
+        if self._owners and ticket.owner not in self._owners:
+            raise PeerRefused(f"the mailbox keeps no runs of {ticket.owner}; its operator can add that id")
+        name, members = f"{ticket.owner}.{ticket.run_id}", Membership()
+        members.expect(ticket)
+        async with self._admission:  # or an older notice could overwrite a newer one
+            if stored := await self._on_disk(store.notice, name):
+                members.take(stored)
+            if body and members.take(body):
+                await self._on_disk(store.save_notice, name, body)
+                for peer_id in [one for one, box in self._opened.items() if box == name and one != link.peer_id]:
+                    self._close(peer_id)  # they show their tickets again
+            notice, refusal = members.signed_notice, members.admit(link.peer_id, asked.ticket)
+            if refusal or self._opened.get(link.peer_id) != name:
+                self._close(link.peer_id)
+            if refusal:
+                return {"refusal": refusal, "notice_bytes": len(notice)}, notice
+            self._opened[link.peer_id] = name
+        await self._on_disk(store.mark_used, name)
+        head = await self._on_disk(store.head, name)
+        self._check_backlog(link)
+        others = [peer_id for peer_id, box in self._opened.items() if box == name and peer_id != link.peer_id]
+        answer = {"generation": head.generation, "members": others[:MAX_LISTED_MEMBERS], "notice_bytes": len(notice)}
+        return answer, notice + (b"" if head.generation == asked.generation else head.index)
+
+    async def _on_read(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        content = await self._on_disk(self._store.read, self._box_of(link), parse(_Read, header).piece)
+        self._check_backlog(link)
+        return {}, content
+
+    async def _on_begin(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        await self._on_disk(self._store.begin, self._box_of(link), link.peer_id, parse(_Begin, header).size)
+        return {}, b""
+
+    async def _on_write(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        await self._on_disk(self._store.write, self._box_of(link), link.peer_id, body)
+        return {}, b""
+
+    async def _on_commit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        asked = parse(_Commit, header)
+        end = asked.pieces * PIECE_ID_BYTES
+        if not 0 < len(body) - end <= MAX_INDEX_BYTES:
+            raise BadMessage("a head whose index is missing or too long")
+        is_stored = await self._on_disk(
+            self._store.commit, self._box_of(link), link.peer_id, after=asked.after,
+            pieces=split_piece_ids(body[:end]), index=body[end:],
+        )
+        return {"is_stored": is_stored}, b""
+
+    def _box_of(self, link: Link) -> str:
+        if link.peer_id not in self._opened:
+            raise PeerRefused("no box is open")
+        return self._opened[link.peer_id]
+
+    def _check_backlog(self, link: Link) -> None:
+        if self._endpoint.waiting_bytes(link.peer_id) > PIECE_BYTES:
+            raise PeerRefused("earlier responses have not been read")
+
+    def _close(self, peer_id: str) -> None:
+        if (name := self._opened.pop(peer_id, None)) is not None:
+            self._background.spawn(self._on_disk(self._store.end_upload, name, peer_id))
+
+    async def _expire_forever(self) -> None:
+        while True:
+            await asyncio.sleep(EXPIRE_EVERY_S)
+            await self._on_disk(self._store.expire)
+
+    async def _on_disk(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call the store in a thread, one call at a time, even if the caller is cancelled meanwhile."""
+        await self._disk.acquire()
+        work = asyncio.ensure_future(asyncio.to_thread(function, *args, **kwargs))
+        work.add_done_callback(lambda _: self._disk.release())
+        try:
+            return await asyncio.shield(work)
+        except (HomeError, OSError) as error:  # its text has paths of this machine
+            log.warning("the mailbox cannot use its disk: %s", error)
+            raise PeerRefused("the disk of the mailbox is full or has failed") from None

@@ -1,0 +1,202 @@
+"""The disk of a mailbox: one box for each run, within a quota. The mailbox cannot read what a box holds.
+
+    mailbox/OWNER.RUN_ID/pieces/ID    up to 1 MiB, named by its hash
+    mailbox/OWNER.RUN_ID/head         a generation number, the ids of the pieces in use, and a sealed index
+    mailbox/OWNER.RUN_ID/notice       the owner's newest removal notice
+
+A writer uploads pieces and then replaces the head in one step, so an interrupted upload changes nothing. Pieces that
+neither the head nor a running upload uses are deleted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import shutil
+import struct
+import time
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from swarm.errors import BadMessage, PeerRefused
+from swarm.host.home import atomic_write
+from swarm.network.access.membership import MAX_NOTICE_BYTES
+from swarm.units import format_bytes
+
+PIECE_BYTES, PIECE_ID_BYTES = 2**20, 16
+MAX_PIECES = 50_000
+MAX_INDEX_BYTES = 4 * 2**20
+MAX_BOXES = 1000
+BLOCK_BYTES = 4096
+"""the least that a file counts towards the quota, so that tiny files cannot fill the disk"""
+UNUSED_S = 30 * 86_400
+"""a box that no member has opened for this long is deleted"""
+IDLE_S = 86_400
+"""after this time it may make room for another run of its owner"""
+_HEAD = struct.Struct("!QI")
+
+
+def piece_id(content: bytes) -> str:
+    return hashlib.sha256(content).digest()[:PIECE_ID_BYTES].hex()
+
+
+def split_piece_ids(packed: bytes) -> list[str]:
+    return [packed[start:start + PIECE_ID_BYTES].hex() for start in range(0, len(packed), PIECE_ID_BYTES)]
+
+
+@dataclass(frozen=True)
+class BoxHead:
+    generation: int = 0
+    """different after each change; 0: the box is empty"""
+    pieces: frozenset[str] = frozenset()
+    index: bytes = b""
+
+
+@dataclass
+class _Box:
+    num_bytes: int = 0
+    uploads: dict[str, set[str]] = field(default_factory=dict)
+    """peer id -> the pieces of its running upload"""
+
+
+class MailboxStore:
+    """Not thread-safe. Methods raise PeerRefused, and HomeError or OSError if the disk fails."""
+
+    def __init__(self, folder: Path, quota_bytes: int, *, clock: Callable[[], float] = time.time) -> None:
+        self._folder, self.quota_bytes, self._clock = folder, quota_bytes, clock
+        folder.mkdir(mode=0o700, exist_ok=True)
+        self._boxes = {path.name: _Box() for path in folder.iterdir() if path.is_dir()}
+        for name in list(self._boxes):
+            self._collect(name)
+        self.expire()
+
+    def __len__(self) -> int:
+        return len(self._boxes)
+
+    @property
+    def used_bytes(self) -> int:
+        return sum(box.num_bytes for box in list(self._boxes.values()))
+
+    def head(self, name: str) -> BoxHead:
+        with contextlib.suppress(FileNotFoundError, struct.error):
+            content = (self._folder / name / "head").read_bytes()
+            generation, count = _HEAD.unpack_from(content)
+            end = _HEAD.size + count * PIECE_ID_BYTES
+            return BoxHead(generation, frozenset(split_piece_ids(content[_HEAD.size:end])), content[end:])
+        return BoxHead()
+
+    def mark_used(self, name: str) -> None:
+        if name in self._boxes:
+            os.utime(self._folder / name, (self._clock(),) * 2)
+
+    def notice(self, name: str) -> bytes:
+        with contextlib.suppress(FileNotFoundError):
+            return (self._folder / name / "notice").read_bytes()
+        return b""
+
+    def save_notice(self, name: str, signed: bytes) -> None:
+        """It is stored even if the quota is used up, since a removal must not fail for that."""
+        assert len(signed) <= MAX_NOTICE_BYTES
+        if name in self._boxes:
+            atomic_write(self._folder / name / "notice", signed)
+            self._collect(name)
+
+    def read(self, name: str, piece: str) -> bytes:
+        try:
+            return (self._folder / name / "pieces" / piece).read_bytes()
+        except FileNotFoundError:
+            raise PeerRefused("that piece has been replaced") from None
+
+    def begin(self, name: str, peer_id: str, num_bytes: int) -> None:
+        """Begin an upload of about `num_bytes`, or continue this peer's. It fails at once if there is no room."""
+        self._make_room(name, num_bytes)
+        if name not in self._boxes and len(self._boxes) >= MAX_BOXES:
+            raise PeerRefused(f"the mailbox is full: it keeps at most {MAX_BOXES} runs")
+        (self._folder / name / "pieces").mkdir(parents=True, exist_ok=True)
+        self._boxes.setdefault(name, _Box()).uploads.setdefault(peer_id, set())
+        self.mark_used(name)
+
+    def write(self, name: str, peer_id: str, content: bytes) -> None:
+        upload, piece = self._upload(name, peer_id), piece_id(content)
+        if len(upload) >= MAX_PIECES:
+            raise PeerRefused(f"an upload has at most {MAX_PIECES} pieces")
+        if not (path := self._folder / name / "pieces" / piece).exists():
+            self._make_room(name, _counted(len(content)))
+            atomic_write(path, content)
+            self._boxes[name].num_bytes += _counted(len(content))
+        upload.add(piece)
+
+    def commit(self, name: str, peer_id: str, *, after: int, pieces: Collection[str], index: bytes) -> bool:
+        """Replace the head and end the upload. False: the head is not that of generation `after` any more."""
+        upload, head = self._upload(name, peer_id), self.head(name)
+        if head.generation != after:
+            return False
+        if not (upload | head.pieces).issuperset(pieces):
+            raise BadMessage("a head with pieces that were not uploaded")
+        # by the clock, so that no number is used again after a box has been deleted
+        generation = max(after + 1, int(self._clock() * 1000))
+        content = _HEAD.pack(generation, len(pieces)) + bytes.fromhex("".join(pieces)) + index
+        self._make_room(name, _counted(len(content)))
+        atomic_write(self._folder / name / "head", content)
+        self.end_upload(name, peer_id)
+        return True
+
+    def end_upload(self, name: str, peer_id: str) -> None:
+        if name in self._boxes and self._boxes[name].uploads.pop(peer_id, None) is not None:
+            self._collect(name)
+
+    def expire(self) -> None:
+        for name in list(self._boxes):
+            if self._clock() - self._used_at(name) > UNUSED_S:
+                self._delete(name)
+
+    def _upload(self, name: str, peer_id: str) -> set[str]:
+        if name not in self._boxes or peer_id not in self._boxes[name].uploads:
+            raise PeerRefused("no upload has begun")
+        return self._boxes[name].uploads[peer_id]
+
+    def _make_room(self, name: str, num_bytes: int) -> None:
+        """Delete the same owner's idle runs, if that helps. No run displaces another owner's."""
+        missing = self.used_bytes + num_bytes - self.quota_bytes
+        if missing <= 0:
+            return
+        owner = name.partition(".")[0]
+        older = [
+            other for other, box in self._boxes.items()
+            if other != name and other.partition(".")[0] == owner and not box.uploads
+            and self._clock() - self._used_at(other) > IDLE_S
+        ]
+        if sum(self._boxes[other].num_bytes for other in older) < missing:
+            free = format_bytes(max(0, self.quota_bytes - self.used_bytes))
+            raise PeerRefused(
+                f"the mailbox is full: {format_bytes(num_bytes)} are needed, and {free} of its "
+                f"{format_bytes(self.quota_bytes)} are free"
+            )
+        for other in sorted(older, key=self._used_at):
+            if missing > 0:
+                missing -= self._boxes[other].num_bytes
+                self._delete(other)
+
+    def _used_at(self, name: str) -> float:
+        return (self._folder / name).stat().st_mtime
+
+    def _collect(self, name: str) -> None:
+        """Delete what the box does not use, and count the rest."""
+        box, head, folder = self._boxes[name], self.head(name), self._folder / name
+        if not head.generation and not box.uploads:
+            return self._delete(name)
+        used = head.pieces.union(*box.uploads.values())
+        for path in [*folder.glob("pieces/*"), *folder.glob(".*.tmp")]:
+            if path.name not in used:
+                path.unlink()
+        box.num_bytes = sum(_counted(path.stat().st_size) for path in folder.rglob("*") if path.is_file())
+
+    def _delete(self, name: str) -> None:
+        shutil.rmtree(self._folder / name, ignore_errors=True)
+        del self._boxes[name]
+
+
+def _counted(num_bytes: int) -> int:
+    return max(num_bytes, BLOCK_BYTES)

@@ -1,0 +1,50 @@
+"""The key with which the members of a private run encrypt what they leave in a mailbox.
+
+The owner derives it from its identity. It is the first half of the secret in every invitation, so a friend can read the
+mailbox without having met a peer of the run. The second half is random, and keeps the invitation as strong as Ed25519
+is against other members. The key is not derived from the run config, because every export contains that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import secrets
+from pathlib import Path
+
+from swarm.config import RunConfig
+from swarm.host.home import atomic_write
+from swarm.network.wire.keys import Keypair
+
+RUN_KEY_FILE, RUN_KEY_BYTES = "mailbox.key", 16
+FIRST_MAILBOX_FORMAT = 4
+"""invitations to runs of earlier formats have no key"""
+_NO_KEY = bytes(RUN_KEY_BYTES)
+
+
+def can_use_mailbox(run: RunConfig) -> bool:
+    """In an open run anybody could replace the state that the others continue from."""
+    return run.access is not None and run.access.join == "invite" and run.format >= FIRST_MAILBOX_FORMAT
+
+
+def load_run_key(folder: Path, keypair: Keypair, *, owner: str | None) -> bytes | None:
+    """`folder`: of the run. None if this peer has none."""
+    if keypair.peer_id == owner:  # Ed25519 signatures are deterministic, and this one is never sent
+        return hashlib.sha256(keypair.sign(b"swarm mailbox key\0" + folder.name.encode())).digest()[:RUN_KEY_BYTES]
+    with contextlib.suppress(OSError):
+        key = (folder / RUN_KEY_FILE).read_bytes()
+        return key if len(key) == RUN_KEY_BYTES else None
+    return None
+
+
+def invitation_secret(run: RunConfig, folder: Path, keypair: Keypair) -> bytes:
+    """The private key of a new invitation."""
+    if run.access is None or not can_use_mailbox(run):
+        return secrets.token_bytes(2 * RUN_KEY_BYTES)
+    return (load_run_key(folder, keypair, owner=run.access.owner) or _NO_KEY) + secrets.token_bytes(RUN_KEY_BYTES)
+
+
+def save_run_key(folder: Path, secret: bytes) -> None:
+    """Keep the key in the secret of an invitation. Raises HomeError."""
+    if secret and not secret.startswith(_NO_KEY):
+        atomic_write(folder / RUN_KEY_FILE, secret[:RUN_KEY_BYTES])

@@ -1,0 +1,309 @@
+"""Keeps a run's folder and its mailbox in step, so that people who are never online together can take turns.
+
+A peer collects a newer state before it joins, and loads it like a checkpoint of its own. It deposits its newest
+checkpoint while it trains and when it leaves. The mailbox is not a peer of the run: it takes no part in rounds, and a
+peer trains on without it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from swarm.averaging.state.course import NO_CHANGES, Amendment
+from swarm.averaging.state.finality import total_tokens
+from swarm.averaging.state.global_state import GlobalState
+from swarm.config import RunConfig, canonical_json
+from swarm.data.shared.chunk_store import CHUNK_ENDING, ChunkStore
+from swarm.errors import DiskFull, SwarmError
+from swarm.events import Check, Event, Warning
+from swarm.network.mailbox.client import MailboxClient
+from swarm.network.network import Network
+from swarm.participant.mailbox import snapshot_files
+from swarm.participant.mailbox.run_box import RunBox, too_large_for_mailbox
+from swarm.participant.mailbox.run_key import can_use_mailbox, load_run_key
+from swarm.participant.mailbox.snapshot import MAX_SNAPSHOT_FILES, RunCipher, RunSnapshot, SnapshotFile, StateProgress
+from swarm.participant.mailbox.snapshot_files import STATE_GROUPS, CheckpointSummary, newest_checkpoint
+from swarm.participant.text.text_origin import TEXT_FOLDER
+from swarm.train.storage.amendment_file import load_amendment, save_amendment
+from swarm.train.storage.result_file import load_result
+from swarm.train.storage.state_file import free_bytes
+from swarm.units import format_bytes, format_count, printable
+
+MAILBOX_POLL_S = 10.0
+DEPOSIT_S, DEPOSIT_TIME_SHARE = 60.0, 0.1
+"""the shortest interval between two deposits of a run, and the largest share of the time that a peer uploads"""
+COMMIT_TRIES = 3
+STAGE_FOLDER, MAILBOX_MARKER = "mailbox-transfer", "mailbox-found"
+"""in a run's folder; the marker is an empty file, which says that a rendezvous peer of the run has had a mailbox"""
+MAILBOX_TOPIC = "mailbox"
+
+log = logging.getLogger(__name__)
+
+
+class RunMailbox:
+    """Coroutines run on the network's event loop. Failures are warnings, unless a method says otherwise."""
+
+    def __init__(self, network: Network, folder: Path, emit: Callable[[Event], None]) -> None:
+        """`folder`: of the run, whose membership rules `network` must have."""
+        self._network, self._folder, self._emit = network, folder, emit
+        self._client: MailboxClient | None = None
+        self._box: RunBox | None = None
+        self._busy = asyncio.Lock()
+        self.problem = ""
+        """the warning that is active"""
+        self._changed_at, self._interval_s = -math.inf, DEPOSIT_S
+        """when the box was last seen to change"""
+        self._offered: StateProgress | None = None
+        """of the snapshot that this peer has had the chance to collect"""
+        self._has_missed_state = False
+        """the download at the start has failed, so the warning stays"""
+        self.is_reachable = False
+
+    @property
+    def snapshot(self) -> RunSnapshot | None:
+        return self._box.snapshot if self._box is not None else None
+
+    @property
+    def run(self) -> RunConfig | None:
+        """The run config in the snapshot."""
+        return self.snapshot.run(self._folder.name) if self.snapshot is not None else None
+
+    @property
+    def online_members(self) -> Mapping[str, str]:
+        """Peer id -> address, of the other members that the mailbox is connected to."""
+        return self._box.members if self._box is not None and self.is_reachable else {}
+
+    @property
+    def is_working(self) -> bool:
+        return self.is_reachable and not self.problem
+
+    async def look(self) -> None:
+        """Find the mailbox, if there is one, and read its index."""
+        with self._reporting("cannot be read"):
+            await self._look()
+
+    async def collect(self, run: RunConfig, *, with_files: bool, text_bytes: float) -> bool:
+        """Take the owner's newest amendment from the snapshot that `look` has read and, `with_files`, a newer state and
+        up to `text_bytes` of the shared text. Returns whether the folder is as far as the snapshot now."""
+        snapshot = self.snapshot
+        if snapshot is None:
+            return False
+        self._offered = snapshot.progress if with_files else None
+        with self._reporting("cannot be read"):
+            await asyncio.to_thread(self._take_amendment, snapshot)
+            if with_files:
+                await self._collect_text(run, snapshot.group("text"), text_bytes)
+                await self._collect_state(run, snapshot)
+            return with_files
+        self._has_missed_state = True
+        return False
+
+    async def run_forever(self, run: RunConfig) -> None:
+        while True:
+            try:
+                await self._exchange(run, is_last=False)
+            except Exception:  # the next exchange may work
+                log.exception("cannot use the mailbox")
+            await asyncio.sleep(MAILBOX_POLL_S)
+
+    async def flush(self, run: RunConfig) -> bool:
+        """Deposit the newest checkpoint now. Returns whether the mailbox has it."""
+        return await self._exchange(run, is_last=True)
+
+    def is_ahead_of(self, states: Sequence[GlobalState]) -> bool:
+        """Whether only the mailbox has a newer state than these of the whole model, as after this machine has slept.
+        The peer then has to join again. Any thread may call it."""
+        snapshot = self.snapshot
+        if snapshot is None or not snapshot.progress.is_ahead_of(self._offered):
+            return False
+        if snapshot.signer in (self._network.peer_id, *self.online_members):
+            return False
+        rollback, tokens = states[0].course.changes.rollback_number, sum(state.tokens for state in states)
+        return snapshot.progress.is_ahead_of(StateProgress(rollback=rollback, tokens=tokens // len(states)))
+
+    async def _look(self) -> None:
+        network, self.is_reachable = self._network, False
+        key = load_run_key(self._folder, network.keypair, owner=network.membership.owner)
+        client = self._client = self._client or MailboxClient(network.rendezvous, network.membership)
+        if not await client.find():
+            return
+        (self._folder / MAILBOX_MARKER).touch()
+        if key is None:
+            raise SwarmError("this peer has no key for it; start it once with the line that invited you")
+        is_first = self._box is None
+        box = self._box = self._box or RunBox(
+            client, RunCipher(key, self._folder.name), network.keypair, network.membership
+        )
+        generation, notice = box.generation, network.membership.signed_notice
+        try:
+            await box.refresh()
+        finally:
+            if notice != network.membership.signed_notice and hasattr(network, "notices"):
+                network.notices.pass_on()
+        self.is_reachable = True
+        if box.generation != generation and not is_first:
+            self._changed_at = time.monotonic()
+        if box.generation != generation and box.rejection:
+            self._emit(Warning(f"the mailbox at {client.host} is ignored and will be overwritten: {box.rejection}"))
+        if is_first:
+            kept = f"has {format_count(box.snapshot.progress.tokens)} tokens" if box.snapshot else "is empty"
+            self._emit(Check("mailbox", f"at {client.host}, for taking turns, {kept}; its content is encrypted", 0.0))
+
+    async def _exchange(self, run: RunConfig, *, is_last: bool) -> bool:
+        if not can_use_mailbox(run):
+            return False
+        async with self._busy:
+            with self._reporting("does not get this peer's work"):
+                await self._look()
+                if not self.is_reachable:
+                    return False
+                for peer_id, maddr in self.online_members.items() if hasattr(self._network, "directory") else ():
+                    self._network.directory.add_contact(peer_id, [maddr])
+                if self.snapshot is not None:
+                    await asyncio.to_thread(self._take_amendment, self.snapshot)
+                if is_last or time.monotonic() - self._changed_at >= self._interval_s:
+                    await self._deposit(run, is_last=is_last)
+                    own = await asyncio.to_thread(newest_checkpoint, self._folder, run)
+                    has_own = own is not None and self.snapshot is not None and own.progress == self.snapshot.progress
+                    self._has_missed_state = self._has_missed_state and not has_own
+                    if not self._has_missed_state:
+                        self._report("")
+                    return has_own
+        return False
+
+    # -- collect ----------------------------------------------------------------------------------------------------
+
+    def _take_amendment(self, snapshot: RunSnapshot) -> None:
+        if snapshot.amendment is not None and _is_newer(snapshot.amendment, load_amendment(self._folder)):
+            save_amendment(self._folder, snapshot.amendment)
+
+    async def _collect_text(self, run: RunConfig, files: Mapping[str, SnapshotFile], max_bytes: float) -> None:
+        folder = self._folder / TEXT_FOLDER
+        missing = {name: file for name, file in files.items() if not (folder / name).is_file()}
+        await self._download({folder / name: one for name, one in missing.items() if not name.endswith(CHUNK_ENDING)})
+        store = await asyncio.to_thread(ChunkStore.open, folder, run.text_digest) if missing else None
+        if store is None:
+            return
+        first = [*store.wanted(), *(one for source in store.manifest.sources.values() for one in source.train[:1])]
+        needed, room, chosen = [chunk.digest + CHUNK_ENDING for chunk in first], max_bytes - store.disk_bytes, {}
+        for name in dict.fromkeys([*needed, *missing]):
+            if name in missing and name.endswith(CHUNK_ENDING) and (name in needed or missing[name].size <= room):
+                chosen[folder / name], room = missing[name], room - missing[name].size
+        await self._download(chosen)
+
+    async def _collect_state(self, run: RunConfig, snapshot: RunSnapshot) -> None:
+        own = await asyncio.to_thread(newest_checkpoint, self._folder, run)
+        if own is not None and (not snapshot.progress.is_ahead_of(own.progress) or self._is_final(run, own)):
+            return
+        files = {name: file for name, file in snapshot.files.items() if name.partition("/")[0] in STATE_GROUPS}
+        size, tokens = format_bytes(sum(file.size for file in files.values())), format_count(snapshot.progress.tokens)
+        self._emit(Check("mailbox", f"getting the model after {tokens} tokens ({size})", 0.0))
+        with self._stage() as stage:
+            await self._download({stage / name: file for name, file in files.items()})
+            lost, left = await asyncio.to_thread(snapshot_files.install_state, self._folder, run, stage)
+        if lost:
+            self._emit(Warning(
+                f"{format_count(lost)} tokens of this peer's checkpoint are discarded: they did not reach the mailbox "
+                f"before another peer continued without them. That model is kept in {left}"
+            ))
+
+    def _is_final(self, run: RunConfig, own: CheckpointSummary) -> bool:
+        """A complete model changes only if its owner says so."""
+        if (result := load_result(self._folder, run)) is not None and result.signature:
+            return True
+        amendment = load_amendment(self._folder)
+        changes = amendment.changes if amendment is not None else NO_CHANGES
+        is_long_enough = own.least_tokens >= total_tokens(run, changes)
+        return own.is_whole and is_long_enough and own.progress.rollback >= changes.rollback_number
+
+    async def _download(self, files: Mapping[Path, SnapshotFile]) -> None:
+        assert self._box is not None
+        if (size := sum(file.size for file in files.values())) > free_bytes(self._folder):
+            raise DiskFull(f"the disk has no room for {format_bytes(size)}")
+        for path, file in files.items():
+            await self._box.download(file, path)
+
+    # -- deposit ----------------------------------------------------------------------------------------------------
+
+    async def _deposit(self, run: RunConfig, *, is_last: bool) -> None:
+        assert self._box is not None
+        began, uploaded = time.monotonic(), dict[str, SnapshotFile]()
+        for _ in range(COMMIT_TRIES):
+            with self._stage() as stage:
+                snapshot = await self._upload(run, stage, uploaded, is_last=is_last)
+            if snapshot is None:
+                return
+            is_stored = await self._box.commit(snapshot)
+            await self._look()
+            if is_stored:
+                self._interval_s = max(DEPOSIT_S, (time.monotonic() - began) / DEPOSIT_TIME_SHARE)
+                return
+        raise SwarmError("other peers keep replacing its content")
+
+    async def _upload(
+        self, run: RunConfig, stage: Path, uploaded: dict[str, SnapshotFile], *, is_last: bool
+    ) -> RunSnapshot | None:
+        """Upload what is newer here, and return the snapshot with it. None: nothing is."""
+        assert self._box is not None
+        old, own = self.snapshot, await asyncio.to_thread(newest_checkpoint, self._folder, run)
+        progress, files = (old.progress, dict(old.files)) if old is not None else (None, {})
+        text = await asyncio.to_thread(snapshot_files.text_files, self._folder)
+        paths = {name: path for name, path in text.items() if name not in files}
+        is_ahead = own is not None and own.is_whole and own.progress.is_ahead_of(progress)
+        # the last validation comes after the last checkpoint, which may have been deposited already
+        is_own = is_last and old is not None and old.signer == self._network.peer_id
+        if own is not None and (is_ahead or (is_own and own.is_whole and own.progress == progress)):
+            paths |= await asyncio.to_thread(snapshot_files.stage_state, self._folder, run, own, stage)
+            progress = own.progress
+            files = {name: file for name, file in files.items() if name.partition("/")[0] not in STATE_GROUPS}
+        known = old.amendment if old is not None else None
+        amendment = await asyncio.to_thread(load_amendment, self._folder)
+        amendment = amendment if amendment is not None and _is_newer(amendment, known) else known
+        if progress is None or not (paths or amendment != known):
+            return None
+        if len(files) + len(paths) > MAX_SNAPSHOT_FILES:
+            raise too_large_for_mailbox()
+        if is_last and is_ahead:
+            self._emit(Check("mailbox", f"leaving the model after {format_count(progress.tokens)} tokens there", 0.0))
+        return RunSnapshot(
+            ticket=self._network.membership.ticket, config=canonical_json(run).decode(), amendment=amendment,
+            progress=progress, files=files | await self._box.upload(paths, uploaded),
+        )
+
+    @contextlib.contextmanager
+    def _stage(self) -> Iterator[Path]:
+        stage = self._folder / STAGE_FOLDER
+        shutil.rmtree(stage, ignore_errors=True)  # left by a peer that was killed
+        stage.mkdir(mode=0o700)
+        try:
+            yield stage
+        finally:
+            shutil.rmtree(stage, ignore_errors=True)
+
+    @contextlib.contextmanager
+    def _reporting(self, what: str) -> Iterator[None]:
+        """Turn a failure into a warning. A rendezvous peer that has never answered may have no mailbox; the
+        `reachable` line reports that one."""
+        try:
+            yield
+        except (SwarmError, OSError) as error:
+            self._changed_at = time.monotonic()  # an attempt reads the whole checkpoint, so the next one waits
+            if (self._folder / MAILBOX_MARKER).exists():
+                why = printable(" ".join((error.summary if isinstance(error, SwarmError) else str(error)).split()))
+                self._report(f"the mailbox {what}, so taking turns can lose work: {why}")
+
+    def _report(self, problem: str) -> None:
+        if problem != self.problem:
+            self.problem = problem
+            self._emit(Warning(problem or "the mailbox works again", MAILBOX_TOPIC, is_over=not problem))
+
+
+def _is_newer(amendment: Amendment, other: Amendment | None) -> bool:
+    return other is None or amendment.changes.number > other.changes.number

@@ -1,0 +1,29 @@
+"""What a session does for the mailbox of its run (participant/mailbox/)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from swarm.participant.participant import Participant
+
+
+def reason_to_rejoin(peer: Participant) -> str:
+    """Why the peer has to pause and join again; empty if it need not. States are collected only while a peer joins."""
+    mailbox, averager = peer.entry.mailbox, peer.averager
+    if mailbox is None or averager is None or len(states := averager.states()) < peer.run.fragments:
+        return ""
+    has_colleagues = any(status.held() for status in peer.network.directory.alive().values())
+    return "to get a newer model from the mailbox" if not has_colleagues and mailbox.is_ahead_of(states) else ""
+
+
+def deposit_work(peer: Participant) -> bool:
+    """Upload the last checkpoint, unless a peer that stays will do so. Returns whether the mailbox has it."""
+    mailbox = peer.entry.mailbox
+    if mailbox is None:
+        return False
+    is_continued = not peer.is_complete() and any(
+        peer_id in mailbox.online_members and not status.leaving and len(status.held()) == peer.run.fragments
+        for peer_id, status in peer.network.directory.alive().items()
+    )
+    return not is_continued and peer.network.run(mailbox.flush(peer.run))
