@@ -22,8 +22,8 @@ HELD_OUT_PIECES, SHORTEST_PIECE_CHARS = 32, 500
 """The most pieces that are held out of a split document, and their minimum length."""
 LONG_DOCUMENT_CHARS = 2**26
 """Longer documents have more pieces instead of larger ones."""
-GREETING_CHARS = 24
-"""Many unrelated chats open with the same few words. A chat's prompt extends until the user has written this much."""
+SHORT_ANSWER_CHARS = 100
+"""Unrelated chats may open with the same greeting, instruction or example, to which the answer is short."""
 UNEVEN_ROWS, UNEVEN_FACTOR = 20, 2
 """Chance alone does not hold out this many rows more than this multiple of the wanted share."""
 
@@ -42,22 +42,22 @@ def is_held_out(name: str, *, held_out_percent: float) -> bool:
     return _is_among(_digest(name), held_out_percent)
 
 
-def content_key(sample: Sample) -> bytes:
-    """The same for samples that must be on one side: those with the same prompt, apart from case and spacing. The
-    prompt of a chat is its opening, so that a chat and its continuation stay together."""
-    prompt = _opening(json.loads(sample.text)) if sample.prompt == CHAT else sample.prompt
+def content_key(sample: Sample, *, of_opening: bool = False) -> bytes:
+    """The same for samples with the same prompt, apart from case and spacing, or else with the same text.
+
+    `of_opening`: a chat counts only up to its first long answer, so that its continuations have the same key."""
+    prompt = _questions(json.loads(sample.text), of_opening) if sample.prompt == CHAT else sample.prompt
     return _digest(" ".join(prompt.casefold().split()) or sample.text.strip())
 
 
-def _opening(chat: dict[str, Any]) -> str:
+def _questions(chat: dict[str, Any], of_opening: bool) -> str:
     if "completion" in chat:
         return str(chat["prompt"])
-    said, user_chars = [], 0
+    said = []
     for message in chat["messages"]:
         if message["role"] != "assistant":
             said.append(message["content"])
-            user_chars += len(message["content"].strip()) if message["role"] == "user" else 0
-        elif user_chars >= GREETING_CHARS and message.get("weight") != 0:
+        elif of_opening and said and len(message["content"]) > SHORT_ANSWER_CHARS and message.get("weight") != 0:
             break
     return " ".join(said)
 
@@ -92,7 +92,7 @@ class HeldOutRule:
         """Whether a non-empty sample is held out, or is a copy of one in the validation files."""
         if self.eval_shards is not None:
             return content_key(sample) in self._eval_keys
-        return _is_among(_digest(sample.name) if self.by_name else content_key(sample), self.percent)
+        return _is_among(_digest(sample.name) if self.by_name else content_key(sample, of_opening=True), self.percent)
 
     def eval_samples(self) -> Iterator[SplitSample]:
         """The samples of the validation files."""

@@ -79,14 +79,15 @@ def test_copies_of_a_document_are_on_one_side(tmp_path):
     assert held_out and not train & held_out
 
 
-def test_a_chat_stays_with_its_continuation_but_not_with_all_that_share_its_greeting():
+def test_a_chat_stays_with_its_continuation_but_not_with_all_that_open_alike():
     def key(*texts):
         messages = [{"role": ("user", "assistant")[turn % 2], "content": text} for turn, text in enumerate(texts)]
-        return content_key(Sample("", json.dumps({"messages": messages}), CHAT))
+        return content_key(Sample("", json.dumps({"messages": messages}), CHAT), of_opening=True)
 
     question = "Where did you put the kettle?"
-    assert key(question, "Here.") == key(f" {question.upper()}\n", "There.", "Why?", "It fits.")
-    assert key("Hi", "Hello", question, "Here.") != key("Hi", "Hello", "Where is the ladder?", "Here.")
+    assert key(question, "Here.") == key(f" {question.upper()}\n", "It is over there. " * 9, "Why?", "It fits.")
+    opening = "From now on, tell me where things are.", "I will."
+    assert key(*opening, question, "Here.") != key(*opening, "Where is the ladder?", "Here.")
 
 
 def test_answers_to_a_single_prompt_are_all_trained_on(tmp_path):
