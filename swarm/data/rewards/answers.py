@@ -58,7 +58,7 @@ def marked_answer(text: str) -> str | None:
     if tagged := _ANSWER_TAGS.findall(text):
         inner: str = tagged[-1][1].strip()
         return marked_answer(inner) or inner
-    for box in reversed([*_BOX.finditer(text)]):
+    for box in reversed([*_BOX.finditer(text)][-2:]):  # the last one may have been cut off
         depth = 1
         for brace in re.finditer(r"(?<!\\)[{}]", text[box.end() :]):
             depth += 1 if brace[0] == "{" else -1
@@ -109,6 +109,8 @@ def _final_math(text: str) -> str | None:
     reply = without_thought(text)
     marked = marked_answer(reply)
     if marked is None:
+        return find_math(reply, is_marked=False)
+    if not marked.strip("$\\[( "):  # a displayed formula, which continues in the next lines
         return find_math(reply, is_marked=False)
     return find_math(marked, is_marked=True) or (marked if _BOX.search(reply) else None)
 

@@ -20,11 +20,12 @@ _NUMBER = (
     rf"(?P<sign>(?<![\w)])-)?[$\u20ac\u00a3]?(?P<late_sign>(?<=[$\u20ac\u00a3])-)?(?:(?P<whole>\d+) (?=\d+/\d))?"
     rf"(?P<digits>{_DIGITS}(?:[eE][-+]?\d{{1,3}}(?!\d))?)(?: ?/ ?(?P<divisor>{_DIGITS}))?(?P<percent> ?%)?"
 )
-_TERM = r"[^\s$]*[\\^\u221a\u03c0][^\s$]*"
+_TERM = r"(?:[^\s$]*(?:[\\^\u221a\u03c0]|sqrt\(|\d:\d)[^\s$]*|-?\d+[nxyz]\b)"
 _MATH = re.compile(
     r"\$\$(?P<display>.+?)\$\$|\\\[(?P<bracketed>.+?)\\\]|\\\((?P<inline>.+?)\\\)"
     r"|\$(?P<dollars>[^\s$](?:[^$\n]*[^\s$])?)\$(?![\d<])"  # as in Pandoc, so that two prices are no formula
-    rf"|(?<!\S)(?P<bare>(?:[\w.]+ (?:[-+] |(?=\\(?:times|cdot)))|)(?:\\(?:times|cdot) )?{_TERM}(?: [-+] [^\s$]+)*)"
+    r"|(?<!\S)(?P<bare>(?:[\w.]+ (?:[-+] |(?=\\(?:times|cdot)))|\d+ (?=\\\w)|)"
+    rf"(?:\\(?:times|cdot) )?{_TERM}(?: [-+] [^\s$]+)*)"
     rf"|{_NUMBER}",
     re.DOTALL,
 )
@@ -32,6 +33,8 @@ _WORD = re.compile(r"(?<![-+=] )(?<!\S)[*\"(]*[^\W\d_]{2,}[*\"),.:!?]*(?!\S)(?! 
 _LATEX_TEXT = re.compile(r"\\(?:text\w*|mbox|mathrm)\{[^{}]*\}")
 _ARITHMETIC = re.compile(r"[\d.,() ]*[\d)] ?(?:(?:[-+*x\u00d7\u00f7]|\\times|\\cdot|\\div)[\d.,() ]+)+")
 _SPELLINGS = {"\u2212": "-", "{,}": ",", ",\\!": ",", "\\$": "$", "\\%": "%", "**": ""}
+
+_MAGNITUDES = {"thousand": 10**3, "million": 10**6, "billion": 10**9, "trillion": 10**12}
 
 
 class Number(NamedTuple):
@@ -54,9 +57,10 @@ def parse_number(text: str) -> Number | None:
 def find_math(text: str, *, is_marked: bool) -> str | None:
     """The whole text if it has no words, and otherwise its last number or formula. A text that `is_marked` as the
     answer may continue with an explanation, so there it is the first one, or the result of its calculation."""
-    for spelling, plain in _SPELLINGS.items():
-        text = text.replace(spelling, plain)
-    text = re.sub(r"(?<=\d)(?:\\,|[\u2009\u202f])(?=\d{3}\b)", ",", text).strip().removesuffix(".")
+    text = _in_plain_spelling(text)
+    several = [part.strip().strip("$") for part in re.split(r",? (?:and|or) |(?<=\$), ?(?=\$)", text)]
+    if len(several) > 1 and not any(_WORD.search(part) or "$" in part or "\n" in part for part in several):
+        return ", ".join(map(_result_of, several))
     found = [*_MATH.finditer(text)]
     is_delimited = len(found) == 1 and found[0][0] == text
     has_words = _WORD.search(_LATEX_TEXT.sub("", text)) is not None
@@ -69,6 +73,19 @@ def find_math(text: str, *, is_marked: bool) -> str | None:
         chosen = next((one for one in found if one.start() >= chosen.end() + calculation.end()), chosen)
     formula = next(filter(None, chosen.group("display", "bracketed", "inline", "dollars", "bare")), chosen[0])
     return _result_of(formula.strip().rstrip(".,;:"))
+
+
+def _in_plain_spelling(text: str) -> str:
+    for spelling, plain in _SPELLINGS.items():
+        text = text.replace(spelling, plain)
+    text = text.strip().removesuffix(".")
+    spaces = " " if re.fullmatch(r"-?\d{1,3}(?: \d{3})+", text) else r"\\,|[\u2009\u202f]"
+    text = re.sub(rf"(?<=\d)(?:{spaces})(?=\d{{3}}\b)", ",", text)
+    text = re.sub(r"(?<=\d )([cdkm]m|ft|in|units)\^\{?[23]\}?", r"\1", text)
+    return re.sub(
+        rf"\b(\d{{1,3}}(?:\.\d{{1,3}})?) ({'|'.join(_MAGNITUDES)})\b",
+        lambda match: str(Fraction(match[1]) * _MAGNITUDES[match[2]]), text,
+    )
 
 
 def _result_of(formula: str) -> str:

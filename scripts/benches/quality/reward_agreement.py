@@ -1,6 +1,6 @@
 """How often `--reward number` agrees with the published verdicts on GSM8K's example model solutions.
 
-    python scripts/benches/answer_agreement.py FOLDER
+    python scripts/benches/quality/reward_agreement.py FOLDER
 
 FOLDER has example_model_solutions.jsonl, from grade_school_math/data of github.com/openai/grade-school-math.
 """
