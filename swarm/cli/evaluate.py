@@ -1,12 +1,14 @@
 """swarm evaluate: measure a model, from an export, a checkpoint, the hub, or a live swarm.
 
-    swarm evaluate my-model                              loss
-    swarm evaluate ~/.swarm --tasks                      and the run's tasks
-    swarm evaluate EleutherAI/pythia-14m --data notes    the original model
+    swarm evaluate my-model                              loss on held-out text
+    swarm evaluate my-model --compare                    beside the original
+    swarm evaluate my-model --compare other-model        or any other model
+    swarm evaluate my-model --data test.jsonl --tasks    answers to a whole file
     swarm evaluate my-model --raft raft/ --card          RAFT
     swarm evaluate --initial-peers /ip4/203.0.113.7/...  a live swarm
 
-Loss and tasks are measured on text and examples that no peer trained on. --card writes the table into the model's card.
+Of the run's own text, only what no peer trained on is used. Any other file is scored whole. --card writes the result
+into the model's card.
 
 From a live swarm nothing is downloaded, and no machine needs to hold the whole model: the text goes from peer to peer
 as in training. Training comes first, so a busy swarm takes longer. The run's held-out text must also be on this
@@ -16,6 +18,7 @@ machine.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import json
 import time
@@ -29,10 +32,14 @@ from swarm.host.program import CommandParser, default_home, guarded, print_stder
 
 DEFAULT_SEQUENCES = 256
 EXAMPLES = 100
+ADDED_OPTIONS = ("eval_data", "compare", "reward", "max_tokens", "answers", "prompt_field", "text_field")
+"""Callers that build their own options may lack these"""
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
     from swarm.data.files.local_files import LocalFiles
+    from swarm.data.rewards.reward import Reward
+    from swarm.evaluation.chosen_rows import ChosenRows
     from swarm.inference.opened_model import OpenedModel
 
 
@@ -44,6 +51,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     check_options(parser, options)
     if options.card and options.target is None:
         parser.error("--card writes into an export: give it as TARGET")
+    if options.answers is not None and (not options.tasks or options.compare is not None):
+        parser.error("--answers writes the answers of --tasks, without --compare")
     return guarded(lambda: run(options))
 
 
@@ -51,12 +60,13 @@ def run(options: argparse.Namespace) -> int:
     from swarm.evaluation import evaluation_report
     from swarm.inference import opened_model
 
+    options = with_added_options(options)
     with opened_model.open_model(
         options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
         device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
         which=chosen_checkpoint(options),
     ) as asked:
-        if asked.run is None and (options.tasks or not options.no_held_out):
+        if asked.run is None and options.eval_data is None and (options.tasks or not options.no_held_out):
             asked, options = with_held_out_text(asked, options)
         elif asked.run is not None and asked.run.text_digest and asked.folder is not None and options.data is None:
             asked = with_shared_text(asked, options.home)
@@ -70,24 +80,21 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
+def with_added_options(options: argparse.Namespace) -> argparse.Namespace:
+    return argparse.Namespace(**{**dict.fromkeys(ADDED_OPTIONS), **vars(options)})
+
+
 def with_held_out_text(asked: OpenedModel, options: argparse.Namespace) -> tuple[OpenedModel, argparse.Namespace]:
     """For a model that is not from a run, choose the text on which its fine-tuned version is measured: that of the
-    peer's run if it started from this model, otherwise the held-out part of --data. Raises ConfigError."""
-    from swarm.config import PeerConfig
+    peer's run, if it started from this model. Raises ConfigError."""
     from swarm.inference.prompt_format import prompt_format_of_run
-    from swarm.new_run.from_model import run_from_model
 
     source = asked.metadata.get("base") or options.target.as_posix()  # an adapter is measured like its base
     stored = run_started_from(source, options)
-    if stored is not None:
-        config, files = stored
-        print_stderr(f"measuring on the text that the run {config.run_id} holds out")
-    elif options.data is not None:
-        config, _ = run_from_model(PeerConfig(new_swarm=True, model=source, data=options.data))
-        files = asked.files
-        print_stderr(f"measuring on the part of {options.data} that a new run would hold out")
-    else:
+    if stored is None:
         return asked, options
+    config, files = stored
+    print_stderr(f"measuring on the text that the run {config.run_id} holds out")
     prompt_format = prompt_format_of_run(config, asked.tokenizer, asked.vocabulary)
     return (
         dataclasses.replace(asked, run=config, files=files, prompt_format=prompt_format),
@@ -110,9 +117,10 @@ def with_shared_text(asked: OpenedModel, home: Path) -> OpenedModel:
 
 def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfig, LocalFiles] | None:
     """The run in the home folder with its files, if it began with this model and --data names no other text."""
+    from swarm.evaluation.given_text import is_run_text
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
-    from swarm.participant.run_choice import noted_files, noted_folder
+    from swarm.participant.run_choice import noted_files
 
     if not options.home.expanduser().is_dir():
         return None
@@ -122,48 +130,33 @@ def run_started_from(source: str, options: argparse.Namespace) -> tuple[RunConfi
     config = saved_run(home, options.run_id)
     folder = home.run_folder(config.run_id)
     files = noted_files(config, folder)
-    named = [noted_folder(folder), *(pattern for one in config.named_sources().values() for pattern in one.files)]
-    paths = {Path(name).expanduser().resolve() for name in named if name}
-    is_same_text = options.data is None or Path(options.data).expanduser().resolve() in paths
-    return (config, files) if config.model.source == source and files is not None and is_same_text else None
+    if config.model.source != source or files is None:
+        return None
+    return (config, files) if options.data is None or is_run_text(config, files, options.data) else None
 
 
 def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
     """The results, as --json prints them. Raises SwarmError."""
-    from swarm.data.stream.held_out_data import held_out_chats
     from swarm.errors import ConfigError
-    from swarm.evaluation import held_out_evaluation, lm_eval_harness, raft_benchmark, task_accuracy
+    from swarm.evaluation import lm_eval_harness, raft_benchmark, task_accuracy
 
-    began, report = time.monotonic(), progress_printer(options.interval)
+    options, began, report = with_added_options(options), time.monotonic(), progress_printer(options.interval)
     warnings: list[str] = []
     found: dict[str, Any] = dict(asked.metadata)
-    if asked.run is None and options.tasks:
+    has_text = asked.run is not None or options.data is not None or options.eval_data is not None
+    if not has_text and (options.tasks or options.compare is not None):
         raise ConfigError(
-            "--tasks evaluates a run's own tasks", why=f"{asked.what} is not from a known run",
-            do="give an export of swarm export or a home folder, or name the tasks with --data",
+            f"{'--tasks' if options.tasks else '--compare'} needs rows to ask",
+            why=f"{asked.what} is not from a known run",
+            do="give an export of swarm export or a home folder, or name a file with --data",
         )
     if options.lm_eval and asked.folder is None:
         raise ConfigError(
             "lm-evaluation-harness needs an export", why="it loads a folder with its own code",
             do="export the model first (swarm export), and give that folder",
         )
-    if asked.run is not None and not options.no_held_out:
-        found |= held_out_evaluation.held_out_report(
-            asked.run, asked.model, asked.tokenizer, vocabulary=asked.vocabulary, objectives=options.objectives,
-            sequences=options.sequences, files=text_files(asked, options.data), on_progress=report,
-        )
-    if asked.run is not None and options.tasks:
-        files = text_files(asked, options.data)
-        examples = held_out_examples(asked.run, most=options.examples, files=files)
-        chats = held_out_chats(asked.run, most=options.examples, files=files)
-        if not examples and not chats:
-            raise ConfigError(
-                f"{asked.run.run_id} has no held-out examples of tasks",
-                why="its sources are plain text, or hold nothing out", do="leave out --tasks",
-            )
-        scores = task_accuracy.ask_tasks(asked, examples, on_progress=report)
-        scores += task_accuracy.ask_chats(asked, chats, on_progress=report)
-        found["tasks"] = [dataclasses.asdict(score) for score in scores]
+    if has_text and (options.tasks or options.compare is not None or not options.no_held_out):
+        found |= measure_text(asked, options, report, warnings.append)
     if options.raft is not None:
         require("datasets", "--raft")
         from swarm.evaluation import raft_benchmark_files
@@ -182,9 +175,120 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
             warnings.append(
                 "lm-evaluation-harness uses a causal mask; this model was trained to read prompts in both directions"
             )
-    if asked.run is None and not options.no_held_out and options.raft is None and not options.lm_eval:
+    if not has_text and not options.no_held_out and options.raft is None and not options.lm_eval:
         warnings.append("nothing was measured, since the model is from no known run: name a text with --data")
-    return found | {"warnings": warnings, "seconds": round(time.monotonic() - began, 2)}
+    return found | {"warnings": list(dict.fromkeys(warnings)), "seconds": round(time.monotonic() - began, 2)}
+
+
+def measure_text(
+    asked: OpenedModel, options: argparse.Namespace, report: Callable[[str, int, int], None],
+    warn: Callable[[str], None],
+) -> dict[str, Any]:
+    """The loss and the answers, or the comparison with another model. Raises SwarmError."""
+    from swarm.errors import ConfigError
+    from swarm.evaluation import held_out_evaluation
+
+    found: dict[str, Any] = {}
+    file, rows = choose_rows(asked, options, warn)
+    if file is not None:
+        found["file"] = file
+    with open_reward(asked, options, warn) as reward:
+        if options.compare is not None:
+            return found | compare_models(rows, options, reward, report)
+        if options.tasks and not rows.rows:
+            raise ConfigError(
+                f"{file} has no questions" if file else "the run has no held-out examples of tasks",
+                why="it is plain text" if file else "its sources are plain text, or hold nothing out",
+                do="leave out --tasks" + (", or name its columns with --prompt-field and --text-field" if file else ""),
+            )
+        if file is not None and not options.no_held_out:
+            found |= rows.loss_report(file, report)
+        elif asked.run is not None and not options.no_held_out:
+            found |= held_out_evaluation.held_out_report(
+                asked.run, asked.model, asked.tokenizer, vocabulary=asked.vocabulary, objectives=options.objectives,
+                sequences=options.sequences or DEFAULT_SEQUENCES, files=text_files(asked, options.data),
+                on_progress=report,
+            )
+        if options.tasks or (file is not None and "held_out" not in found):
+            scores, answers = rows.ask(reward, report)
+            found["tasks"] = [dataclasses.asdict(score) for score in scores]
+            if options.answers is not None:
+                write_answers(options.answers, answers)
+    return found
+
+
+def choose_rows(
+    asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
+) -> tuple[str | None, ChosenRows]:
+    """The name of the file that is scored whole, or None for the run's held-out text; and the rows of either."""
+    from swarm.evaluation.chosen_rows import ChosenRows
+    from swarm.evaluation.given_text import is_run_text, read_given_text
+
+    run, data, is_compared = asked.run, options.eval_data or options.data, options.compare is not None
+    if run is not None and options.eval_data is None and (data is None or is_run_text(run, asked.files, data)):
+        if data is not None:
+            print_stderr(f"{data} has the run's text, so only its held-out part is used; --eval-data scores all of it")
+        if not (options.tasks or is_compared):
+            return None, ChosenRows(asked, {}, [], None, warn)
+        return None, ChosenRows.of_run(
+            asked, text_files(asked, data), most=options.examples or EXAMPLES, max_tokens=options.max_tokens, warn=warn,
+            sequences=is_compared * (options.sequences or DEFAULT_SEQUENCES),
+        )
+    text = read_given_text(data, run, prompt_field=options.prompt_field, text_field=options.text_field, warn=warn)
+    if run is not None and (trained := text.count_trained(run, asked.files)):
+        warn(f"the run has trained on {trained:,} of these {len(text.samples):,} rows, which flatters the model")
+    return text.name, ChosenRows.of_file(
+        asked, text, most=options.examples, sequences=options.sequences, max_tokens=options.max_tokens, warn=warn
+    )
+
+
+def open_reward(
+    asked: OpenedModel, options: argparse.Namespace, warn: Callable[[str], None]
+) -> contextlib.AbstractContextManager[Reward | None]:
+    """That of --reward, or the run's if it is built in. Code runs only if the user names it. Raises SwarmError."""
+    from swarm.config.data import BUILTIN_REWARDS
+    from swarm.data.rewards.reward import Reward, RewardSource
+
+    own = asked.run.all_phases()[0].reward if asked.run is not None else None
+    name = options.reward or (own if own in BUILTIN_REWARDS else None)
+    if own and name is None and (options.tasks or options.compare is not None):
+        warn(f"answers were compared exactly. To use the run's reward, add --reward {own}")
+    if name is None:
+        return contextlib.nullcontext()
+    reward = Reward(RewardSource.read(name))
+    reward.start()
+    return contextlib.closing(reward)
+
+
+def compare_models(
+    rows: ChosenRows, options: argparse.Namespace, reward: Reward | None, report: Callable[[str, int, int], None]
+) -> dict[str, Any]:
+    """Raises SwarmError."""
+    from swarm.errors import ConfigError
+    from swarm.inference.opened_model import open_model
+
+    asked = rows.model
+    original = asked.metadata.get("base") or options.base or (asked.run and asked.run.model.source)
+    if not (options.compare or original):
+        raise ConfigError(
+            "the original of this model is not known", why="it was not trained from a model on the hub",
+            do="name its folder: --compare FOLDER",
+        )
+    other, labels = Path(options.compare or original), ["original", "trained"]
+    if options.compare:
+        labels = [other.name, options.target.name if options.target else "swarm"]
+        labels = labels if len({label[:11] for label in labels} - {""}) == 2 else ["other", "this"]
+    with open_model(other, device=options.device, say=print_stderr) as opened:
+        card = rows.compare_with(opened, reward, report, is_scored=options.tasks or reward is not None)
+    comparison = card.model_dump(include={"scores", "samples", "warnings"})
+    return {"compared_with": opened.what, "labels": labels, "comparison": comparison}
+
+
+def write_answers(path: Path, answers: Sequence[dict[str, Any]]) -> None:
+    """Raises HomeError."""
+    from swarm.host.home import atomic_write
+
+    atomic_write(path.expanduser(), "".join(json.dumps(answer) + "\n" for answer in answers).encode())
 
 
 def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:
@@ -241,24 +345,42 @@ def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("evaluate", __doc__)
     add_options(parser)
     parser.add_argument(
-        "--sequences", type=positive, default=DEFAULT_SEQUENCES, metavar="N",
-        help=f"limit on the held-out sequences of each source ({DEFAULT_SEQUENCES})",
+        "--sequences", type=positive, metavar="N",
+        help=f"limit on the sequences of each source ({DEFAULT_SEQUENCES} held-out ones, or all of a file)",
     )
     parser.add_argument(
         "--objectives", nargs="+", default=[], metavar="NAME", help="measure these: causal, prefix, ul2 (the run's own)"
     )
     parser.add_argument(
-        "--data", metavar="FOLDER", help="where the run's text is on this machine (a live swarm's peers can read it)"
+        "--data", metavar="PATH",
+        help="a file or folder to score whole; or where the run's text is on this machine. A live swarm's peers can"
+        " read it",
+    )
+    parser.add_argument("--eval-data", metavar="PATH", help="score all of it, even if it is the run's text")
+    parser.add_argument("--prompt-field", metavar="NAME", help="column of the prompts in that file")
+    parser.add_argument("--text-field", metavar="NAME", help="column of the answers, or of the text, in that file")
+    parser.add_argument(
+        "--compare", nargs="?", const="", metavar="MODEL",
+        help="show scores and answers beside those of another model (the original)",
     )
     parser.add_argument(
         "--home", type=Path, default=default_home(), metavar="DIR",
         help="home folder of your peer, whose run provides the held-out text (~/.swarm)",
     )
     parser.add_argument("--no-held-out", action="store_true", help="skip the loss on held-out text")
-    parser.add_argument("--tasks", action="store_true", help="score held-out examples of the run's tasks and chats")
+    parser.add_argument("--tasks", action="store_true", help="generate answers to chats and tasks, and score them")
     parser.add_argument(
-        "--examples", type=positive, default=EXAMPLES, metavar="N", help=f"examples per task source ({EXAMPLES})"
+        "--examples", type=positive, metavar="N",
+        help=f"limit on the rows of each source ({EXAMPLES} held-out ones, or all of a file)",
     )
+    parser.add_argument(
+        "--reward", metavar="NAME",
+        help="how answers are scored: exact, number, regex, json, or FILE.py:FUNCTION (the run's, or exact)",
+    )
+    parser.add_argument(
+        "--max-tokens", type=positive, metavar="N", help="limit on an answer (about twice the reference's length)"
+    )
+    parser.add_argument("--answers", type=Path, metavar="FILE", help="write each answer and its reward as JSON lines")
     parser.add_argument(
         "--raft", metavar="FOLDER", help="run RAFT as in HELM: a folder with its files, or ought/raft for the hub"
     )

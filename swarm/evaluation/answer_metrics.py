@@ -2,18 +2,18 @@
 
 Quasi-exact: articles, punctuation and case do not count ("The University." is "university"), all else must be equal
 (https://arxiv.org/abs/2211.09110, appendix C; SQuAD's normal form). So an answer with more words than the right one is
-wrong.
+wrong. It is only for RAFT, since it takes -5 for 5 and deletes the answer "A". All other answers are compared by
+data/rewards/answers.py.
 """
 
 from __future__ import annotations
 
 import re
 import string
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 _ARTICLES = re.compile(r"\b(?:a|an|the)\b")
 _NO_MARKS = str.maketrans("", "", string.punctuation)
-_ANSWER = re.compile(r"\banswer is\b[:\s]*", re.IGNORECASE)
 
 
 def normal_form(text: str) -> str:
@@ -27,7 +27,10 @@ def quasi_exact_match(answer: str, right: str) -> bool:
     return found != "" and found == normal_form(right)
 
 
-def macro_f1(answers: Sequence[str], rights: Sequence[str], *, labels: Iterable[str] = ()) -> float:
+def macro_f1(
+    answers: Sequence[str], rights: Sequence[str], *, labels: Iterable[str] = (),
+    normalize: Callable[[str], str] = normal_form,
+) -> float:
     """Mean over the labels of their F1 (harmonic mean of precision and recall), 0 to 1.
 
     The labels are those in `rights` and `labels`, in normal form. A label that neither occurs nor is answered does not
@@ -36,19 +39,14 @@ def macro_f1(answers: Sequence[str], rights: Sequence[str], *, labels: Iterable[
     """
     if len(answers) != len(rights) or not rights:
         raise ValueError(f"{len(answers)} answers to {len(rights)} questions")
-    pairs = [(normal_form(answer), normal_form(right)) for answer, right in zip(answers, rights, strict=True)]
+    pairs = [(normalize(answer), normalize(right)) for answer, right in zip(answers, rights, strict=True)]
     scores = []
-    for label in {normal_form(label) for label in labels} | {right for _, right in pairs}:
+    for label in {normalize(label) for label in labels} | {right for _, right in pairs}:
         hits = sum(answer == right == label for answer, right in pairs)
         named = sum((answer == label) + (right == label) for answer, right in pairs)
         if named:
             scores.append(2 * hits / named)
     return sum(scores) / len(scores)
-
-
-def final_answer(text: str) -> str:
-    """The answer of a chain of thought: the text after its last "answer is", or all of it."""
-    return _ANSWER.split(text)[-1].strip()
 
 
 def mean(values: Iterable[float]) -> float:

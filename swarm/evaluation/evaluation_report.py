@@ -7,7 +7,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from swarm.evaluation.noise import share_interval
 from swarm.model.export import model_card
+from swarm.train.storage.scorecard import Scorecard
+from swarm.ui.scorecard_text import scorecard_lines, scorecard_markdown
 from swarm.units import printable
 
 Report = dict[str, Any]
@@ -16,6 +19,9 @@ Report = dict[str, Any]
 def report_lines(report: Mapping[str, Any]) -> list[str]:
     """The report for a terminal."""
     found = []
+    if "comparison" in report:
+        card, how = _comparison(report)
+        found += ["", *scorecard_lines(card, samples=len(card.samples), **how)]
     for title, columns, rows in tables(report):
         widths = [max(len(row[column]) for row in [columns, *rows]) for column in range(len(columns))]
         found += ["", f"{title}:"]
@@ -31,6 +37,9 @@ def report_lines(report: Mapping[str, Any]) -> list[str]:
 def markdown(report: Mapping[str, Any]) -> str:
     """The report for a model card; empty if nothing was measured."""
     found = []
+    if "comparison" in report:
+        card, how = _comparison(report)
+        found += [scorecard_markdown(card, **how), ""]
     for title, columns, rows in tables(report):
         found += [f"**{title}**", "", "| " + " | ".join(columns) + " |", "|-|" + "-:|" * (len(columns) - 1)]
         found += ["| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in rows]
@@ -47,15 +56,17 @@ def write_into_card(folder: Path, report: Mapping[str, Any]) -> None:
 def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[str]]]]:
     """(title, column heads, rows of cells) of each table."""
     found: list[tuple[str, list[str], list[list[str]]]] = []
+    file = report.get("file")
     if report.get("held_out"):
         rows = [[
             f"{loss['source']}, {loss['objective']}", f"{loss['nats_per_token']:.4f}", f"{loss['nats_per_byte']:.4f}",
-            f"{loss['targets']:,}",
+            f"{loss['targets']:,}", f"{loss['sequences']:,}",
         ] for loss in report["held_out"]]
-        columns = ["source, objective", "nats per token", "nats per byte", "tokens"]
-        found.append(("Loss on text that no peer trained on", columns, rows))
+        columns = ["source, objective", "nats per token", "nats per byte", "tokens", "rows"]
+        found.append((f"Loss on {file or 'text that no peer trained on'}", columns, rows))
     if report.get("tasks"):
-        found.append(("Held-out examples of its own tasks", _SCORE_COLUMNS, _scores(report["tasks"])))
+        columns = ["source", "right", "95 % interval", "macro-F1", "rows"]
+        found.append((f"Answers to {file or 'held-out rows'}", columns, [*map(_accuracy, report["tasks"])]))
     if report.get("raft"):
         rows = [*_scores(report["raft"]), [
             "average", *(f"{100 * report['raft_average'][key]:.1f}" for key in ("quasi_exact_match", "macro_f1")),
@@ -70,6 +81,22 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
 
 
 _SCORE_COLUMNS = ["task", "quasi-exact match, %", "macro-F1, %", "questions"]
+
+
+def _accuracy(score: Mapping[str, Any]) -> list[str]:
+    share, rows = score["quasi_exact_match"], score["questions"]
+    low, high = share_interval(share, rows)
+    return [
+        printable(score["name"], max_chars=28), f"{100 * share:.1f} %", f"{100 * low:.1f} to {100 * high:.1f}",
+        f"{100 * score['macro_f1']:.1f} %", f"{rows:,}",
+    ]
+
+
+def _comparison(report: Mapping[str, Any]) -> tuple[Scorecard, dict[str, Any]]:
+    """The scorecard of --compare, and the arguments for rendering it."""
+    title = printable(f"On {report.get('file') or 'held-out rows'}", max_chars=24)
+    labels = tuple(printable(label, max_chars=14) for label in report["labels"])
+    return Scorecard.model_validate(report["comparison"]), {"title": title, "labels": labels}
 
 
 def _scores(scores: Sequence[Mapping[str, Any]]) -> list[list[str]]:

@@ -74,8 +74,7 @@ class RewardValidationSet:
         self._tokenizer = load_tokenizer(run, rows=architecture(run).get_text_config().vocab_size, base=base)
         self._swarm_tokens, self._at_once = 0, run.train.batch_sequences
         self._sampler = RolloutSampler(run, self._tokenizer, reward, swarm_tokens=lambda: self._swarm_tokens)
-        wanted = math.ceil(PROMPT_SHARE * run.train.total_tokens / run.train.sequence_length)
-        sources = held_out_chats(run, most=min(MOST_PROMPTS, max(FEWEST_PROMPTS, wanted)), files=files, cache=cache)
+        sources = held_out_chats(run, most=prompts_to_measure(run), files=files, cache=cache)
         records = [json.dumps(record) for records in sources.values() for record in records]
         self._prompts = self._sampler.read_prompts(records)
         if not self._prompts:
@@ -114,6 +113,11 @@ class RewardValidationSet:
 
 
 HeldOutSet = ValidationSet | RewardValidationSet
+
+
+def prompts_to_measure(run: RunConfig) -> int:
+    wanted = math.ceil(PROMPT_SHARE * run.train.total_tokens / run.train.sequence_length)
+    return min(MOST_PROMPTS, max(FEWEST_PROMPTS, wanted))
 
 
 def validation_set_of(

@@ -1,27 +1,20 @@
-"""Accuracy on questions: RAFT with the protocol of HELM, and held-out examples of a run's own tasks.
-
-The model's likeliest answer is compared with the right one in normal form (answer_metrics.py).
-"""
+"""Accuracy on questions: RAFT with the protocol of HELM, and rows of a run's own tasks or of a file."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from jinja2 import TemplateError
-from transformers import PreTrainedTokenizerBase
-
-from swarm.data.text.chat_template import ChatTemplate
-from swarm.data.text.tokenizer import tokenise_answers
+from swarm.data.rewards.answers import final_answer, normalize
+from swarm.data.rewards.reward import Reward
 from swarm.evaluation import raft_benchmark
-from swarm.evaluation.answer_metrics import final_answer, macro_f1, mean, quasi_exact_match
-from swarm.inference.generation import generate_answer, generate_tokens, ids_to_text, make_token_sampler, text_to_ids
+from swarm.evaluation.answer_metrics import macro_f1, mean, quasi_exact_match
+from swarm.evaluation.questions import Question, generate_answers, score_answer
+from swarm.inference.generation import generate_answer, text_to_ids
 from swarm.inference.opened_model import OpenedModel
 
 OnProgress = Callable[[str, int, int], None]
-SPARE_TOKENS = 8
 
 
 @dataclass(frozen=True)
@@ -85,63 +78,34 @@ def _fitting(target: OpenedModel, prompt: raft_benchmark.RaftPrompt) -> tuple[st
     return prompt.text(0), False
 
 
-def ask_tasks(
-    target: OpenedModel, examples: Mapping[str, Sequence[tuple[str, str]]], *,
+def ask_questions(
+    target: OpenedModel, questions: Sequence[Question], *, reward: Reward | None = None,
     on_progress: OnProgress = lambda what, done, total: None,
-) -> list[Score]:
-    """One score for each source in `examples`: source -> (prompt, right answer).
+) -> tuple[list[Score], list[dict[str, Any]]]:
+    """One score for each source of the questions, and each answer with its reward as plain data.
 
-    Only the final answer of a chain of thought counts. If the right answer is one line, the model's ends with its first
-    line."""
-    found = []
-    for name, pairs in examples.items():
-        answers = []
-        for number, (prompt, right) in enumerate(pairs, start=1):
-            answers.append(final_answer(generate_answer(
-                target.model, target.tokenizer, prompt, target.prompt_format,
-                max_tokens=2 * len(text_to_ids(target.tokenizer, right)) + SPARE_TOKENS,
-                stop=None if "\n" in right.strip() else "\n",
-            )))
-            on_progress(name, number, len(pairs))
-        rights = [final_answer(right) for _, right in pairs]
-        matches = [quasi_exact_match(*pair) for pair in zip(answers, rights, strict=True)]
-        found.append(Score(name, len(pairs), mean(matches), macro_f1(answers, rights)))
-    return found
-
-
-def ask_chats(
-    target: OpenedModel, chats: Mapping[str, Sequence[dict[str, Any]]], *,
-    on_progress: OnProgress = lambda what, done, total: None,
-) -> list[Score]:
-    """One score for each source of chats. The model generates the last answer of each chat from the earlier turns."""
-    found, choose = [], make_token_sampler(target.prompt_format)
-    for name, held_out in chats.items():
-        questions, answers = list(_last_turns(target.tokenizer, held_out)), []
-        for number, (prompt, right) in enumerate(questions, start=1):
-            most = 2 * len(right) + SPARE_TOKENS
-            written = generate_tokens(target.model, prompt, target.prompt_format, choose=choose, max_tokens=most)
-            answers.append(ids_to_text(target.tokenizer, list(written)).strip())
-            on_progress(name, number, len(questions))
-        rights = [ids_to_text(target.tokenizer, right).strip() for _, right in questions]
-        matches = [quasi_exact_match(*pair) for pair in zip(answers, rights, strict=True)]
-        found.append(Score(name, len(questions), mean(matches), macro_f1(answers, rights)))
-    return found
+    An answer is right if it earns at least 1 of `reward`, by default `exact`. Rows that it cannot use do not count."""
+    answers = generate_answers(
+        target.model, target.tokenizer, target.prompt_format, questions,
+        on_progress=lambda done: on_progress("answers", done, len(questions)),
+    )
+    rows: list[dict[str, Any]] = [
+        {
+            "source": question.source, "prompt": question.text, "expected": question.reference, "answer": answer.text,
+            "reply": answer.reply, "reward": score_answer(question, answer, reward), "is_cut": answer.is_cut,
+        }
+        for question, answer in zip(questions, answers, strict=True)
+    ]
+    scored = [row for row in rows if row["reward"] is not None]
+    names = dict.fromkeys(row["source"] for row in scored)
+    return [_score(name, [row for row in scored if row["source"] == name]) for name in names], rows
 
 
-def _last_turns(
-    tokenizer: PreTrainedTokenizerBase, chats: Sequence[dict[str, Any]]
-) -> Iterator[tuple[list[int], list[int]]]:
-    """Token ids of (the earlier turns, the last answer). Chats that the template refuses are left out."""
-    template = ChatTemplate(tokenizer)
-    for chat in chats:
-        if "completion" in chat:
-            (answer,) = tokenise_answers([(chat["prompt"], chat["completion"])], tokenizer)
-            yield text_to_ids(tokenizer, chat["prompt"]), answer.tolist()
-            continue
-        with contextlib.suppress(TemplateError):
-            for text in template.write(chat)[-1:]:
-                ids, answers = template.tokens.encode_answers(*text)
-                yield ids[: answers[-1][0]], ids[answers[-1][0] :]
+def _score(name: str, rows: list[dict[str, Any]]) -> Score:
+    rights = [row["expected"] for row in rows]
+    answers = [row["expected"] if row["reward"] >= 1 else row["reply"] for row in rows]
+    f1 = macro_f1(answers, rights, normalize=lambda text: normalize(final_answer(text)))
+    return Score(name, len(rows), mean(row["reward"] >= 1 for row in rows), f1)
 
 
 def average(scores: Sequence[Score]) -> dict[str, float]:

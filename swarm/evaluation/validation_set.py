@@ -1,22 +1,23 @@
 """The validation set: a small part of the held-out text, on which a model is measured during training.
 
 The rows are those of `swarm evaluate`, so both give the same loss unless there is more held-out text than is used here.
-An answer is right if each of its tokens is the likeliest one after those before it. That is what greedy generation
-would give, and takes one forward pass for all answers of a row.
+Short answers are generated and compared as it does. Long ones would take too much time from the training.
 """
 
 from __future__ import annotations
 
 import hashlib
 import math
+import statistics
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch.nn import functional
-from transformers import PreTrainedModel
+from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
 from swarm.config.data import CAUSAL_OBJECTIVES
@@ -27,8 +28,17 @@ from swarm.data.stream.held_out_data import held_out_rows
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.errors import ConfigError
 from swarm.evaluation.held_out_evaluation import held_out_tokens
+from swarm.evaluation.questions import (
+    SPARE_TOKENS,
+    Question,
+    encode_questions,
+    generate_answers,
+    held_out_examples,
+    score_answer,
+    within_tokens,
+)
 from swarm.events import Validation
-from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler
+from swarm.inference.generation import generate_tokens, ids_to_text, make_token_sampler, text_to_ids
 from swarm.inference.local_model import LocalModel
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.model.architecture import architecture
@@ -40,6 +50,8 @@ FEWEST_TOKENS, MOST_TOKENS, RUN_SHARE = 2_048, 16_384, 0.025
 that share take about a tenth of the time of the training"""
 CHARS_READ_PER_TOKEN = 32
 """read from a continuous text, so that the rows come from more than its first document"""
+MOST_QUESTIONS, SHORT_ANSWER_TOKENS = 256, 64
+"""answers are generated for the sources whose median answer is this short"""
 NUM_PROMPTS, PROMPT_TOKENS, WRITTEN_TOKENS, SHOWN_PROMPT_CHARS = 3, 24, 40, 200
 
 
@@ -55,15 +67,9 @@ class ValidationSet:
         vocabulary, sources = architecture(run).get_text_config().vocab_size, run.named_sources()
         self._tokenizer = load_tokenizer(run, rows=vocabulary, base=base)
         self._format = prompt_format_of_run(run, self._tokenizer, vocabulary)
-        tokens = min(MOST_TOKENS, max(FEWEST_TOKENS, RUN_SHARE * run.train.total_tokens))
-        sequences = max(NUM_PROMPTS, math.ceil(tokens / run.train.sequence_length / len(sources)))
-        if run.is_mixture:
-            batches = held_out_rows(
-                run, self._tokenizer, vocabulary=vocabulary, cache=cache, files=files, sequences=sequences,
-                objective="answers" if run.all_phases()[-1].objective in CAUSAL_OBJECTIVES else "prefix",
-            )
-        else:
-            batches = self._windows(run, sequences, files=files, cache=cache)
+        batches = validation_batches(
+            run, self._tokenizer, vocabulary=vocabulary, sequences=validation_sequences(run), files=files, cache=cache
+        )
         self._rows = [
             ValidationRow(without_padding(row), [] if sources[name].format == "text" else list(_answers(row)))
             for name, batch in batches.items() for row in batch.split(1) if row.num_targets
@@ -71,39 +77,47 @@ class ValidationSet:
         if not self._rows:
             raise ConfigError("none of the text on this machine is held out")
         self._rows.sort(key=lambda row: not row.answers)
+        self._questions = self._short_questions(run, files=files, cache=cache)
         ids = torch.cat([row.batch.tokens[0] for row in self._rows])
-        self.digest = hashlib.sha256(ids.numpy().tobytes()).hexdigest()[:32]
+        asked = repr([one.prompt for one in self._questions]) if self._questions else ""
+        self.digest = hashlib.sha256(ids.numpy().tobytes() + asked.encode()).hexdigest()[:32]
         """results with the same digest are comparable"""
 
-    def _windows(self, run: RunConfig, sequences: int, *, files: LocalFiles, cache: Path | None) -> dict[str, Batch]:
-        length = run.train.sequence_length
-        tokens = held_out_tokens(
-            run, self._tokenizer, files=files, cache=cache, max_chars=CHARS_READ_PER_TOKEN * sequences * length
-        )
-        if len(tokens) < 2:
-            return {}
-        return {"data": held_out_windows(tokens, sequence_length=min(length, len(tokens)), num_sequences_max=sequences)}
+    def _short_questions(self, run: RunConfig, *, files: LocalFiles, cache: Path | None) -> list[Question]:
+        if run.all_phases()[0].objective == "dpo":
+            return []
+        rows = held_out_examples(run, most=MOST_QUESTIONS, files=files, cache=cache)
+        questions = []
+        for source in rows:
+            found = [one for one in encode_questions({source: rows[source]}, self._tokenizer) if one and one.reference]
+            lengths = [len(one.answer) or len(text_to_ids(self._tokenizer, one.reference)) for one in found]
+            questions += found if found and statistics.median(lengths) <= SHORT_ANSWER_TOKENS else []
+        longest, tokens = 2 * SHORT_ANSWER_TOKENS + SPARE_TOKENS, validation_tokens(run)
+        return [replace(one, max_tokens=min(one.max_tokens, longest)) for one in within_tokens(questions, tokens)]
 
     @torch.no_grad()
     def measure(self, model: PreTrainedModel, *, swarm_tokens: int, between: Callable[[], None]) -> Validation:
         """The result without samples. `between` is called before each forward pass, and may raise to end it."""
         model.train(False)
-        nats, right = 0.0, 0
-        for batch, answers in self._rows:
+        nats = 0.0
+        for batch, _ in self._rows:
             between()
             tokens = batch.tokens.to(model.device)
             targets = targets_of(tokens, batch.segments)[0]
             places = (targets[1:] != IGNORED).nonzero()[:, 0] + 1
-            chunks, misses = _logits_at(model, tokens, places - 1, model_inputs(model, batch.segments)), []
+            chunks = _logits_at(model, tokens, places - 1, model_inputs(model, batch.segments))
             for chunk in torch.split(places, CHUNK_TARGETS):
                 logits = next(chunks).float()
                 nats += functional.cross_entropy(logits, targets[chunk], reduction="sum").item()
-                misses += chunk[logits.argmax(-1) != targets[chunk]].tolist()
                 del logits
             del chunks  # it may hold the logits of the whole row
-            right += sum(not any(answer.start <= miss < answer.stop for miss in misses) for answer in answers)
-        count, questions = sum(row.batch.num_targets for row in self._rows), sum(len(row.answers) for row in self._rows)
-        return Validation(swarm_tokens, round(nats / count, 4), right, questions, targets=count, held_out=self.digest)
+        count, questions, right = sum(row.batch.num_targets for row in self._rows), self._questions, 0
+        if questions and math.isfinite(nats):
+            answers = generate_answers(LocalModel(model), self._tokenizer, self._format, questions, between=between)
+            right = sum(score_answer(*both) == 1 for both in zip(questions, answers, strict=True))
+        return Validation(
+            swarm_tokens, round(nats / count, 4), right, len(questions), targets=count, held_out=self.digest
+        )
 
     def samples(
         self, model: PreTrainedModel, *, between: Callable[[], None], seconds: float = math.inf
@@ -132,6 +146,33 @@ class ValidationSet:
             "prompt": ids_to_text(self._tokenizer, prompt)[-SHOWN_PROMPT_CHARS:],
             "text": ids_to_text(self._tokenizer, written),
         }
+
+
+def validation_tokens(run: RunConfig) -> float:
+    return min(MOST_TOKENS, max(FEWEST_TOKENS, RUN_SHARE * run.train.total_tokens))
+
+
+def validation_sequences(run: RunConfig) -> int:
+    """For each source."""
+    return max(NUM_PROMPTS, math.ceil(validation_tokens(run) / run.train.sequence_length / len(run.named_sources())))
+
+
+def validation_batches(
+    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, sequences: int, files: LocalFiles | None,
+    cache: Path | None = None,
+) -> dict[str, Batch]:
+    """Source -> at most `sequences` held-out sequences. Raises SwarmError."""
+    if run.is_mixture:
+        return held_out_rows(
+            run, tokenizer, vocabulary=vocabulary, cache=cache, files=files, sequences=sequences,
+            objective="answers" if run.all_phases()[-1].objective in CAUSAL_OBJECTIVES else "prefix",
+        )
+    length = run.train.sequence_length
+    max_chars = CHARS_READ_PER_TOKEN * sequences * length
+    tokens = held_out_tokens(run, tokenizer, files=files, cache=cache, max_chars=max_chars)
+    if len(tokens) < 2:
+        return {}
+    return {"data": held_out_windows(tokens, sequence_length=min(length, len(tokens)), num_sequences_max=sequences)}
 
 
 def _logits_at(model: Any, tokens: torch.Tensor, places: torch.Tensor, inputs: dict[str, Any]) -> Iterator[Any]:

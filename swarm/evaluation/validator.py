@@ -17,20 +17,18 @@ import math
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.state.layout import fragment_layout
 from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
+from swarm.evaluation.final_exam import FinalExam, model_with_states
 from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
-from swarm.model.fragments import fragments_of
-from swarm.model.model_builder import CausalModel
-from swarm.model.skeleton import build_skeleton, share_tensors
 from swarm.participant.participant import Participant
 from swarm.participant.result.own_result import is_best_rolled_back
 from swarm.participant.run_choice import noted_folder
@@ -60,6 +58,7 @@ MAX_WAITING_BYTES = 1_000_000_000
 BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
 """timeouts: for pending milestones and for the final weights after training, and for the thread when closing"""
 OVERFITTING = "overfitting"
+T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -197,6 +196,8 @@ class Validator:
                 measured = digests if may_write else []
                 self._busy_s += time.monotonic() - began
                 pause_s = max(SHORTEST_PAUSE_S, (time.monotonic() - began) / EXTRA_TIME_SHARE)
+                if self._is_starter and not snapshot.tokens and peer.run.model.lora is None:
+                    self._keep_baseline(snapshot)
             del snapshot
             trim_heaps()
 
@@ -214,13 +215,21 @@ class Validator:
             self._wake.wait(deadline - now)
 
     def _measure(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
-        measure = functools.partial(self._measure_now, held_out, snapshot, with_samples=with_samples)
+        return self._compute(functools.partial(self._measure_now, held_out, snapshot, with_samples=with_samples))
+
+    def _keep_baseline(self, snapshot: _Snapshot) -> None:
+        """For the scorecard. A run with adapters needs none, since it keeps its original."""
+        with contextlib.suppress(SwarmError):
+            exam = FinalExam(self._peer)
+            self._compute(lambda: exam.keep_baseline(model_with_states(self._peer, snapshot.states), self._between))
+
+    def _compute(self, function: Callable[[], T]) -> T:
         if self._on_gpu and self._peer.trainer is not None:
-            return self._peer.trainer.boundary.submit(measure).result()
-        return measure()
+            return self._peer.trainer.boundary.submit(function).result()
+        return function()
 
     def _measure_now(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
-        model = self._model(snapshot.states)
+        model = model_with_states(self._peer, snapshot.states)
         result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._between)
         began = time.monotonic()
         samples = held_out.samples(model, between=self._between, seconds=SAMPLES_S) if with_samples else []
@@ -270,14 +279,6 @@ class Validator:
     def _check_open(self) -> None:
         if self._is_closed:
             raise _Abandoned
-
-    def _model(self, states: list[GlobalState]) -> CausalModel:
-        model = build_skeleton(self._peer.run)
-        for fragment, state in zip(fragments_of(self._peer.run, model), states, strict=True):
-            tensors = self._peer.tensors(fragment.index)
-            trained = {name: view.to(tensors[name]) for name, view in fragment_layout(fragment).views(state.weights)}
-            share_tensors(model, {**tensors, **trained})
-        return model
 
 
 def _state_bytes(states: list[GlobalState]) -> int:

@@ -39,6 +39,7 @@ from swarm.train.storage import checkpoint
 from swarm.train.storage.amendment_file import load_amendment
 from swarm.train.storage.checkpoint import Checkpoint
 from swarm.train.storage.result_file import load_result, load_stopped_tokens
+from swarm.train.storage.scorecard import Scorecard, read_scorecard
 from swarm.train.storage.validation_record import read_validations
 from swarm.ui.journal import JOURNAL_FILE
 from swarm.ui.status import validation_line
@@ -72,6 +73,8 @@ class GlobalWeights:
     """the home folder's cache of frozen base models, read-only"""
     missing_tokens: int = 0
     """tokens that remain until the end of the run; 0 if it is complete"""
+    scorecard: Scorecard | None = None
+    """of these weights, if they are the result of the run"""
 
     @property
     def tokens(self) -> int:
@@ -253,10 +256,12 @@ def _saved(
         is_best = saved is not newest
     if not isinstance(which, Path) and which != "best":
         _say_if_incomplete(run, run_folder, newest.states, say)
+    card = read_scorecard(run_folder)
     return GlobalWeights(
         run, held, saved.states, journal_names(run_folder / JOURNAL_FILE), read_names(run_folder),
         run_choice.noted_files(run, run_folder) or LocalFiles(), base, is_best,
         BaseCache(run_folder.parent.parent, writable=False, say=say), _missing_tokens(run, run_folder, newest.states),
+        card if card is not None and card.digests == [state.digest for state in saved.states] else None,
     )
 
 

@@ -26,7 +26,9 @@ from swarm.model.fragments import embedding_rows
 from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import is_received
 from swarm.model.support.extras import is_multimodal, open_extras
+from swarm.train.storage.scorecard import Scorecard
 from swarm.ui.contributors import contributor_rows
+from swarm.ui.scorecard_text import scorecard_markdown
 
 
 def export_run(
@@ -92,7 +94,10 @@ def model_card_facts(
     limits: Sequence[str] = (),
 ) -> model_card.ModelCardFacts:
     run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
-    contributors = contributor_rows(mean_credit([state.credit for state in found.states]), found.chosen_names)
+    card = found.scorecard or Scorecard()
+    contributors = [one.model_dump() for one in card.contributors] or contributor_rows(
+        mean_credit([state.credit for state in found.states]), found.chosen_names
+    )
     weights = found.parameters().values() if is_adapter else model.parameters()
     return model_card.ModelCardFacts(
         run, parameters=sum(tensor.numel() for tensor in weights), tokens=found.tokens,
@@ -104,6 +109,8 @@ def model_card_facts(
         datasets=[source.hub for source in run.named_sources().values() if source.hub is not None],
         is_multimodal=is_multimodal(architecture(run)),
         is_adapter=is_adapter, limits=limits, amendments=found.states[0].course.described_amendments(),
+        results=scorecard_markdown(card), example_prompt=card.samples[0].prompt if card.samples else "",
+        is_chat=card.samples[0].is_chat if card.samples else prompt_format.is_chat,
     )
 
 

@@ -36,6 +36,7 @@ from swarm.ui.page import Page, page_key
 from swarm.ui.trackers import TrackerView, open_tracker
 
 if TYPE_CHECKING:
+    from swarm.evaluation.score_keeper import ScoreKeeper
     from swarm.evaluation.validator import Validator
     from swarm.participant.participant import Participant
 
@@ -177,20 +178,21 @@ class PeerSession:
 
     def _train(self, peer: Participant, on_ready: Callable[[], object]) -> tuple[str, int]:
         """Train until the peer leaves. Returns the reason for leaving, and the exit code."""
+        from swarm.evaluation.score_keeper import ScoreKeeper
         from swarm.evaluation.validator import Validator
         from swarm.new_run.start_notes import start_notes
 
         if self._config.new_swarm:
             for note in start_notes(self._config, peer.run, self._home):
                 self._bus.emit(note)
-        ending = RunEnding(peer, self._config, self._bus, self._stop)
+        ending, scores = RunEnding(peer, self._config, self._bus, self._stop), ScoreKeeper(peer)
         if peer.is_complete():
             if self._config.stay:
                 peer.start_averaging()
             if peer.handover is None:
                 with contextlib.closing(Validator(peer)) as validator:
                     self._validate_final_weights(validator)
-            return self._end_run(peer, ending)
+            return self._end_run(peer, ending, scores)
         peer.start()
         with contextlib.closing(Validator(peer)) as validator:
             on_ready()
@@ -207,7 +209,7 @@ class PeerSession:
                 reason = peer.leave_reason() or reason  # with the tokens of the last round
                 self._validate_final_weights(validator)
         if peer.is_complete():
-            return self._end_run(peer, ending)
+            return self._end_run(peer, ending, scores)
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED
@@ -216,9 +218,9 @@ class PeerSession:
         with contextlib.suppress(Interrupted), self._stop.at_once():
             validator.finish()
 
-    def _end_run(self, peer: Participant, ending: RunEnding) -> tuple[str, int]:
+    def _end_run(self, peer: Participant, ending: RunEnding, scores: ScoreKeeper) -> tuple[str, int]:
         reason = peer.leave_reason() or TOLD_TO_STOP
-        if ending.end_run(on_summary=self._page.wait_for_browsers if self._page is not None else lambda: None):
+        if ending.end_run(scores, self._page.wait_for_browsers if self._page is not None else lambda: None):
             is_continued = peer.handover is not None and peer.handover.is_obsolete
             return "the owner has changed the run" if is_continued else f"{reason}; unloading the model", PAUSED
         return reason, 0

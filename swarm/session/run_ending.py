@@ -18,8 +18,10 @@ from swarm.ui.ending import ending_of, home_option
 from swarm.units import printable
 
 if TYPE_CHECKING:
+    from swarm.evaluation.score_keeper import ScoreKeeper
     from swarm.participant.participant import Participant
     from swarm.participant.result.handover import Handover
+    from swarm.train.storage.scorecard import Scorecard
 
 HANDOVER_POLL_INTERVAL_S, IDLE_POLL_INTERVAL_S = 0.2, 1.0
 QUIET_WAIT_S = 2.0
@@ -58,7 +60,7 @@ class RunEnding:
                 )
             time.sleep(DISK_RETRY_S)
 
-    def end_run(self, on_summary: Callable[[], object]) -> bool:
+    def end_run(self, scores: ScoreKeeper, on_summary: Callable[[], object]) -> bool:
         """Agree on the result of a complete run, show the summary, and serve whoever needs the result. Returns whether
         the peer has to start again: to wait without its model in memory, or because the owner has continued the run."""
         peer, config = self._peer, self._config
@@ -71,14 +73,16 @@ class RunEnding:
             return False
         until = time.monotonic() + linger_s
         self._serve(handover, lambda: time.monotonic() < until)
+        self._score(handover, scores)
         is_patient = is_attended(config) if config.wait_for_owner == "auto" else config.wait_for_owner == "yes"
         waits = is_patient and handover.owner_lacks_result and not self._stop.asked
         if handover.is_obsolete or (waits and peer.has_model and not config.stay and handover.can_resume):
             return True
-        self._bus.emit(self._summary(self._notes(handover, waits=waits)))
+        self._bus.emit(self._summary(self._notes(handover, waits=waits), scores.card))
         on_summary()
         if waits or config.stay:
             self._serve(handover, lambda: config.stay or handover.owner_lacks_result, is_open_ended=True)
+            self._score(handover, scores)  # the owner may have brought another result
         if waits and not handover.owner_lacks_result:
             who = "this peer" if handover.is_owner else self._name(handover.owner)
             self._bus.emit(Check("result", f"{who} has the finished model", 0.0))
@@ -89,6 +93,11 @@ class RunEnding:
                 f" `{self._command()}` again while a friend runs theirs with --stay"
             ))
         return handover.is_obsolete
+
+    def _score(self, handover: Handover, scores: ScoreKeeper) -> None:
+        if not handover.is_obsolete and scores.begin(handover.result.best or handover.result.final):
+            with contextlib.suppress(Interrupted), self._stop.at_once():
+                scores.finish()
 
     def _others_have_same_states(self) -> bool:
         others = [status for status in self._peer.network.directory.alive().values() if not status.leaving]
@@ -129,13 +138,13 @@ class RunEnding:
             return [f"{lacks} This peer serves it until then; Ctrl+C quits."]
         return [f"{lacks} To hand it over, run `{self._command()}` while their peer is running."]
 
-    def _summary(self, notes: list[str]) -> Complete:
+    def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
         peer, network = self._peer, self._peer.network
         assert peer.averager is not None
         is_whole = len(peer.averager.held()) == peer.run.fragments
         maddrs = [] if is_whole else [*network.maddrs[:1], *network.rendezvous.own_maddrs(located=True)]
         tokens, stays = peer.swarm_tokens(), self._config.stay
-        return ending_of(peer.run, peer.home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes)
+        return ending_of(peer.run, peer.home, tokens=tokens, swarm=maddrs, stays=stays, notes=notes, scorecard=card)
 
     def _name(self, peer_id: str | None) -> str:
         status, access = self._peer.alive_statuses.get(peer_id or ""), self._peer.run.access

@@ -1,4 +1,4 @@
-"""The summary of a completed run: validation results and next steps."""
+"""The summary of a completed run: its scorecard and the next steps."""
 
 from __future__ import annotations
 
@@ -9,7 +9,9 @@ from swarm.config import RunConfig
 from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.host.program import default_home, start_words
+from swarm.train.storage.scorecard import Scorecard
 from swarm.train.storage.validation_record import ValidationRecord, is_clearly_better, read_validations
+from swarm.ui.scorecard_text import scorecard_lines
 from swarm.ui.status import validation_line
 
 
@@ -20,7 +22,7 @@ def home_option(home: Home) -> str:
 
 def ending_of(
     run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] = (), stays: bool = False,
-    notes: Sequence[str] = (),
+    notes: Sequence[str] = (), scorecard: Scorecard | None = None,
 ) -> Complete:
     """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
     `notes`: further lines of the summary."""
@@ -30,8 +32,10 @@ def ending_of(
     where = home_option(home)
     source = f" --initial-peers {shlex.join(swarm)}" if swarm else where
     record = read_validations(home.run_folder(run.run_id))
-    if record is not None:
+    if record is not None and not (scorecard and scorecard.scores):
         summary += held_out_summary(record)
+    if scorecard is not None:
+        summary += scorecard_lines(scorecard)
     result = load_result(home.run_folder(run.run_id), run)
     has_best = bool(result.best) if result is not None else record is not None and record.prefers_best
     if has_best and not swarm:
@@ -47,12 +51,12 @@ def ending_of(
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
     summary += notes
-    summary.append("The model can repeat its training text; its card names the files and the peers.")
-    return Complete(summary, steps)
+    summary.append("The model can repeat its training text; its card names files, peers and rows.")
+    return Complete(summary, steps, scorecard and scorecard.model_dump())
 
 
 def held_out_summary(record: ValidationRecord) -> list[str]:
-    """The first result, the last one, and the best one if it is clearly better."""
+    """For a peer without a scorecard: the first result, the last one, and the best one if it is clearly better."""
     first, chosen = record.first, record.best if record.prefers_best else record.newest
     is_supervised = chosen.reward is None and not chosen.ranks_pairs
     size = f" ({chosen.targets:,} tokens)" if chosen.targets and is_supervised else ""

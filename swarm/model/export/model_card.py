@@ -19,7 +19,8 @@ from swarm.units import printable
 
 FILE = "README.md"
 BEGIN, END = "<!-- evaluation -->", "<!-- /evaluation -->"
-NOT_YET = "Not evaluated yet: `python -m swarm.evaluate FOLDER --card` writes its table here."
+NOT_YET = "`swarm evaluate FOLDER --card` writes further scores here."
+CHAT_PROMPT, TEXT_PROMPT = "What can you help me with?", "Once upon a time"
 MERGE_COST = {
     "nf4": "The base has 4 bits per weight, as in training, so its matrices differ from the original's by about 9 %"
     " (root mean square). `swarm export --adapter` writes adapters for the original base.",
@@ -69,6 +70,12 @@ class ModelCardFacts:
     """(version of the first fragment, tokens, what changed) of each change by the run's owner"""
     dtype: str = "float32"
     """dtype of the weights, for an export of the whole model"""
+    results: str = ""
+    """scores and answers of the original and the trained model, as Markdown"""
+    is_chat: bool = False
+    """the model answers messages in its chat template"""
+    example_prompt: str = ""
+    """a message that it answers, or a text that it continues"""
 
 
 def render_model_card(facts: ModelCardFacts) -> str:
@@ -79,17 +86,18 @@ def render_model_card(facts: ModelCardFacts) -> str:
         f"# {run.name}",
         f"{_what(facts)} of {facts.parameters:,} parameters, trained for {facts.tokens:,} tokens by a swarm: people"
         f"'s own computers on ordinary links, without a server. Run `{run.run_id}`.",
+        *(["## Results", facts.results] if facts.results else []),
         "## Use", _use(facts), *facts.limits,
         "## Evaluation", f"{BEGIN}\n{NOT_YET}\n{END}",
         "## Training", _sources(facts),
-        "The run config:", "```json\n" + _config(run) + "\n```",
+        _folded("The run config", "```json\n" + _config(run) + "\n```"),
         *_amendments(facts.amendments),
         "## Who trained it", _people(facts.contributors, facts.names),
         "## What is in it",
         *([] if facts.dtype == "float32" else [f"The weights are rounded to {facts.dtype}."]),
         *_adapters(facts),
         "SHA-256 of each fragment's global weights, outer momentum and version. Peers of the run have the same bits:",
-        _tips(facts.tips),
+        _folded("Digests", _tips(facts.tips)),
     ]
     return "\n\n".join(parts) + "\n"
 
@@ -162,11 +170,22 @@ def _use(facts: ModelCardFacts) -> str:
     ]
     if facts.has_bidirectional_prompt:
         lines.append("model.config.is_causal = False  # the prompt is read in both directions; only for generate")
-    lines.append('ids = tokenizer("Is it positive? I love this! Answer:", return_tensors="pt").input_ids')
+    # a backtick in the prompt could end the block of code
+    prompt = repr(facts.example_prompt or (CHAT_PROMPT if facts.is_chat else TEXT_PROMPT)).replace("`", "\\x60")
+    if facts.is_chat:
+        lines += [
+            f'messages = [{{"role": "user", "content": {prompt}}}]',
+            'ids = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt").input_ids',
+        ]
+    else:
+        lines.append(f'ids = tokenizer({prompt}, return_tensors="pt").input_ids')
     if facts.leading_ids:
         leading = ", ".join(map(str, facts.leading_ids))
         lines.append(f"ids = torch.cat([torch.tensor([[{leading}]]), ids], dim=1)  # the token for continuing a text")
-    lines += ["print(tokenizer.decode(model.generate(ids, max_new_tokens=30)[0]))", "```"]
+    lines += [
+        "output = model.generate(ids, max_new_tokens=100)",
+        "print(tokenizer.decode(output[0, ids.shape[1]:], skip_special_tokens=True))", "```",
+    ]
     if facts.has_bidirectional_prompt:
         lines += [
             "", "It was trained with a causal mask with prefix: the tokens of the prompt see each other, those that are"
@@ -239,6 +258,10 @@ def _tips(tips: Sequence[tuple[int, int, str]]) -> str:
     for index, (version, tokens, digest) in enumerate(tips):
         rows.append(f"| {index} | {version} | {tokens:,} | `{digest}` |")
     return "\n".join(rows)
+
+
+def _folded(title: str, text: str) -> str:
+    return f"<details><summary>{title}</summary>\n\n{text}\n\n</details>"
 
 
 def _config(run: RunConfig) -> str:

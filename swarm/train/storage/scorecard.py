@@ -9,11 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import Field
+from pydantic import BaseModel, ConfigDict, Field
 
 from swarm.config import MAX_FRAGMENTS
 from swarm.host.home import atomic_write
-from swarm.network.wire.records import Strict
 
 SCORECARD_FILE = "scorecard.json"
 MAX_TEXT_CHARS, MAX_SAMPLES, MAX_CONTRIBUTORS = 500, 3, 21
@@ -22,7 +21,13 @@ Count = Annotated[int, Field(ge=0, le=2**63)]
 Verdict = Literal["better", "worse", "within noise", ""]
 
 
-class ComparedScore(Strict):
+class _Record(BaseModel):
+    """Like the messages of network/wire/records.py, which cannot be imported without torch."""
+
+    model_config = ConfigDict(extra="ignore", strict=True, allow_inf_nan=False, frozen=True)
+
+
+class ComparedScore(_Record):
     name: Text
     before: float | None = None
     """None if the original model was not measured"""
@@ -33,14 +38,16 @@ class ComparedScore(Strict):
     verdict: Verdict = ""
 
 
-class ComparedAnswers(Strict):
+class ComparedAnswers(_Record):
     prompt: Text
     expected: Text = ""
     before: Text | None = None
     after: Text
+    is_chat: bool = False
+    """Whether the prompt is a message, and not a text to continue"""
 
 
-class Contributor(Strict):
+class Contributor(_Record):
     peer_id: Text | None
     """None stands for all others"""
     name: Text
@@ -48,7 +55,7 @@ class Contributor(Strict):
     share: Annotated[float, Field(ge=0, le=1)]
 
 
-class Scorecard(Strict):
+class Scorecard(_Record):
     tokens: Count = 0
     """Tokens that the measured weights were trained on"""
     digests: Annotated[list[Text], Field(max_length=MAX_FRAGMENTS)] = []

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.evaluation.answer_metrics import final_answer, macro_f1, mean, normal_form, quasi_exact_match
+from swarm.evaluation.answer_metrics import macro_f1, mean, normal_form, quasi_exact_match
 
 LABELS = st.sampled_from(["yes", "no", "it depends"])
 
@@ -72,14 +72,6 @@ def test_macro_f1_is_that_of_precision_and_recall(pairs: list[tuple[str, str]]) 
 def test_as_many_answers_as_questions(answers: list[str], rights: list[str]) -> None:
     with pytest.raises(ValueError, match="questions"):
         macro_f1(answers, rights)
-
-
-@pytest.mark.parametrize(("text", "answer"), [
-    ("3 and 4 are 7. The answer is 7.", "7."), ("so the Answer is: no", "no"), ("12", "12"), (" yes \n", "yes"),
-    ("the answer is 3, no: the answer is 4", "4"), ("the answer is", ""),
-])
-def test_a_chain_of_thought_ends_in_its_answer(text: str, answer: str) -> None:
-    assert final_answer(text) == answer
 
 
 def test_the_mean() -> None:

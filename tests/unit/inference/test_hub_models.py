@@ -35,7 +35,7 @@ def test_the_original_is_measured_on_the_text_that_its_run_holds_out(answer, tmp
 
     (tmp_path / "other.txt").write_text("Another text altogether. " * 500)
     _, other, said = answer(evaluate, "ada/tiny", "--data", "other.txt")
-    assert "that a new run would hold out" in said and other["tokens"] != original["tokens"]
+    assert other["file"] == "other.txt" and other["tokens"] + other["sequences"] == 25 * 500 + 1, "all, and an end"
 
 
 def test_chat_takes_an_id_and_a_wrong_one_is_explained(answer, tmp_path):

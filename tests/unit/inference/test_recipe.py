@@ -64,8 +64,8 @@ def test_what_the_card_says_works_with_plain_transformers(weights: GlobalWeights
     """The example in the card is run as it stands, but for the folder and the length."""
     card = (export / "README.md").read_text()
     code = card.split("```python\n")[1].split("\n```")[0]
-    code = code.replace('folder = "."', f"folder = {str(export)!r}").replace("max_new_tokens=30", "max_new_tokens=12")
-    code = code.replace("Is it positive? I love this! Answer:", PROMPT).replace("print(", "found = (")
+    code = code.replace('folder = "."', f"folder = {str(export)!r}").replace("max_new_tokens=100", "max_new_tokens=12")
+    code = code.replace("Once upon a time", PROMPT).replace("print(", "found = (")
     names: dict[str, Any] = {}
     exec(code, names)
     with open_model(export, device="cpu", say=print) as target:

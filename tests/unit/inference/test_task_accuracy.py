@@ -9,8 +9,9 @@ import torch
 
 from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.evaluation.questions import encode_questions
 from swarm.evaluation.raft_benchmark import FIELDS, RaftRow, RaftTask, questions, row_text
-from swarm.evaluation.task_accuracy import Score, ask_raft, ask_tasks, average
+from swarm.evaluation.task_accuracy import Score, ask_questions, ask_raft, average
 from swarm.inference.generation import PromptFormat
 from swarm.inference.opened_model import OpenedModel
 from tests.unit.data.raft_support import LABELS, made_up
@@ -96,6 +97,11 @@ def test_the_average_is_over_tasks() -> None:
     assert average(scores) == {"quasi_exact_match": 0.75, "macro_f1": 0.5}
 
 
+def ask_tasks(model: OpenedModel, examples, **how) -> list[Score]:
+    rows = {name: [{"task": task, "answer": answer} for task, answer in pairs] for name, pairs in examples.items()}
+    return ask_questions(model, encode_questions(rows, model.tokenizer), **how)[0]
+
+
 EXAMPLES = {
     "sums": [("2 and 3. A:", "2 and 3 are 5. The answer is 5."), ("4 and 4. A:", "4 and 4 are 8. The answer is 8.")],
     "colours": [("sky? A:", "blue"), ("grass? A:", "green")],
@@ -110,7 +116,7 @@ def test_of_a_chain_of_thought_the_answer_counts() -> None:
     assert [(score.name, score.questions, score.quasi_exact_match) for score in found] == [
         ("sums", 2, 0.5), ("colours", 2, 0.5),
     ]
-    assert heard == [("sums", 1, 2), ("sums", 2, 2), ("colours", 1, 2), ("colours", 2, 2)]
+    assert heard == [("answers", done, 4) for done in (1, 2, 3, 4)]
 
 
 def test_an_answer_of_several_lines_is_read_to_its_end() -> None:
@@ -123,6 +129,13 @@ def test_an_answer_of_several_lines_is_read_to_its_end() -> None:
             return torch.nn.functional.one_hot(torch.tensor(self.left.pop(0)), 300).float()
 
     assert ask_tasks(target(Patient(str)), pairs)[0].quasi_exact_match == 1.0
+
+
+def test_letters_signs_and_decimal_points_count() -> None:
+    says = {"one:": "A", "two:": "5", "three:": "15", "four:": "a."}
+    pairs = list(zip(says, ["A", "-5", "1.5", "A"], strict=True))
+    (score,) = ask_tasks(target(Student(says.__getitem__)), {"x": pairs})
+    assert (score.quasi_exact_match, score.macro_f1) == (0.5, pytest.approx(1 / 3))
 
 
 def test_who_never_ends_is_stopped() -> None:

@@ -1,0 +1,143 @@
+"""A file or folder that the user gives to `swarm evaluate`: whether it is the run's text, and else all of its rows."""
+
+from __future__ import annotations
+
+import contextlib
+import filecmp
+import json
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from itertools import islice
+from pathlib import Path
+
+from transformers import PreTrainedTokenizerBase
+
+from swarm.config import ModelConfig, RunConfig, SourceConfig
+from swarm.config.data import CHAT_FORMATS
+from swarm.data.base.batch import Batch
+from swarm.data.base.sample import CHAT, Sample
+from swarm.data.base.seeded_rng import seeded_rng
+from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
+from swarm.data.files.local_files import FilesBelow, LocalFiles
+from swarm.data.shared.shared_files import SharedFiles
+from swarm.data.sources.found_format import holds_pairs, with_found_formats
+from swarm.data.sources.held_out_split import content_key
+from swarm.data.sources.shards import find_eval_shards, find_paths
+from swarm.data.stream.concatenated_stream import join_tokens, tokenise_parts
+from swarm.data.stream.row_source import SampleSource
+from swarm.errors import ConfigError, SwarmError
+from swarm.evaluation.questions import Row
+from swarm.new_run.chosen_text import choose_text
+
+MAX_SEARCHED_ROWS = 200_000
+"""Of each training source, for copies of the given rows"""
+
+
+@dataclass(frozen=True)
+class GivenText:
+    name: str
+    samples: list[Sample]
+
+    def rows(self) -> list[Row]:
+        """The chats, pairs, prompts and tasks."""
+        rng, rows = seeded_rng("given tasks"), []
+        for sample in self.samples:
+            if sample.prompt == CHAT:
+                rows.append(json.loads(sample.text))
+            elif sample.prompt:
+                prompt, answer = render_prompt_and_answer(SampleGroup((sample,), ()), rng)
+                rows.append({"prompt": prompt, "completion": answer})
+        return rows
+
+    def windows(self, tokenizer: PreTrainedTokenizerBase, length: int) -> list[Batch]:
+        """The plain text, in sequences of up to `length` tokens."""
+        texts = [sample for sample in self.samples if not sample.prompt]
+        if not texts:
+            return []
+        parts = ((one.text, not index or one.name != texts[index - 1].name) for index, one in enumerate(texts))
+        tokens = join_tokens(tokenise_parts(parts, tokenizer))
+        return [Batch(window.long()[None]) for window in tokens.split(length) if len(window) > 1]
+
+    def count_trained(self, run: RunConfig, files: LocalFiles) -> int:
+        """The rows whose prompt or text the run has trained on, as far as its files are on this machine."""
+        local = _local_files(files)
+        if local is None:
+            return 0
+        trained: set[bytes] = set()
+        for name, source in run.named_sources().items():
+            if source.files and source.hub is None:
+                with contextlib.suppress(SwarmError):
+                    found = islice(SampleSource(name, source, files=local).split(), MAX_SEARCHED_ROWS)
+                    trained |= {content_key(one.sample) for one in found if not one.is_held_out}
+        return sum(content_key(sample) in trained for sample in self.samples)
+
+
+def is_run_text(run: RunConfig, files: LocalFiles, data: str) -> bool:
+    """Whether `data` has the files that the run trained on, or copies of them. If the run's own `files` are not on this
+    machine, the names decide."""
+    path, own = Path(data).expanduser().resolve(), _training_paths(run, _local_files(files))
+    if not path.exists():
+        return False
+    if any(one.resolve().is_relative_to(path) for one in own):
+        return True
+    given = [path] if path.is_file() else _training_paths(run, FilesBelow(run, path))
+    if own:
+        by_size = {one.stat().st_size: one for one in own}
+        return any(filecmp.cmp(one, by_size[size], False) for one in given if (size := one.stat().st_size) in by_size)
+    if path.is_file():
+        return any(path.name == Path(name).name for one in run.named_sources().values() for name in one.files)
+    return bool(given) or path == Path(path.anchor)
+
+
+def _local_files(files: LocalFiles) -> LocalFiles | None:
+    return files.local if isinstance(files, SharedFiles) else files
+
+
+def _training_paths(run: RunConfig, files: LocalFiles | None) -> list[Path]:
+    paths = []
+    for source in run.named_sources().values():
+        if files is not None and source.files and source.hub is None:
+            with contextlib.suppress(ConfigError):
+                paths += [path for _, path in find_paths(source, files)]
+    return paths
+
+
+def read_given_text(
+    data: str, run: RunConfig | None, *, prompt_field: str | None = None, text_field: str | None = None,
+    warn: Callable[[str], None] = lambda text: None,
+) -> GivenText:
+    """All rows of `data`, read like those of the model's run if they have the same columns. Raises SwarmError."""
+    text, named = choose_text(data), prompt_field is not None or text_field is not None
+    plain = SourceConfig(
+        format="text" if prompt_field is None else "chat", files=[text.pattern], prompt_field=prompt_field,
+        text_field=text_field or SourceConfig.text_field,
+    )
+    model = ModelConfig(source="any/model")
+    (found,) = with_found_formats(RunConfig("given", model, sources={"given": plain}, format=4)).sources.values()
+    sources = [replace(found, format="pairs") if found.format == "chat" and not named and holds_pairs(found) else found]
+    for own in [] if run is None else run.named_sources().values():
+        is_alike = own.format in CHAT_FORMATS and found.format == "chat"
+        sources[-1] = replace(sources[-1], system_prompt=own.system_prompt) if is_alike else sources[-1]
+        has_own_columns = own.columns or own.prompt_field or own.text_field != "text" or own.format == "prompts"
+        if has_own_columns and not named:
+            local = {"files": [text.pattern], "hub": None, "stdlib": False, "streaming": False}
+            sources.insert(0, SourceConfig(**{**asdict(own), **local}))
+    for source in sources[:-1]:
+        with contextlib.suppress(ConfigError):
+            return GivenText(Path(text.pattern).name, _read_all(source, warn))
+    return GivenText(Path(text.pattern).name, _read_all(sources[-1], warn))
+
+
+def _read_all(source: SourceConfig, warn: Callable[[str], None]) -> list[Sample]:
+    """As validation files, since training leaves out files that are named like a test split."""
+    warnings: list[str] = []
+    shards = find_eval_shards(replace(source, eval_files=source.files), warn=warnings.append) or []
+    samples = [sample for shard in shards for sample in shard.samples() if sample.text]
+    if not samples:
+        raise ConfigError(
+            f"no row of {source.files[0]} can be scored", why="; ".join(warnings[:2]) or "it has no text",
+            do="name its columns with --prompt-field and --text-field",
+        )
+    for warning in dict.fromkeys(warnings):
+        warn(warning.removeprefix("validation: "))
+    return samples

@@ -1,0 +1,150 @@
+"""Gives each peer of a complete run the same scorecard.
+
+The owner measures the result, and the others ask for its scorecard. They measure it themselves if the owner is away.
+One that cannot, for want of memory or text, takes the scorecard of any peer that the run trusts.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from swarm.errors import HomeError, NetworkError, SwarmError, one_line
+from swarm.evaluation.final_exam import FinalExam
+from swarm.events import Activity, Check
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Tip
+from swarm.participant.participant import Participant
+from swarm.participant.result.result_exchange import exchanges_results
+from swarm.participant.result.stored_weights import StoredWeights
+from swarm.train.storage.scorecard import MAX_CONTRIBUTORS, Contributor, Scorecard, read_scorecard, write_scorecard
+from swarm.ui.contributors import contributor_rows
+
+SCORECARD_CALLS, MAX_SCORECARD_BYTES, CALL_S = CallRate(10.0, burst=20), 128 * 1024, 10.0
+POLL_S, MAX_ASKED = 0.25, 3
+PATIENCE_S, NEEDY_PATIENCE_S = 180.0, 1_000.0
+"""How long a peer waits for one that is measuring, if it could and if it could not measure by itself"""
+LINGER_S = 4.0
+"""How long a peer that has measured stays for those that have not fetched its scorecard"""
+WORSE = "training has made the model worse. Try a lower learning rate, or more text"
+
+log = logging.getLogger(__name__)
+
+
+class ScoreKeeper:
+    """Answers other peers from its creation on. At the end, call `begin` and `finish` on the main thread."""
+
+    def __init__(self, peer: Participant) -> None:
+        self._peer, self.card = peer, read_scorecard(peer.entry.folder)
+        self._owner = peer.run.access.owner if peer.run.access is not None else None
+        self._will_measure = not peer.config.no_validation and peer.config.role == "trainer"
+        self._tips: Sequence[Tip | None] = ()
+        self._served: set[str] = set()
+        peer.network.endpoint.register_handler("scorecard", self._on_request, rate=SCORECARD_CALLS)
+
+    def begin(self, tips: Sequence[Tip | None]) -> bool:
+        """Store a scorecard of the weights with these tips that names only the contributors, unless there is one.
+        Returns whether `finish` has yet to be tried for them."""
+        digests = [tip.digest if tip else "" for tip in tips]
+        if self.card is not None and self.card.digests == digests and (self.card.scores or tips == self._tips):
+            self._will_measure = False
+            return False
+        self._tips, self._will_measure = tips, not self._peer.config.no_validation
+        tokens = min((tip.tokens for tip in tips if tip), default=0)
+        self._keep(Scorecard(tokens=tokens, digests=digests, contributors=self._contributors()))
+        return True
+
+    def finish(self) -> None:
+        """Add the scores, which can take minutes."""
+        assert self.card is not None
+        peer, digests = self._peer, self.card.digests
+        is_part = peer.plan is not None and peer.plan.fragment_span != (0, peer.run.fragments)
+        # a friend with a part of the model would first have to download the rest of its frozen base
+        self._will_measure &= self._owner in (None, peer.network.peer_id) or not is_part
+        if not peer.config.no_validation:
+            peer.bus.emit(Activity("waiting", "for the scores of the finished model; Ctrl+C skips them"))
+        try:
+            if self._fetch([self._owner or ""], digests):
+                return
+            has_measured = self._will_measure and self._measure()
+        finally:
+            self._will_measure = False
+        if has_measured:
+            self._linger()
+        else:
+            trusted = [one for one in self._partners() if one != self._owner and peer.run.trusts(one)]
+            self._fetch(trusted[:MAX_ASKED], digests)
+
+    def _measure(self) -> bool:
+        peer = self._peer
+        assert self.card is not None
+        try:
+            states = StoredWeights(peer.run, peer.entry.folder).find(self._tips).states
+            if len(states) < peer.run.fragments:
+                raise SwarmError("this peer has only a part of it")
+            found = FinalExam(peer).measure(states)
+        except Exception as error:  # the model matters more than its scores
+            log.info("the result was not measured", exc_info=True)
+            reason = error.summary if isinstance(error, SwarmError) else one_line(error)
+            peer.bus.emit(Check("held out", f"the finished model is not measured here: {reason}", 0.0))
+            return False
+        is_worse = any(score.verdict == "worse" for score in found.scores[:1])
+        measured = {"scores": found.scores, "samples": found.samples, "warnings": found.warnings + [WORSE] * is_worse}
+        self._keep(self.card.model_copy(update={**measured, "measured_by": peer.name}))
+        return True
+
+    def _contributors(self) -> list[Contributor]:
+        rows = contributor_rows(*self._peer.contributors(), most=MAX_CONTRIBUTORS - 1)
+        return [Contributor(**row) for row in rows]
+
+    def _keep(self, card: Scorecard) -> None:
+        self.card = card
+        with contextlib.suppress(HomeError):  # a full disk is reported with the weights
+            write_scorecard(self._peer.entry.folder, card)
+
+    def _partners(self) -> list[str]:
+        return [
+            peer_id for peer_id, status in self._peer.network.directory.alive().items()
+            if status.role == "trainer" and not status.is_dormant and exchanges_results(status)
+        ]
+
+    def _fetch(self, peer_ids: Sequence[str], digests: list[str]) -> bool:
+        """Ask each of these peers for the scorecard of these weights, for as long as it is working on it."""
+        network, is_patient = self._peer.network, not self._peer.config.no_validation
+        deadline = time.monotonic() + is_patient * (PATIENCE_S if self._will_measure else NEEDY_PATIENCE_S)
+        for peer_id in peer_ids:
+            with contextlib.suppress(NetworkError, ValueError):
+                while peer_id in self._partners():
+                    header, body = network.run(network.endpoint.call(
+                        peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES,
+                        maddrs=network.directory.maddrs(peer_id),
+                    ))
+                    if body and (card := Scorecard.model_validate_json(body)).digests == digests:
+                        self._keep(card)
+                        return True
+                    if not header.get("pending") or time.monotonic() > deadline:
+                        break
+                    time.sleep(POLL_S)
+        return False
+
+    def _linger(self) -> None:
+        deadline = time.monotonic() + LINGER_S
+        while set(self._partners()) - self._served - {self._owner} and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+        time.sleep(POLL_S * bool(self._served))  # the last answer is still being sent
+
+    async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        is_pending, card = self._will_measure and self._peer.is_complete(), self.card
+        if card is None or not card.scores:
+            return {"pending": is_pending}, b""
+        if len(self._served) < 10_000:
+            self._served.add(link.peer_id)
+        run = self._peer.run
+        is_private = not run.share_text and any(one.files and one.hub is None for one in run.named_sources().values())
+        shown = card.model_copy(update={"samples": []}) if is_private else card  # samples quote this peer's text
+        return {"pending": is_pending}, shown.model_dump_json().encode()

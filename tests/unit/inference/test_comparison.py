@@ -1,0 +1,179 @@
+"""Two models on the same rows: which rows `swarm evaluate` takes, what counts as a gain, and the scorecard."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import shutil
+
+import pytest
+import torch
+from scipy import stats
+
+from swarm.cli import evaluate
+from swarm.data.text.tokenizer import byte_tokenizer
+from swarm.evaluation.comparison import Taken, compare, is_repetitive
+from swarm.evaluation.exam import Outcome, make_exam, take_exam
+from swarm.evaluation.noise import judge, mean_margin, share_interval
+from swarm.evaluation.questions import generate_answers
+from swarm.evaluation.stored_outcomes import StoredModel
+from swarm.inference import run_export
+from swarm.inference.generation import PromptFormat
+from swarm.inference.global_weights import from_folder
+from swarm.inference.local_model import LocalModel
+from swarm.model.lora import adapters_off
+from swarm.train.holding.held_model import CPU, build_held_model
+from swarm.train.storage.scorecard import ComparedAnswers, Contributor, Scorecard, write_scorecard
+from swarm.ui.scorecard_text import score_line, scorecard_lines, scorecard_markdown
+from tests.unit.inference.support import make_home, make_weights, moved
+from tests.unit.post_training.support import run_of, save_model, trained_model, write_rows
+
+FORMAT = PromptFormat(sequence_length=64, end=256, num_tokens=257)
+ROWS = [{"question": f"Is {number} odd?", "answer": "yes" if number % 2 else "no"} for number in range(240)]
+
+
+def exam_of(rows):
+    return make_exam({"rows": rows}, [], byte_tokenizer(), length=256)
+
+
+def pairs(count):
+    return [
+        {"prompt": "Q" * (1 + n), "completion": " yes", "rejected": {"prompt": "Q" * (1 + n), "completion": f" no {n}"}}
+        for n in range(count)
+    ]
+
+
+def test_verdicts_and_intervals_agree_with_scipy():
+    rng = random.Random(0)
+    for _ in range(60):
+        won, lost = rng.randrange(1, 25), rng.randrange(12)
+        is_clear = stats.binomtest(won, won + lost).pvalue < 0.05
+        wanted = "within noise" if not is_clear else "better" if won > lost else "worse"
+        assert judge([1] * won + [-1] * lost + [0] * 30, is_binary=True) == wanted
+        interval = stats.binomtest(won, won + lost).proportion_ci(method="wilson")
+        assert share_interval(won / (won + lost), won + lost) == pytest.approx(tuple(interval), abs=1e-4)
+        values = [rng.gauss(0, 1) for _ in range(won + 1)]
+        assert mean_margin(values) == pytest.approx(stats.t.ppf(0.975, won) * stats.sem(values), rel=3e-3)
+    assert judge([0.3]) == judge([0.0, 0.0]) == "within noise" and judge([-1.0, -1.1, -0.9]) == "worse"
+
+
+def test_batched_answers_are_those_of_generate():
+    model, tokenizer = trained_model(run_of("dpo")).model.eval(), byte_tokenizer()
+    questions = exam_of(pairs(5)).questions
+    answers = generate_answers(LocalModel(model), tokenizer, FORMAT, questions)
+    for question, answer in zip(questions, answers, strict=True):
+        output = model.generate(torch.tensor([question.prompt]), max_new_tokens=question.max_tokens, do_sample=False)
+        assert [token for token in output[0, len(question.prompt) :].tolist() if token != 256] == list(answer.ids)
+
+
+def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
+    run, exam = run_of("dpo"), exam_of(pairs(3))
+    states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]
+    stored = StoredModel(run, states, None, CPU)
+
+    def outcomes(free_bytes):
+        return stored.outcomes(
+            exam, lambda model: take_exam(exam, LocalModel(model), FORMAT), free_bytes=free_bytes, between=lambda: None
+        )
+
+    whole, in_parts = outcomes(math.inf), outcomes(0)
+    for one, other in zip(whole, in_parts, strict=True):
+        assert one.replies and not other.replies and other.losses == pytest.approx(one.losses, abs=1e-4)
+    assert whole[0].losses != pytest.approx(whole[1].losses, abs=1e-4)
+    with adapters_off(model := trained_model(run).model):
+        assert take_exam(exam, LocalModel(model), FORMAT).losses == pytest.approx(whole[0].losses, abs=1e-4)
+    card = compare(*(Taken(exam, one) for one in in_parts))
+    assert [score.name for score in card.scores] == ["pairs ranked right", "loss"] and not card.samples
+
+
+def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerate():
+    exam = exam_of(pairs(20))
+
+    def taken(ranked, replies):
+        losses = [1.0] * 20 + [2.0] * ranked + [0.5] * (20 - ranked)
+        rewards = [float(reply == "yes") for reply in replies]
+        return Taken(exam, Outcome(exam="", losses=losses, replies=replies, are_cut=[False] * 20, rewards=rewards))
+
+    before = taken(11, ["yes"] * 20)
+    card = compare(before, taken(19, ["yes"] * 17 + ["not_so not_so"] * 3))
+    assert [score_line(score) for score in card.scores] == [
+        "answers right 100.0 % -> 85.0 % (20 rows, within noise)",
+        "pairs ranked right 55.0 % -> 95.0 % (20 rows, better)", "loss 1.000 -> 1.000 (20 rows, within noise)",
+    ]
+    assert card.warnings == ["the answers have degenerated: 3 of 20 repeat themselves, against 0 before"]
+    assert (card.samples[0].before, card.samples[0].after) == ("yes", "not_so not_so")
+    assert not compare(before, taken(19, ["yes"] * 19 + [""])).warnings
+    assert is_repetitive("aaaaaaaaaa") and not is_repetitive("It is what it is, and so the story of the cat ends.")
+
+
+def test_texts_of_other_peers_are_safe_to_show_and_fit_the_terminal():
+    bad = "\x1b[2J`|<img src=x>\n" * 20
+    card = Scorecard(
+        samples=[ComparedAnswers(prompt=bad, expected=bad, before="", after=bad)], warnings=[bad],
+        contributors=[Contributor(peer_id="p", name=bad, tokens=1, share=0.1)] * 10,
+    )
+    lines, text = scorecard_lines(card), scorecard_markdown(card)
+    assert max(map(len, lines)) < 80 and "\x1b" not in "".join(lines) + text and "others 40.0 %" in " ".join(lines)
+    assert "<" not in "".join(text.split("`")[::2]) and text.splitlines()[-1].replace("\\|", "").count("|") == 5
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """A run on train.jsonl, with its home folder and its export."""
+    folder = tmp_path_factory.mktemp("chats")
+    source = {"format": "chat", "files": [str(write_rows(folder / "train.jsonl", ROWS[:200]))], "held_out_percent": 5}
+    weights = make_weights(folder, data=None, sources={"chats": source}, format=4)
+    make_home(folder / "home", weights)
+    run_export.export_run(weights, folder / "export")
+    return folder
+
+
+def report(capsys, *words):
+    assert evaluate.main([*map(str, words), "--json", "--device", "cpu", "--max-tokens", "2"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+def test_another_file_is_scored_whole_and_a_copy_of_the_training_file_is_not(folder, tmp_path, capsys):
+    export, answers = folder / "export", tmp_path / "answers.jsonl"
+    other = write_rows(tmp_path / "train.jsonl", ROWS[200:] + ROWS[200:202])
+    found = report(capsys, export, "--data", other, "--tasks", "--answers", answers)
+    assert found["tasks"][0]["questions"] == found["sequences"] == 42 and found["file"] == "train.jsonl"
+    assert [json.loads(line)["prompt"] for line in answers.open()][:40] == [row["question"] for row in ROWS[200:]]
+    assert "trained on" not in " ".join(found["warnings"])
+
+    held_out = report(capsys, export, "--tasks", "--no-held-out")["tasks"][0]["questions"]
+    copy = shutil.copy(folder / "train.jsonl", tmp_path / "renamed.jsonl")
+    assert report(capsys, export, "--data", copy, "--tasks")["tasks"][0]["questions"] == held_out < 30
+    found = report(capsys, export, "--eval-data", copy, "--examples", 5)
+    assert f"trained on {200 - held_out} of these 200 rows" in found["warnings"][0] and found["sequences"] == 5
+
+
+def test_any_two_models_are_compared(folder, tmp_path, capsys):
+    same = report(capsys, folder / "export", "--compare", folder / "home")["comparison"]
+    assert [score["name"] for score in same["scores"]] == ["answers right", "loss"] and len(same["samples"]) == 3
+    assert all(one["before"] == one["after"] for one in same["scores"] + same["samples"])
+    assert {score["verdict"] for score in same["scores"]} == {"within noise"}
+    other = report(capsys, folder / "export", "--compare", save_model(tmp_path / "other"), "--card")
+    loss = other["comparison"]["scores"][-1]
+    assert other["labels"] == ["other", "export"] and loss["before"] > loss["after"] == same["scores"][-1]["after"]
+    assert f"| loss | {loss['before']:.3f} | {loss['after']:.3f} |" in (folder / "export" / "README.md").read_text()
+    assert evaluate.main([str(folder / "export"), "--compare"]) == 2 and "--compare FOLDER" in capsys.readouterr().err
+
+
+def test_the_card_has_the_scorecard_of_its_weights_and_an_example_that_runs(folder, tmp_path):
+    (run_folder,) = (folder / "home" / "runs").iterdir()
+    digests = [state.digest for state in from_folder(run_folder, say=print).states]
+    sample = ComparedAnswers(prompt="Is `7` odd?", expected="yes", before="Hm", after="yes", is_chat=True)
+
+    def card(digests):
+        write_scorecard(run_folder, Scorecard(digests=digests, samples=[sample]))
+        run_export.export_run(from_folder(run_folder, say=print), tmp_path / "out")
+        return (tmp_path / "out" / "README.md").read_text()
+
+    assert "## Results" not in card(["other weights"])
+    text, names = card(digests), {}
+    assert "| `yes` | `Hm` | `yes` |" in text
+    code = text.split("```python\n")[1].split("\n```")[0].replace('"."', repr(str(tmp_path / "out")))
+    exec(code.replace("max_new_tokens=100", "max_new_tokens=2"), names)
+    assert names["messages"] == [{"role": "user", "content": "Is `7` odd?"}] and names["ids"].shape[1] > 11

@@ -1,0 +1,84 @@
+"""Who measures the result of a run, and what the others are told."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from swarm.config import PeerConfig
+from swarm.data.files.local_files import LocalFiles
+from swarm.evaluation import score_keeper
+from swarm.evaluation.final_exam import FinalExam, model_with_states
+from swarm.evaluation.score_keeper import ScoreKeeper
+from swarm.events import Bus
+from swarm.host.home import Home
+from swarm.network.wire.records import Tip
+from swarm.train.holding.model_sharing import tensors_of
+from swarm.train.holding.planner import planner_of
+from swarm.train.storage.scorecard import read_scorecard
+from swarm.ui.ending import ending_of
+from tests.unit.inference.support import adapted, make_home, make_weights
+
+TRAINER = SimpleNamespace(role="trainer", is_dormant=False, formats=(1, 4))
+
+
+@pytest.fixture(autouse=True)
+def short_samples(monkeypatch):
+    monkeypatch.setattr("swarm.evaluation.exam.CONTINUATION_TOKENS", 2)
+    monkeypatch.setattr(score_keeper, "LINGER_S", 0.0)
+
+
+def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True):
+    """As much of a `Participant` as is needed. `handlers`: the request handlers of the live peers."""
+    async def call(peer_id, method, **_):
+        return await handlers[peer_id](SimpleNamespace(peer_id=name), {}, b"")
+
+    endpoint = SimpleNamespace(call=call, register_handler=lambda _, handler, rate: handlers.update({name: handler}))
+    directory = SimpleNamespace(alive=lambda: dict.fromkeys(handlers.keys() - {name}, TRAINER), maddrs=lambda _: [])
+    base = str(folder.parent / "base") if weights.run.model.lora else None
+    run_folder = make_home(folder, weights, fragments=fragments)
+    plan = planner_of(weights.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, fragments or 2), "")
+    return SimpleNamespace(
+        run=weights.run, name=name, bus=Bus(), config=PeerConfig(device="cpu", threads=1), reward=None,
+        home=SimpleNamespace(path=folder), plan=plan if has_model else None, is_complete=lambda: True,
+        tensors=tensors_of(weights.held) if has_model else lambda index: {},
+        entry=SimpleNamespace(folder=run_folder, files=LocalFiles(), base_folder=base),
+        network=SimpleNamespace(endpoint=endpoint, directory=directory, run=asyncio.run, peer_id=name),
+        contributors=lambda: ({"a": 30, "b": 10}, {"a": "Ada", "b": "Bo"}),
+    )
+
+
+def finish(keeper, weights, owner="Ada"):
+    keeper._owner = owner
+    tips = [Tip(version=one.version, tokens=one.tokens, digest=one.digest) for one in weights.states]
+    assert keeper.begin(tips)
+    keeper.finish()
+    assert not keeper.begin(tips), "it is tried once"
+    return keeper.card
+
+
+@pytest.mark.parametrize("has_adapters", [False, True])
+def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_path, has_adapters):
+    weights, live = make_weights(tmp_path, **(adapted(tmp_path / "base") if has_adapters else {})), {}
+    owner = make_peer(tmp_path / "ada", weights, live, "Ada")
+    if not has_adapters:
+        FinalExam(owner).keep_baseline(model_with_states(owner, list(weights.held.states.values())), lambda: None)
+    card = finish(ScoreKeeper(owner), weights)
+    (loss,) = card.scores
+    assert loss.before != loss.after and len(card.samples) == 3 and read_scorecard(owner.entry.folder) == card
+
+    told = finish(ScoreKeeper(make_peer(tmp_path / "bo", weights, live, "Bo", fragments=1)), weights)
+    assert told == card.model_copy(update={"samples": []}), "this run does not share its text"
+    alone = finish(ScoreKeeper(make_peer(tmp_path / "cy", weights, {}, "Cy", has_model=False)), weights)
+    assert alone == card.model_copy(update={"measured_by": "Cy"})
+    with Home.open(tmp_path / "ada") as home:
+        ending = ending_of(weights.run, home, tokens=9, scorecard=card)
+    assert ending.result == card.model_dump() and "Trained by Ada 75.0 %, Bo 25.0 %." in ending.summary
+
+
+def test_a_peer_that_cannot_measure_says_why_and_names_the_contributors(tmp_path):
+    weights, said = make_weights(tmp_path), []
+    peer = make_peer(tmp_path / "ada", weights, {}, "Ada", fragments=1)
+    peer.bus.listen(said.append)
+    card = finish(ScoreKeeper(peer), weights)
+    assert not card.scores and len(card.contributors) == 2 and "only a part" in said[-1].text
