@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import json
 import os
 import re
@@ -23,7 +22,9 @@ import tempfile
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-from typing import IO, Any
+from typing import Any
+
+from filelock import BaseFileLock, FileLock, Timeout
 
 from swarm.errors import DiskFull, HomeError
 
@@ -36,7 +37,7 @@ _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 class Home:
     """An opened home folder. `notes` holds a message for the user about each problem found in it."""
 
-    def __init__(self, path: Path, *, lock: IO[str] | None) -> None:
+    def __init__(self, path: Path, *, lock: BaseFileLock | None) -> None:
         """Use `Home.open`."""
         self.path = path
         self.notes: list[str] = []
@@ -70,7 +71,7 @@ class Home:
 
     def close(self) -> None:
         if self._lock_file is not None:
-            self._lock_file.close()  # this unlocks it
+            self._lock_file.release()
             self._lock_file = None
 
     def __enter__(self) -> Home:
@@ -249,18 +250,15 @@ def _is_address(maddr: object) -> bool:
     return isinstance(maddr, str) and re.fullmatch(r"/[!-~]{1,511}", maddr) is not None
 
 
-def _take_lock(folder: Path) -> IO[str]:
-    """Uses a lock instead of a pid file, because the system releases a lock even if the peer crashes."""
-    # stays open as long as the peer runs
-    file = open(folder / "lock", "a+", encoding="ascii", errors="replace")  # noqa: SIM115
+def _take_lock(folder: Path) -> BaseFileLock:
+    """Uses a lock instead of a pid file, because the system releases a lock even if the peer crashes. All releases
+    take `flock` on this file, so they also exclude each other."""
+    file = folder / "lock"
+    lock = FileLock(file, blocking=False, thread_local=False, fallback_to_soft=False)
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        file.seek(0)
-        holder = re.sub("[^0-9]", "", file.read(20))
-        file.close()
-        if not isinstance(error, BlockingIOError):
-            raise
+        lock.acquire()
+    except Timeout:
+        holder = re.sub("[^0-9]", "", file.read_text("ascii", errors="replace")[:20])
         raise HomeError(
             f"two peers with the same home and identity: {folder} is in use",
             why=f"another peer runs there{f' (process {holder})' if holder else ''}; "
@@ -268,9 +266,8 @@ def _take_lock(folder: Path) -> IO[str]:
             do="stop it with swarm stop, or give this one a folder of its own: --home DIR",
         ) from None
     with contextlib.suppress(OSError):  # the pid is used only in the message above
-        os.ftruncate(file.fileno(), 0)
-        os.write(file.fileno(), str(os.getpid()).encode())
-    return file
+        file.write_text(str(os.getpid()))
+    return lock
 
 
 def _explained(error: OSError, what: str) -> HomeError:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import os
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -154,5 +154,4 @@ def _pieces(tensors: Mapping[str, torch.Tensor], metadata: Mapping[str, str]) ->
 
 def free_bytes(folder: Path) -> int:
     """Free bytes of the disk that a folder is on, for this user."""
-    found = os.statvfs(folder)
-    return found.f_bavail * found.f_frsize
+    return shutil.disk_usage(folder).free

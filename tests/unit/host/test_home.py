@@ -1,5 +1,6 @@
 """The home folder: one peer at a time, whole files or none, and damage that never keeps a peer from starting."""
 
+import fcntl
 import json
 import os
 import resource
@@ -79,6 +80,16 @@ def test_closing_gives_it_to_the_next_and_twice_is_harmless(tmp_path):
     home.close()
     home.close()
     Home.open(tmp_path).close()
+
+
+def test_a_peer_of_an_earlier_release_and_this_one_exclude_each_other(tmp_path):
+    with open(tmp_path / "lock", "a+") as earlier:
+        fcntl.flock(earlier, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        print(4321, file=earlier, flush=True)
+        with pytest.raises(HomeError, match="process 4321"):
+            Home.open(tmp_path)
+    with Home.open(tmp_path), open(tmp_path / "lock", "a+") as earlier, pytest.raises(BlockingIOError):
+        fcntl.flock(earlier, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
 def test_a_child_process_does_not_keep_the_lock(tmp_path):
