@@ -28,6 +28,7 @@ from swarm.session.peer_signals import Interrupted, Stop
 from swarm.session.restart import PAUSED, load_libraries
 from swarm.session.run_ending import RunEnding
 from swarm.session.steering import Steering
+from swarm.session.taking_turns import deposit_work, reason_to_rejoin
 from swarm.ui.console import ViewThread, make_ui
 from swarm.ui.dashboard import Dashboard
 from swarm.ui.journal import Journal
@@ -200,7 +201,7 @@ class PeerSession:
             while not (reason or pause or self._stop.asked):
                 peer.set_limits(self._steering.config)
                 time.sleep(POLL_S)
-                reason, pause = peer.leave_reason(), self._steering.pause_reason()
+                reason, pause = peer.leave_reason(), self._steering.pause_reason() or reason_to_rejoin(peer)
             if self._stop.asked:
                 self._bus.emit(Check("leaving", "finishing the round; Ctrl+C again stops at once", 0.0))
             peer.leave()
@@ -210,6 +211,7 @@ class PeerSession:
                 self._validate_final_weights(validator)
         if peer.is_complete():
             return self._end_run(peer, ending, scores)
+        deposit_work(peer)
         if reason or self._stop.asked:
             return reason or TOLD_TO_STOP, 0
         return f"paused {pause}", PAUSED

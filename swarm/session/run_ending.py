@@ -14,6 +14,7 @@ from swarm.errors import HomeError
 from swarm.events import Activity, Bus, Check, Complete, Warning
 from swarm.host.program import start_words
 from swarm.session.peer_signals import Interrupted, Stop
+from swarm.session.taking_turns import deposit_work
 from swarm.ui.ending import ending_of, home_option
 from swarm.units import printable
 
@@ -43,6 +44,8 @@ class RunEnding:
     def __init__(self, peer: Participant, config: PeerConfig, bus: Bus, stop: Stop) -> None:
         self._peer, self._config, self._bus, self._stop = peer, config, bus, stop
         self._shown: Activity | None = None
+        self._is_deposited = False
+        """the run's mailbox has the finished model"""
 
     def save_last_checkpoint(self) -> None:
         """Wait for disk space rather than give up weights that may exist only in memory. Raises HomeError."""
@@ -66,6 +69,7 @@ class RunEnding:
         peer, config = self._peer, self._config
         linger_s = RETURN_S if peer.handover is not None and len(peer.contributors()[0]) > 1 else 0.0
         self.save_last_checkpoint()
+        self._is_deposited = deposit_work(peer)
         handover = peer.retirement.retire() if peer.retirement is not None else None
         if handover is None:
             self._bus.emit(self._summary([]))
@@ -75,7 +79,7 @@ class RunEnding:
         self._serve(handover, lambda: time.monotonic() < until)
         self._score(handover, scores)
         is_patient = is_attended(config) if config.wait_for_owner == "auto" else config.wait_for_owner == "yes"
-        waits = is_patient and handover.owner_lacks_result and not self._stop.asked
+        waits = is_patient and handover.owner_lacks_result and not (self._stop.asked or self._is_deposited)
         if handover.is_obsolete or (waits and peer.has_model and not config.stay and handover.can_resume):
             return True
         self._bus.emit(self._summary(self._notes(handover, waits=waits), scores.card))
@@ -133,6 +137,8 @@ class RunEnding:
             return []
         if handover.is_owner:
             return [f"A part of the model is with a friend who is offline. Run `{self._command()}` at the same time."]
+        if self._is_deposited:
+            return [f"The finished model is in the mailbox, where {self._name(handover.owner)} gets it."]
         lacks = f"The finished model has not reached {self._name(handover.owner)} yet."
         if waits or self._config.stay:
             return [f"{lacks} This peer serves it until then; Ctrl+C quits."]

@@ -1,0 +1,182 @@
+"""Friends who are never online together continue each other's work through the mailbox of a rendezvous peer."""
+
+import json
+import shlex
+import time
+from pydoc_data.topics import topics
+
+import pytest
+
+from swarm.cli import evaluate, export, invite, remove
+from swarm.cli import run as run_command
+from swarm.errors import NotAdmitted, PeerRefused
+from swarm.network.mailbox.client import MailboxClient
+from swarm.network.mailbox.store import MailboxStore
+from swarm.participant.invitation import invite_line
+from swarm.participant.mailbox import run_mailbox
+from swarm.session.taking_turns import deposit_work, reason_to_rejoin
+from tests.swarm.network_support import LOOPBACK, Nets
+from tests.swarm.support import QUICK, Swarm, peers_in_process, wait_until, write_run
+
+WAIT_S = 120.0
+TOTAL_TOKENS = 80_000
+pytestmark = pytest.mark.ci
+
+
+def write_private_run(folder, **train):
+    folder.mkdir(exist_ok=True)
+    (folder / "text.txt").write_text("\n\n".join(topics.values()))
+    return str(write_run(folder, format=4, access={"join": "invite"}, share_text=True, averaging=QUICK, train=train))
+
+
+def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_peer(tmp_path, capsys):
+    def exported_loss(home):
+        assert export.main([str(home / "model"), "--home", str(home)]) == 0
+        capsys.readouterr()
+        assert evaluate.main([str(home / "model"), "--data", str(tmp_path / "turns" / "text.txt"), "--json"]) == 0
+        [score] = json.loads(capsys.readouterr().out)["held_out"]
+        return score["nats_per_token"]
+
+    with Swarm(tmp_path) as swarm:
+        def turn(number, *arguments):
+            peer = swarm.start_peer(*arguments, number=number)
+            swarm.wait_for(lambda: "left" in peer.newest, timeout_s=WAIT_S, what="the end of a turn")
+            assert peer.process.wait(WAIT_S) == 0 and not [text for text in peer.warnings if "discarded" in text]
+            return peer
+
+        rendezvous = swarm.start_peer("--role", "rendezvous", "--mailbox", "50MB", number=9)
+        swarm.wait_for(lambda: "ready" in rendezvous.newest, timeout_s=WAIT_S, what="the rendezvous peer")
+        file = write_private_run(tmp_path / "turns", total_tokens=TOTAL_TOKENS)
+        start = ["--new-swarm", "--run", file, "--rendezvous", *rendezvous.last("ready", "maddrs")]
+        alone = swarm.start_peer("--new-swarm", "--run", file, number=2)
+        turns = [turn(0, *start, "--until-tokens", str(TOTAL_TOKENS // 4))]
+        assert invite.main(["--home", str(turns[0].home)]) == 0
+        line = shlex.split(capsys.readouterr().out)
+        line = line[line.index("--initial-peers"):]
+        line += ["--data", str(tmp_path / "turns")]  # or the test's swarm would name a folder of its own
+        turns += [
+            turn(1, *line, "--until-tokens", str(TOTAL_TOKENS // 2)),
+            turn(0, *start, "--until-tokens", str(3 * TOTAL_TOKENS // 4)), turn(1, *line), turn(0, *start),
+        ]
+        trained = [peer.last("progress", "tokens") for peer in turns]
+        assert min(trained[:4]) > TOTAL_TOKENS / 8 and trained[4] == 0 and "complete" in turns[4].newest
+        swarm.wait_for(lambda: "left" in alone.newest, timeout_s=WAIT_S, what="the peer that trains alone")
+    losses = exported_loss(turns[0].home), exported_loss(alone.home)
+    print(f"turns: {trained} tokens, loss {losses[0]}; alone: {alone.last('progress', 'tokens')}, loss {losses[1]}")
+    assert sum(trained) <= 1.1 * alone.last("progress", "tokens") and losses[0] <= 1.03 * losses[1]
+    stored = b"".join(path.read_bytes() for path in (rendezvous.home / "mailbox").rglob("*") if path.is_file())
+    assert len(stored) > 100_000 and b"__metadata__" not in stored and b"text.txt" not in stored
+
+
+class Friends:
+    """An owner, and a mailbox that is always online."""
+
+    def __init__(self, nets, make, folder, *, quota=10**8, owners=()):
+        self._make, self._folder = make, folder
+        self.store, self.rendezvous = MailboxStore(folder / "mailbox", quota), nets.make("rendezvous")
+        self.rendezvous.run(self.rendezvous.start_as_rendezvous(
+            folder=nets._folder, listen=LOOPBACK, announce=[], mailbox=self.store, mailbox_owners=owners
+        ))
+        file = write_private_run(folder)
+        self.owner = self.join("owner", new_swarm=True, run=file, rendezvous=self.rendezvous.maddrs)
+        self.owner.participant.start_averaging()
+
+    def join(self, name, **config):
+        peer = self._make(self._folder / name, name=name, **config)
+        peer.participant.join()
+        return peer
+
+    def invitation(self):
+        words = invite_line(self.owner.home, self.owner.participant.run, until=time.time() + 3600).command.split()
+        addresses = words[words.index("--initial-peers") + 1:-2]
+        return {"initial_peers": addresses, "ticket": words[-1], "data": None}
+
+
+@pytest.fixture
+def friends(folder, tmp_path, monkeypatch):
+    monkeypatch.setattr(run_mailbox, "MAILBOX_POLL_S", 0.6)
+    monkeypatch.setattr(run_mailbox, "DEPOSIT_S", 0.0)
+    with Nets(folder) as nets, peers_in_process() as make:
+        yield lambda **options: Friends(nets, make, tmp_path, **options)
+
+
+def train(peer, tokens=3000):
+    """Train, and write a checkpoint. The peer stays online."""
+    participant, goal = peer.participant, peer.participant.swarm_tokens() + tokens
+    participant.start_training()
+    wait_until(lambda: participant.swarm_tokens() >= goal, timeout_s=WAIT_S, what="training")
+    participant.leave()
+    return peer.tips()
+
+
+def warnings(peer):
+    return " ".join(event.text for event in peer.events if event.kind == "warning")
+
+
+def test_a_killed_peers_work_and_the_owners_changes_reach_a_friend_who_has_met_nobody(friends):
+    group = friends()
+    owner, line, bobs_line = group.owner, group.invitation(), group.invitation()
+    tips, mailbox = train(owner), owner.participant.entry.mailbox
+    tokens = owner.participant.swarm_tokens()
+    wait_until(lambda: mailbox.snapshot and mailbox.snapshot.progress.tokens >= tokens, timeout_s=WAIT_S, what="it")
+    owner.close()  # without a last deposit
+    home = ["--home", str(owner.home.path), "--join-timeout-s", "1"]
+    assert run_command.main(["set", "--learning-rate", "0.001", *home]) == 0
+
+    ada = group.join("ada", **line)
+    assert ada.tips() == tips and ada.participant.averager.changes().learning_rate == 0.001
+    ada.participant.start_averaging()
+    bob = group.join("bob", **bobs_line)
+    assert ada.participant.network.peer_id in bob.participant.network.directory.alive(), "they meet at the mailbox"
+    bob.close()
+    adas_tips = train(ada)
+    assert deposit_work(ada.participant) and "alone" not in warnings(ada)
+    ada.close()
+    owner = group.join("owner")
+    assert owner.tips() == adas_tips and not warnings(owner)
+    owner.close()
+
+    assert remove.main([ada.participant.network.peer_id, *home]) == 0
+    with pytest.raises(NotAdmitted, match="removed from this run"):
+        group.join("ada", **line)
+    owner = group.join("owner")
+    assert deposit_work(owner.participant)
+    assert owner.participant.entry.mailbox.snapshot.signer == owner.participant.network.peer_id
+
+
+def test_a_peer_that_has_missed_a_turn_rejoins_and_is_told_what_it_loses(friends, monkeypatch):
+    group = friends()
+    owner, line = group.owner, group.invitation()
+    assert deposit_work(owner.participant)
+    owner.close()
+    ada = group.join("ada", **line)
+    ada.participant.start_averaging()
+    adas_tips = train(ada, 20_000)
+    assert deposit_work(ada.participant)
+    ada.close()
+
+    async def refuse(client, known_generation):
+        raise PeerRefused("not now")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(MailboxClient, "open", refuse)
+        owner = group.join("owner")
+        owner.participant.start_averaging()
+        train(owner, 1)
+        assert "taking turns can lose work: not now" in warnings(owner) and not reason_to_rejoin(owner.participant)
+    wait_until(lambda: reason_to_rejoin(owner.participant), timeout_s=WAIT_S, what="the news")
+    assert not deposit_work(owner.participant), "a shorter history does not replace a longer one"
+    owner.close()
+    owner = group.join("owner")
+    assert owner.tips() == adas_tips and not reason_to_rejoin(owner.participant)
+    assert "before another peer continued" in warnings(owner)
+    assert list(owner.participant.entry.folder.glob("left-histories/*/*.json"))
+
+
+@pytest.mark.parametrize(("options", "reason"), [
+    ({"quota": 100_000}, "the mailbox is full"), ({"owners": ["somebody"]}, "its operator can add that id"),
+])
+def test_a_mailbox_that_refuses_a_run_says_why(friends, options, reason):
+    group = friends(**options)
+    assert not deposit_work(group.owner.participant) and reason in warnings(group.owner)
+    assert group.store.used_bytes == 0
