@@ -37,6 +37,7 @@ from swarm.network.access.membership import run_of_ticket
 from swarm.network.discovery.join import MAX_TRUSTED
 from swarm.network.wire.maddr import peer_id_of
 from swarm.participant.first_part import plan_part
+from swarm.participant.hub_revisions import remember_hub_revisions, with_hub_revisions
 from swarm.participant.text.text_origin import TEXT_FOLDER, is_text_origin, prepare_shared_text
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import CPU, HeldModel, build_held_model, check_model
@@ -92,7 +93,7 @@ def choose_run(
         return RunChoice(_named_run(config, home), config.base)
     if not config.new_swarm:
         return RunChoice(saved_run(home, config.run_id), config.base)
-    draft = draft_run(config.run, config.base)
+    draft = draft_run(config.run, config.base, home=home.path)
     files = LocalFiles() if config.data is None else FilesBelow(draft.run, Path(config.data))
     run = run_to_start(draft.run, run_file(config.run), home.path, folder=draft.weights_from, files=files, emit=emit)
     draft = dataclasses.replace(draft, run=with_owner(run, peer_id))
@@ -104,6 +105,7 @@ def choose_run(
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     run = prepare_shared_text(run, home, files, emit)
     store_extras(run, draft.weights_from, home.run_folder(run.run_id))
+    remember_hub_revisions(run, run_file(config.run), home.run_folder(run.run_id))
     return RunChoice(run, draft.base_folder, plan, held)
 
 
@@ -126,10 +128,13 @@ def run_joined_before(config: PeerConfig, home: Home) -> RunConfig | None:
     return None
 
 
-def draft_run(file: str | None, base: str | None = None) -> RunDraft:
+def draft_run(file: str | None, base: str | None = None, *, home: Path | None = None) -> RunDraft:
     """Read and check a run file (the demo run without one). `base`: folder of the frozen base model, where the run file
-    does not name it. Raises ConfigError."""
+    does not name it. With the `home` folder in which it starts, the run is pinned to hub commits.
+    Raises ConfigError."""
     draft = dataclasses.replace(with_found_formats(load_run(run_file(file))), text_digest="")
+    if home is not None:
+        draft = with_hub_revisions(draft, run_file(file), home)
     base = None if base == FROM_PEERS else base  # there are none yet
     check_has_base(draft, base)
     source = draft.model.source
@@ -211,7 +216,8 @@ def _with_tokenizer_digest(run: RunConfig) -> RunConfig:
         return run
     # a folder's bare name would be a hub id to other peers
     name = f"./{run.tokenizer}" if Path(run.tokenizer).is_dir() and not is_path(run.tokenizer) else run.tokenizer
-    return dataclasses.replace(run, tokenizer=name, tokenizer_digest=files_digest(read_tokenizer_files(name)))
+    digest = files_digest(read_tokenizer_files(name, run.tokenizer_revision))
+    return dataclasses.replace(run, tokenizer=name, tokenizer_digest=digest)
 
 
 def with_owner(run: RunConfig, peer_id: str) -> RunConfig:

@@ -58,6 +58,7 @@ def test_our_adapter_names_its_base_and_equals_its_checkpoint(tmp_path, capsys):
     assert chat.main([*words, "--base", str(tmp_path / "moved")]) == 0
 
 
+@pytest.mark.ci
 def test_an_adapter_on_the_hub_is_evaluated_on_the_rows_of_its_base(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("SWARM_HOME", str(tmp_path / "home"))
     with small_hub(tmp_path, monkeypatch) as hub:

@@ -1,0 +1,85 @@
+"""Pins a new run to the hub commits of its model and tokenizer, so that all peers read the same files for good.
+
+The run's folder records which run file the commits were chosen for. A later start from the same file uses them again,
+and so resumes that run even if the hub has newer commits.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from huggingface_hub import hf_hub_download
+from huggingface_hub.errors import RemoteEntryNotFoundError
+
+from swarm.config import SPOKEN_FORMATS, RunConfig, load_run
+from swarm.config.reader import load_yaml
+from swarm.config.run import PINNED_FORMAT
+from swarm.data.text.tokenizer import BYTES
+from swarm.host.home import atomic_write
+from swarm.host.hub_answer import find_hub_answer
+from swarm.host.saved_run import saved_runs
+from swarm.units import is_path
+
+PINNED_FOR_FILE = "pinned-for.txt"
+"""In a run's folder: the id of the run file's settings, without the values that the starting peer fills in."""
+
+
+def with_hub_revisions(run: RunConfig, file: Path, home: Path) -> RunConfig:
+    """`run`, which was read from `file`, with commits in `model.revision` and `tokenizer_revision`. A run of an older
+    format is returned unchanged. Raises ConfigError or NetworkError if the hub refuses."""
+    source, tokenizer = run.model.source, run.tokenizer
+    pins_model, pins_tokenizer = _is_on_hub(source), tokenizer != BYTES and _is_on_hub(tokenizer)
+    if not (pins_model or pins_tokenizer):
+        return run
+    stored = [one for one in saved_runs(home) if one.name == run.name]
+    if "format" not in load_yaml(file) and not any(_may_be_older_start(one, run) for one in stored):
+        run = replace(run, format=SPOKEN_FORMATS[1])
+    if run.format < PINNED_FORMAT:
+        return run
+    revision, tokenizer_revision, settings = run.model.revision, run.tokenizer_revision, load_run(file).run_id
+    if earlier := next((one for one in stored if _pinned_for(home / "runs" / one.run_id) == settings), None):
+        revision, tokenizer_revision = earlier.model.revision, earlier.tokenizer_revision
+    else:
+        if pins_model:
+            revision = _commit("model", str(source), revision, ["config.json"])
+        if tokenizer == source and pins_model and not tokenizer_revision:
+            tokenizer_revision = revision or ""
+        elif pins_tokenizer:
+            names = ["tokenizer_config.json", "tokenizer.json", "config.json"]
+            tokenizer_revision = _commit("tokenizer", tokenizer, tokenizer_revision or None, names) or ""
+    return replace(run, model=replace(run.model, revision=revision), tokenizer_revision=tokenizer_revision)
+
+
+def remember_hub_revisions(run: RunConfig, file: Path, run_folder: Path) -> None:
+    """Record that `run` was started from `file`. Raises HomeError."""
+    if run.format >= PINNED_FORMAT and (run.model.revision or run.tokenizer_revision):
+        atomic_write(run_folder / PINNED_FOR_FILE, load_run(file).run_id.encode())
+
+
+def _is_on_hub(name: str | None) -> bool:
+    return name is not None and not is_path(name) and not Path(name).is_dir()
+
+
+def _may_be_older_start(stored: RunConfig, run: RunConfig) -> bool:
+    """Whether an earlier release may have started `stored` from the same file. Commits would change its id."""
+    return stored.format < PINNED_FORMAT and (stored.train, stored.seed) == (run.train, run.seed)
+
+
+def _pinned_for(run_folder: Path) -> str | None:
+    file = run_folder / PINNED_FOR_FILE
+    return file.read_text(encoding="utf-8", errors="replace") if file.is_file() else None
+
+
+def _commit(kind: str, repository: str, revision: str | None, names: list[str]) -> str | None:
+    """The commit that `revision` stands for, found by downloading the first of the small files `names` that exists.
+    That also works offline, from the cache. Other mistakes are left to the loader, which explains them."""
+    for name in names:
+        try:
+            return Path(hf_hub_download(repository, name, revision=revision)).parent.name
+        except RemoteEntryNotFoundError:
+            continue
+        except (OSError, ValueError) as error:
+            if answer := find_hub_answer(error):
+                raise answer.error(f"cannot load the {kind} {repository!r}") from None
+    return revision
