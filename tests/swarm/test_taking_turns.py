@@ -33,7 +33,7 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
     def exported_loss(home):
         assert export.main([str(home / "model"), "--home", str(home)]) == 0
         capsys.readouterr()
-        assert evaluate.main([str(home / "model"), "--data", str(tmp_path / "turns" / "text.txt"), "--json"]) == 0
+        assert evaluate.main([str(home / "model"), "--home", str(home), "--json"]) == 0
         [score] = json.loads(capsys.readouterr().out)["held_out"]
         return score["nats_per_token"]
 
