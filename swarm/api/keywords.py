@@ -56,9 +56,9 @@ def lora_arguments(lora: Any) -> list[str]:
         return ["--lora"] if lora else []
     if isinstance(lora, Mapping):
         given = dict(lora)
-    elif dataclasses.is_dataclass(lora) and type(lora).__name__ == "LoraConfig":
+    elif type(lora).__name__ == "LoraConfig":
         # the defaults of the two classes differ, so rank and alpha always count
-        defaults, kept = vars(type(lora)()), ("r", "lora_alpha", "rank", "alpha")  # type: ignore[operator]
+        defaults, kept = vars(type(lora)()), ("r", "lora_alpha", "rank", "alpha")
         given = {key: value for key, value in vars(lora).items() if key in kept or value != defaults.get(key)}
     else:
         raise ConfigError(f"lora cannot be of type {type(lora).__name__}", do="pass True, a LoraConfig, or rank=8")

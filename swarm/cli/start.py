@@ -91,7 +91,8 @@ def _agrees_to_share(config: PeerConfig) -> bool:
         print_stderr("note: your text stays on this machine, so friends need their own; --share-text sends them a copy")
         return False
     who = "the friends you invite" if config.private else "ANYONE who joins"
-    print_stderr(textwrap.fill(f"Friends can train on your text only if they get a copy: {text.summary}.", 79))
+    files = text.summary + (", and the files of --eval-data" if config.eval_data else "")
+    print_stderr(textwrap.fill(f"To train on your text, friends need a copy of it: {files}.", 79))
     return confirm(f"Share it with {who}?")
 
 

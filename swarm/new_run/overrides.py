@@ -53,9 +53,9 @@ def given_settings(config: PeerConfig) -> dict[str, Any]:
                 f"{key} is given twice", why=f"as {short_repr(given[key])} and as {short_repr(value)}",
                 do="leave out one of the two",
             )
-    if not config.lora and (key := next((key for key in given if key.startswith("model.lora.")), None)):
+    if not config.lora and (lora_keys := [key for key in given if key.startswith("model.lora.")]):
         raise ConfigError(
-            f"{key} is a setting of LoRA adapters", why="this run trains all weights",
+            f"{lora_keys[0]} is a setting of LoRA adapters", why="this run trains all weights",
             do="leave it out, or train adapters: swarm start without --full, or swarm peer with --lora",
         )
     if "model.lora.rank" in given:

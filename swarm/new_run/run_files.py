@@ -25,7 +25,7 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.errors import ConfigError
 from swarm.host.home import atomic_write
 from swarm.host.saved_run import saved_runs
-from swarm.new_run.chosen_text import ChosenText, with_tilde
+from swarm.new_run.chosen_text import ChosenText, choose_text, with_tilde
 from swarm.new_run.from_adapter import adapter_digest
 
 RUN_FILES = "run-files"
@@ -96,7 +96,7 @@ class RunFile:
 
     def has_other_text(self, text: ChosenText) -> bool:
         """Whether the text has changed since this file was written. True if that is unknown."""
-        return self.inputs is None or self.inputs.text_stamp != _stamp(text)
+        return self.inputs is None or self.inputs.text_stamp != _stamp(text, self.inputs.options)
 
 
 def options_of(config: PeerConfig, text: ChosenText) -> RunOptions:
@@ -140,7 +140,7 @@ def add_run_file(
     paths = (folder / (f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml") for number in itertools.count(first))
     path = next(path for path in paths if not path.exists())
     written = content(path).encode()
-    inputs = StoredInputs(options, text.num_bytes, "" if is_edited else _digest(written), _stamp(text))
+    inputs = StoredInputs(options, text.num_bytes, "" if is_edited else _digest(written), _stamp(text, options))
     # the inputs first: without their run file they are ignored, so a crash between the two writes does no harm
     atomic_write(_inputs_path(path), json.dumps(dataclasses.asdict(inputs), indent=1).encode())
     atomic_write(path, written)
@@ -226,8 +226,9 @@ def _inputs_path(run_file: Path) -> Path:
     return run_file.with_suffix(".inputs.json")
 
 
-def _stamp(text: ChosenText) -> str:
-    stamps = [(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in sorted(text.paths)]
+def _stamp(text: ChosenText, options: RunOptions) -> str:
+    validation = choose_text(options.eval_data, all_files=text.all_files).paths if options.eval_data else ()
+    stamps = [(str(path), path.stat().st_size, path.stat().st_mtime_ns) for path in sorted([*text.paths, *validation])]
     return _digest(json.dumps(stamps).encode())
 
 

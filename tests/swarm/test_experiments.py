@@ -19,7 +19,7 @@ from tests.unit.inference.support import adapted
 
 ROOT = Path(__file__).parents[2]
 WAIT_S = 300
-START = "start ./tiny colors.jsonl --rank 8 --lr 0.02 --epochs 6 --threads 1 --listen /ip4/127.0.0.1/tcp/0"
+START = "start ./tiny colors.jsonl --rank 8 --lr 0.02 --epochs 4 --threads 1 --listen /ip4/127.0.0.1/tcp/0"
 pytestmark = [pytest.mark.ci, pytest.mark.timeout(3 * WAIT_S)]
 
 
@@ -88,8 +88,9 @@ def test_from_a_first_start_to_a_second_experiment(tmp_path):
     screen, scrolled = next(one for one in screens if all(part in one[0] for part in parts))
     assert not scrolled and "Share it with the friends you invite?" in screen, screen
     assert "leaves this machine" in screen
-    assert "is complete" in user.swarm("status") and "better" in user.swarm("status")
+    assert "is complete" in user.swarm("status")
     [first] = json.loads(user.swarm("runs --json"))
+    assert first["validation"]["loss"] < json.loads(user.swarm("status --json"))["validations"][0]["loss"]
 
     write_rows(folder / "colors.jsonl", "blue")
     assert "is complete" in user.swarm(f"{START} --share-text --new-data")

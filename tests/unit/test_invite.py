@@ -17,6 +17,7 @@ from swarm.network.access.tickets import MAX_USES, decode, encode
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.maddr import through, who_can_join
 from swarm.participant.access_file import accept_ticket, own_ticket, save_ticket
+from swarm.participant.inviting import may_invite
 from swarm.participant.run_choice import with_owner
 from swarm.session.peer_options import parse_peer_config
 from tests.swarm.network_support import RUN, key
@@ -88,10 +89,13 @@ def test_a_delegate_invites_members_and_a_member_nobody(tmp_path, capsys):
     keep(folder, ticket)
     _, invitation, secret = invited(capsys, folder)
     assert invitation.chain == ("delegate", "peer", "member")
+    assert may_invite(run, Home.open(folder, exclusive=False), friend.peer_id)
+    assert may_invite(run, Home.open(owners, exclusive=False), owner)
     assert "only its owner can" in refused(capsys, invite, "--home", folder, "--role", "delegate")
     folder, _ = make_home(tmp_path / "another", seed=friends_friend._seed, owner=owner)
     keep(folder, invitation.grant(Keypair(secret), "peer", friends_friend.peer_id, date=time.time()))
     assert "only its owner and delegates can" in refused(capsys, invite, "--home", folder)
+    assert not may_invite(run, Home.open(folder, exclusive=False), friends_friend.peer_id)
 
 
 def keep(folder, ticket):

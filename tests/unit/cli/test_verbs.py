@@ -82,6 +82,16 @@ def test_a_yes_holds_for_its_run_only(types, tmp_path):
     assert not start_config(["a/b", "notes.txt", "--new-data"]).share_text
 
 
+def test_a_yes_does_not_cover_changed_validation_data(types, tmp_path):
+    (tmp_path / "valid.txt").write_text("Other text.")
+    words = ["a/b", "notes.txt", "--eval-data", "valid.txt", "--home", str(tmp_path)]
+    text = choose_text("notes.txt")
+    add_run_file(tmp_path, text.name, str, options_of(start_config([*words, "--share-text"]), text), text)
+    (tmp_path / "valid.txt").write_text("Other secret text.")
+    types("")
+    assert not start_config([*words, "--new-data"]).share_text
+
+
 @pytest.mark.parametrize("typed", [
     f"--initial-peers {ADDRESS} --ticket abc", f"{ADDRESS} --ticket abc", f"\u2014initial-peers {ADDRESS} --ticket abc",
     f"'swarm join --initial-peers {ADDRESS} --ticket abc'", f"swarm join --initial-peers {ADDRESS} --ticket abc",
