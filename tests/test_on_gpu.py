@@ -16,6 +16,7 @@ pytestmark = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavailable(
     ("cuda", "not slow"),
     pytest.param("cuda", "slow or not slow", marks=pytest.mark.slow),
     pytest.param("mps", "slow or not slow", marks=pytest.mark.slow),
+    pytest.param("xpu", "slow or not slow", marks=pytest.mark.slow),
 ])
 @pytest.mark.ci
 def test_on_the_stand_in(kind, marks):

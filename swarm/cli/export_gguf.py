@@ -133,10 +133,10 @@ def _release_memory() -> None:
     """The other program needs room for the same model."""
     import gc
 
-    import torch
+    from swarm.host.device import release_cached_memory
 
     gc.collect()
-    torch.cuda.empty_cache()
+    release_cached_memory()
 
 
 def _count(text: str) -> int:

@@ -28,7 +28,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument("--base", metavar="DIR", help=BASE)
-    parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda | cuda:N | mps (auto)")
+    parser.add_argument("--device", default="auto", metavar="NAME", help="auto | cpu | cuda[:N] | xpu[:N] | mps (auto)")
     add_join_timeout(parser)
 
 

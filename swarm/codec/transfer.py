@@ -1,4 +1,4 @@
-"""Copies between main memory and a CUDA device while the device keeps computing.
+"""Copies between main memory and a graphics card while the device keeps computing.
 
 A plain copy waits in the stream of the training kernels, and later kernels wait for the copy. These copies have a
 stream for each direction, and go through pinned memory, which the device reads and writes by itself. torch keeps pinned
@@ -29,8 +29,8 @@ def to_device(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Copy a flat CPU tensor to `device`, for the current stream. Does not wait for that stream's kernels."""
     if not _has_streams(device):
         return values.to(device)
-    compute, copies = torch.cuda.current_stream(device), _stream(device, "to device")
-    with torch.cuda.device(device), torch.cuda.stream(copies):  # otherwise leaving it would touch GPU 0
+    compute, copies = current_stream(device), _stream(device, "to device")
+    with on_stream(copies, device):
         moved = torch.empty_like(values, device=device)
         for source, target in _pieces(values, moved):
             pinned = _pinned_like(source).copy_(source)
@@ -57,7 +57,7 @@ def reading_stream(device: torch.device) -> Iterator[None]:
     if not _has_streams(device):
         yield
         return
-    compute = torch.cuda.current_stream(device)
+    compute = current_stream(device)
     with _on_reading_stream(device) as copies:
         copies.wait_stream(compute)
         yield
@@ -74,27 +74,45 @@ def read_in_background(read: Callable[[torch.Tensor], T], values: torch.Tensor) 
         with _on_reading_stream(values.device):
             return read(values)
 
-    torch.cuda.current_stream(values.device).synchronize()  # an event would do, but callers measure the time to compute
+    current_stream(values.device).synchronize()  # an event would do, but callers measure the time to compute
     return _worker.submit(run)
 
 
+def current_stream(device: torch.device) -> torch.Stream:
+    stream: torch.Stream = torch.get_device_module(device).current_stream(device)
+    return stream
+
+
+def new_stream(device: torch.device) -> torch.Stream:
+    stream: torch.Stream = torch.get_device_module(device).Stream(device)
+    return stream
+
+
 @contextmanager
-def _on_reading_stream(device: torch.device) -> Iterator[torch.cuda.Stream]:
+def on_stream(stream: torch.Stream, device: torch.device) -> Iterator[None]:
+    """Make `stream` the current one. Its device becomes current first, since leaving would otherwise touch GPU 0."""
+    module = torch.get_device_module(device)
+    with module.device(device), module.stream(stream):
+        yield
+
+
+@contextmanager
+def _on_reading_stream(device: torch.device) -> Iterator[torch.Stream]:
     copies = _stream(device, "to host")
     try:
-        with torch.cuda.device(device), torch.cuda.stream(copies):
+        with on_stream(copies, device):
             yield copies
     finally:
         copies.synchronize()
 
 
 def _has_streams(device: torch.device) -> bool:
-    return device.type == "cuda"
+    return device.type in ("cuda", "xpu")
 
 
 @functools.cache
-def _stream(device: torch.device, direction: Literal["to device", "to host"]) -> torch.cuda.Stream:
-    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+def _stream(device: torch.device, direction: Literal["to device", "to host"]) -> torch.Stream:
+    return new_stream(device)
 
 
 def _pinned_like(values: torch.Tensor) -> torch.Tensor:

@@ -46,7 +46,7 @@ class PeerConfig:
     role: str = "trainer"
     """`trainer`, or `rendezvous`: a peer that connects others and trains nothing"""
     device: str = "auto"
-    """`auto`, `cpu`, `cuda`, `cuda:N`, `mps`, or `all` for one peer on each GPU"""
+    """`auto`, `cpu`, `cuda[:N]` (NVIDIA and AMD), `xpu[:N]` (Intel), `mps`, or `all` for one peer on each NVIDIA GPU"""
     threads: int = 0
     """CPU threads for training. 0: torch decides"""
     fragments: str = "auto"
@@ -153,6 +153,8 @@ class PeerConfig:
     """Bytes on disk in which a rendezvous peer keeps the encrypted state of private runs. Default: it keeps nothing"""
     mailbox_owners: list[str] = field(default_factory=list)
     """Ids of the peers whose runs the mailbox keeps. Default: anybody's"""
+    max_gpu_memory: int | None = None
+    """Limit in bytes for GPU memory. Default: `max_memory`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -18,10 +18,10 @@ from transformers import AutoModelForCausalLM
 from swarm.config import DataConfig, ModelConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
 from swarm.errors import one_line
-from swarm.host.device import is_out_of_memory, release_cached_memory
+from swarm.host.device import has_own_memory, is_out_of_memory, release_cached_memory
 from swarm.model.architecture import architecture
 from swarm.model.compute.autocast import fast_half_dtype
-from swarm.train.holding.device_check import check_device, fastest_mode, inner_optimizer_on
+from swarm.train.holding.device_check import check_device, fastest_mode, inner_optimizer_on, measure_precision
 from swarm.units import format_bytes, format_count
 
 BENCHMARK_SHAPES = {"cpu": (4, 512, 8192, 1, 256), "gpu": (8, 1024, 16384, 2, 1024)}
@@ -35,6 +35,9 @@ TrainingStep = Callable[[torch.Tensor], object]
 
 def benchmark_device(device: torch.device) -> Iterator[tuple[str, str]]:
     """(name, finding), each as soon as it is known."""
+    if device.type != "cpu":
+        seconds = measure_precision(device)
+        yield "products", ", ".join(f"{1000 * one:.3g} ms in {name}" for name, one in seconds.items()) or "all fail"
     check = check_device(device)
     agrees = f"a step agrees with fp32 on the CPU; its gradient differs by {check.gradient_error:.2%}"
     yield "correct", f"NO: {check.problem}" if check.problem else f"yes: {agrees}"
@@ -67,12 +70,12 @@ def plain_step(model: Any) -> TrainingStep:
     """The usual loop around a model of transformers or PEFT: autocast, clipping and fused AdamW. It reads no loss."""
     device, trained = model.device, [parameter for parameter in model.parameters() if parameter.requires_grad]
     dtype, optimizer = fast_half_dtype(device), torch.optim.AdamW(trained, lr=BENCHMARK_RATE, fused=True)
-    scaler = torch.GradScaler(enabled=dtype == torch.float16)
+    scaler = torch.GradScaler(device.type, enabled=dtype == torch.float16)
     model.train()
 
     def step(tokens: torch.Tensor) -> None:
         ids = tokens.to(device, non_blocking=True)
-        with torch.autocast("cuda" if dtype else "cpu", dtype, enabled=dtype is not None):
+        with torch.autocast(device.type if dtype else "cpu", dtype, enabled=dtype is not None):
             loss = model(input_ids=ids, labels=ids, use_cache=False).loss
         scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
@@ -94,14 +97,14 @@ def _run_of(layers: int, width: int, vocabulary: int, sequences: int, length: in
 
 
 def _timed(make_step: Callable[[], TrainingStep], tokens: torch.Tensor, device: torch.device) -> str:
-    if device.type == "cuda":
-        torch.cuda.reset_peak_memory_stats(device)
+    if has_peak := has_own_memory(device):
+        torch.accelerator.reset_peak_memory_stats(device.index)
     step, seconds = make_step(), list[float]()
     while len(seconds) <= WARM_UP_STEPS or sum(seconds) < TIMED_S:
         began = time.monotonic()
         step(tokens)
-        getattr(torch, device.type).synchronize()
+        torch.get_device_module(device).synchronize()
         seconds.append(time.monotonic() - began)
     timed = seconds[WARM_UP_STEPS:]
-    peak = f", at most {format_bytes(torch.cuda.max_memory_allocated(device))}" if device.type == "cuda" else ""
+    peak = f", at most {format_bytes(torch.accelerator.max_memory_allocated(device.index))}" if has_peak else ""
     return f"{format_count(tokens.numel() / statistics.median(timed))} tokens/s (median of {len(timed)} steps){peak}"

@@ -31,7 +31,7 @@ def run_lm_eval(
             do='install it: pip install "swarm-train[eval]", or pip install "lm_eval[hf]>=0.4.9"',
         ) from None
     model_args = {"pretrained": str(folder)}
-    if device == "cpu" or (device == "auto" and not torch.cuda.is_available()):
+    if device == "cpu" or (device == "auto" and not torch.accelerator.is_available()):
         model_args["dtype"] = "float32"  # most CPUs are many times slower in 16 bits
     try:
         found = harness.simple_evaluate(

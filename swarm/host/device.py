@@ -6,6 +6,7 @@ Only devices that torch can use are considered. Each choice comes with a reason,
 from __future__ import annotations
 
 import contextlib
+import os
 import warnings
 from pathlib import Path
 
@@ -21,22 +22,33 @@ GPU_RESERVE = 0.05
 """share of a GPU's free memory that no plan uses, for the fragmentation of torch's allocator"""
 DRIVER_BYTES = 100_000_000
 """memory that CUDA may still take outside of torch's allocator, for kernels that it loads on first use"""
+BUILD_NAMES = {"cuda": "CUDA", "xpu": "XPU"}
+"""torch's ROCm builds also call their devices `cuda`"""
+METAL_LOW_WATERMARK = "0.8"
+"""share of Metal's recommended memory from which torch frees cached buffers. Its default of 1.4 is above the limit that
+`limit_device_memory` sets"""
 
 
 def choose_device(name: str, threads: int) -> tuple[torch.device, str]:
-    """The device for `name` (auto | cpu | cuda | cuda:N | mps), and the reason for it. Sets torch's CPU threads if
+    """The device for `name` (auto | cpu | cuda[:N] | xpu[:N] | mps), and the reason for it. Sets torch's CPU threads if
     `threads` > 0. Raises ConfigError if torch cannot use the device; "auto" never fails."""
     if threads > 0:
         torch.set_num_threads(threads)
-    if name == "auto":
-        return _best_device()
-    kind = name.partition(":")[0]
-    if kind == "cpu":
+    if name.partition(":")[0] == "cpu":
         return torch.device("cpu"), f"{_cpu()} (--device {name})"
-    problem, do = _cuda_problem(name) if kind == "cuda" else _mps_problem()
-    if problem:
+    gpu = (_accelerator() or "cuda") if name == "auto" else name
+    problem, do = _mps_problem() if gpu == "mps" else _gpu_problem(gpu)
+    if not problem:
+        reason = "the fastest available device" if name == "auto" else f"--device {name}"
+        return torch.device(gpu), f"{device_name(torch.device(gpu))} ({reason})"
+    if name != "auto":
         raise ConfigError(f"--device {name} cannot be used", why=problem, do=do)
-    return torch.device(name), f"{device_name(torch.device(name))} (--device {name})"
+    return torch.device("cpu"), f"{_cpu()} ({problem})"
+
+
+def has_own_memory(device: torch.device) -> bool:
+    """Whether the device is a GPU whose memory is planned separately from main memory. Apple's shares it."""
+    return device.type in BUILD_NAMES
 
 
 def is_single_threaded(device: torch.device) -> bool:
@@ -55,15 +67,14 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 def release_cached_memory() -> None:
     """Return the memory that torch keeps for reuse to the device."""
-    torch.cuda.empty_cache()
-    if torch.backends.mps.is_available():
-        torch.mps.empty_cache()
+    if torch.accelerator.is_available():
+        torch.get_device_module().empty_cache()
 
 
 def free_device_bytes(device: torch.device, max_bytes: int | None) -> int:
     """Bytes of GPU memory that this process may use: the free memory, up to `max_bytes`. Apple's GPU uses main memory,
     up to a size that Metal recommends."""
-    free = torch.mps.recommended_max_memory() if device.type == "mps" else torch.cuda.mem_get_info(device)[0]
+    free = _memory_info(device)[0] if has_own_memory(device) else torch.mps.recommended_max_memory()
     return min(free, max_bytes or free)
 
 
@@ -74,10 +85,22 @@ def limit_device_memory(device: torch.device, max_bytes: int | None) -> None:
         torch.mps.set_per_process_memory_fraction(
             free_device_bytes(device, max_bytes) / torch.mps.recommended_max_memory()
         )
-    elif device.type == "cuda":
-        free, total = torch.cuda.mem_get_info(device)
-        allowed = min(torch.cuda.memory_reserved(device) + max(free - DRIVER_BYTES, free // 2), max_bytes or total)
-        torch.cuda.set_per_process_memory_fraction(allowed / total, device.index)
+    elif has_own_memory(device):
+        (free, total), reserved = _memory_info(device), torch.accelerator.memory_reserved(device.index)
+        allowed = min(reserved + max(free - DRIVER_BYTES, free // 2), max_bytes or total, total)
+        torch.get_device_module(device).set_per_process_memory_fraction(allowed / total, device.index)
+
+
+def _memory_info(device: torch.device) -> tuple[int, int]:
+    """(free, total) bytes of a GPU."""
+    try:
+        return torch.accelerator.get_memory_info(device.index)
+    except RuntimeError:
+        if device.type != "xpu":
+            raise
+    # Intel's integrated GPUs use main memory and do not report what is free, so they get half of that
+    total = int(torch.xpu.get_device_properties(device).total_memory)
+    return min(total, available_bytes() // 2), total
 
 
 def available_bytes() -> int:
@@ -99,13 +122,10 @@ def _cgroup_room(group: Path) -> int:
         return -1
 
 
-def _best_device() -> tuple[torch.device, str]:
-    problem, _ = _cuda_problem("cuda")
-    if not problem:
-        return torch.device("cuda"), f"{device_name(torch.device('cuda'))} (the fastest available device)"
-    if not _mps_problem()[0]:
-        return torch.device("mps"), f"{device_name(torch.device('mps'))} (the fastest available device)"
-    return torch.device("cpu"), f"{_cpu()} ({problem})"
+def _accelerator() -> str:
+    """The type of GPU that torch was built for, whether or not there is one; "" for a CPU build."""
+    built = torch.accelerator.current_accelerator()
+    return "" if built is None else built.type
 
 
 def _cpu() -> str:
@@ -115,32 +135,32 @@ def _cpu() -> str:
 
 def device_name(device: torch.device) -> str:
     """The product name of a GPU."""
-    if device.type != "cuda":
-        return "Apple GPU"
-    return torch.cuda.get_device_name(device) + (", with ROCm, which is not supported" if torch.version.hip else "")
+    return str(torch.get_device_module(device).get_device_name(device)) if has_own_memory(device) else "Apple GPU"
 
 
-def _cuda_problem(name: str) -> tuple[str, str]:
+def _gpu_problem(name: str) -> tuple[str, str]:
     """Tries the GPU `name`. Returns why torch cannot use it and what to do, or ("", "") if it works."""
-    if torch.version.cuda is None and torch.version.hip is None:
-        do = 'use --device auto, or install a torch with CUDA: pip install --force-reinstall torch'
-        problem = f"torch {torch.__version__} was built without CUDA"
-        return (f"{card} is not used: {problem}. To use it: pip install --force-reinstall 'torch==2.13.*'"
-                if (card := _nvidia_card()) else problem), do
+    kind, _, number = name.partition(":")
+    if kind != _accelerator():
+        do = "use --device auto, or install the build of torch for this GPU (docs/gpus.md)"
+        problem = f"torch {torch.__version__} was built without {BUILD_NAMES.get(kind, kind)}"
+        card = _nvidia_card() if kind == "cuda" else ""
+        return f"{card} is not used: {problem}. See docs/gpus.md" if card else problem, do
     with warnings.catch_warnings(record=True) as caught:  # torch gives its reason, such as an old driver, only here
         warnings.simplefilter("always")
-        is_available = torch.cuda.is_available()
+        is_available = torch.accelerator.is_available()
     if not is_available:
-        do = "use --device auto, or check the driver with nvidia-smi"
-        if card := _nvidia_card():
+        build = "ROCm" if torch.version.hip else BUILD_NAMES.get(kind, kind)
+        do = "use --device auto, or check the driver" + (" with nvidia-smi" if build == "CUDA" else "")
+        if build == "CUDA" and (card := _nvidia_card()):
             reason = str(caught[0].message).split(". ")[0] if caught else "it finds no CUDA device"
             return f"{card} is not used by torch for CUDA {torch.version.cuda}: {reason}. See docs/gpus.md", do
-        return "torch finds no CUDA device", do
-    count, index = torch.cuda.device_count(), int(name.partition(":")[2] or 0)
+        return f"torch finds no {build} device", do
+    count, index = torch.accelerator.device_count(), int(number or 0)
     if index >= count:
-        return f"the available devices are cuda:0 to cuda:{count - 1}", "use one of these, or --device auto"
+        return f"the available devices are {kind}:0 to {kind}:{count - 1}", "use one of these, or --device auto"
     try:
-        torch.ones(1, device=f"cuda:{index}").add_(1).item()
+        torch.ones(1, device=f"{kind}:{index}").add_(1).item()
     except RuntimeError as error:  # a card that is too old for this build of torch, or that another program uses
         return f"torch cannot compute on it: {one_line(error)}", "use --device auto or another card"
     return "", ""
@@ -155,4 +175,6 @@ def _nvidia_card() -> str:
 def _mps_problem() -> tuple[str, str]:
     if not torch.backends.mps.is_available():
         return "torch finds no Apple GPU", "use --device auto"
+    if "PYTORCH_MPS_HIGH_WATERMARK_RATIO" not in os.environ:  # torch reads both at its first allocation
+        os.environ.setdefault("PYTORCH_MPS_LOW_WATERMARK_RATIO", METAL_LOW_WATERMARK)
     return "", ""

@@ -34,7 +34,7 @@ def hottest_celsius() -> float | None:
 
 def other_gpu_user(device: str) -> str:
     """The name of another program that keeps the GPU `device` busy; empty if there is none."""
-    if device in ("cpu", "mps"):
+    if device.partition(":")[0] in ("cpu", "mps", "xpu"):
         return ""
     index = int(device.partition(":")[2] or 0)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")  # nvidia-smi ignores it

@@ -12,7 +12,7 @@ import torch
 from transformers import PreTrainedModel
 
 from swarm.errors import SwarmError
-from swarm.host.device import available_bytes, is_out_of_memory
+from swarm.host.device import available_bytes, is_out_of_memory, release_cached_memory
 from swarm.inference.global_weights import GlobalWeights
 from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.fragments import frozen_counts
@@ -38,7 +38,7 @@ def place_model(
     say("the model does not fit into the GPU's free memory, so it runs on the CPU")
     gc.collect()
     model = build(CPU)
-    torch.cuda.empty_cache()  # a peer may be training on that GPU
+    release_cached_memory()  # a peer may be training on that GPU
     return model
 
 

@@ -3,8 +3,8 @@
 NF4 (QLoRA, https://arxiv.org/abs/2305.14314) stores for each weight the nearest of 16 values, which are the quantiles
 of a normal distribution, times the largest weight of its block of 64. With the bfloat16 scale that is 4.25 bits per
 weight. Each operation is rounded separately, so that the same file gives the same codes, and the same digest, on every
-machine. It is plain torch, so it works on every device. On CUDA, bitsandbytes decodes the same codes faster if it is
-installed and passes a comparison (`base/nf4_kernel.py`).
+machine. It is plain torch, so it works on every device. On a graphics card, bitsandbytes decodes the same codes faster
+if it is installed and passes a comparison (`base/nf4_kernel.py`).
 
 A product with such a matrix decodes it in the forward pass and again in the backward pass. So the autograd graph keeps
 the codes, and not a decoded copy for each layer.
@@ -21,6 +21,7 @@ import torch
 from torch.nn import functional
 
 from swarm.errors import one_line
+from swarm.host.device import has_own_memory
 from swarm.model.base.nf4_kernel import decode_swapped, swap_pairs
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
@@ -154,7 +155,7 @@ class _Linear(torch.autograd.Function):
 
 
 def _uses_kernel(matrix: Matrix) -> bool:
-    if matrix.scales is None or not matrix.values.is_cuda or matrix.shape[1] % 2:
+    if matrix.scales is None or not has_own_memory(matrix.values.device) or matrix.shape[1] % 2:
         return False
     # torch.compile fuses the steps of `values_of` by itself
     return not torch.compiler.is_compiling() and not kernel_problem(matrix.values.device)

@@ -16,6 +16,7 @@ import torch
 from torch.nn import functional
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 
+from swarm.host.device import has_own_memory
 from swarm.model.architecture import max_positions
 from swarm.model.compute.segment_attention import IGNORED, BatchLike, count_targets, model_inputs, targets_of
 from swarm.model.fragments import embedding_rows
@@ -98,13 +99,13 @@ def sample_text(
     unused = list(range(len(tokenizer), embedding_rows(model)))
     how = {"do_sample": True, "temperature": temperature, "top_k": 0} if temperature > 0 else {"do_sample": False}
     generator: Any = model  # PreTrainedModel does not declare `generate`, but each causal LM has it
-    devices = [model.device] if model.device.type == "cuda" else []
-    with evaluating(model), torch.random.fork_rng(devices=devices):
+    devices = [model.device] if has_own_memory(model.device) else []
+    with evaluating(model), torch.random.fork_rng(devices=devices, device_type=devices[0].type if devices else "cuda"):
         # torch.manual_seed would reseed every GPU, but only this one's state is restored
         torch.default_generator.manual_seed(seed)
         for device in devices:
-            with torch.cuda.device(device):
-                torch.cuda.manual_seed(seed)
+            with torch.get_device_module(device).device(device):
+                torch.get_device_module(device).manual_seed(seed)
         output = generator.generate(
             input_ids=inputs,
             attention_mask=torch.ones_like(inputs),

@@ -24,7 +24,7 @@ def plan_part(
     """Plan which fragments this peer holds, and prepare the process for as little or as much memory as that leaves.
     `statuses`: of the other peers that are alive. Raises SwarmError where not even one fragment fits."""
     plan = plan_holding(run, config, device=device, statuses=statuses, peer_id=peer_id)
-    limit_device_memory(device, config.max_memory)
+    limit_device_memory(device, config.max_gpu_memory or config.max_memory)
     if plan.planner.memory_mode.retention.name == MINIMAL_RETENTION.name:
         return_freed_memory()
     elif device.type == "cpu" and 2 * plan.needed.main_bytes <= plan.memory_plan.main_limit_bytes:

@@ -1,7 +1,7 @@
 """`swarm peer --device all`: one peer on each GPU of this machine.
 
 The first has the home folder and the screen. The others have the folders gpu-1, gpu-2, ... in it, and join through the
-first. They follow its pauses and limits, share its memory and upload limits equally, and finish when it does.
+first. They follow its pauses and limits, share its main memory and upload equally, and finish when it does.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from swarm.session.peer_signals import finish_with_parent, on_stop_signals
 from swarm.session.restart import resume_config
 
 FOLLOW_S = 0.5
+UNLIMITED_BYTES = 10**13
 
 
 def gpu_devices() -> list[str]:
@@ -44,6 +45,7 @@ def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
     config = dataclasses.replace(
         config, device=devices[0], max_upload=config.max_upload and config.max_upload // len(devices),
         max_memory=(config.max_memory or psutil.virtual_memory().available) // len(devices),
+        max_gpu_memory=config.max_gpu_memory or config.max_memory or UNLIMITED_BYTES,  # each GPU has its own
     )
     homes = [Path(config.home) / f"gpu-{number}" for number in range(1, len(devices))]
     first, others = _start(config, sys.stdout), list[subprocess.Popen[bytes]]()

@@ -103,8 +103,8 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     for key, known in OPTION_CHOICES.items():
         need(getattr(config, key) in known, key, f"must be one of {', '.join(known)}")
     need(set(config.report_to) <= set(TRACKERS), "report_to", f"must be {' or '.join(TRACKERS)}")
-    known_device = re.fullmatch(r"all|auto|cpu|mps|cuda(:[0-9]{1,3})?", config.device)
-    need(known_device is not None, "device", "must be auto, cpu, cuda, cuda:N or mps, or all")
+    known_device = re.fullmatch(r"all|auto|cpu|mps|(cuda|xpu)(:[0-9]{1,3})?", config.device)
+    need(known_device is not None, "device", "must be auto, cpu, cuda, cuda:N, xpu, xpu:N or mps, or all")
     need(config.until_tokens is None or config.until_tokens > 0, "until_tokens", "must be over 0")
     need(0 <= config.threads <= 4096, "threads", "must be 0 (torch decides) to 4096")
     try:
@@ -124,6 +124,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         need(False, "page", "must be on, off, auto, or a port from 1 to 65535", why=str(error))
     enough = config.max_memory is None or config.max_memory >= MIN_MEMORY_BYTES
     got = "" if config.max_memory is None else f"got {format_bytes(config.max_memory)}; the program itself needs that"
+    need(config.max_gpu_memory != 0, "max_gpu_memory", "must be more than 0")
     need(enough, "max_memory", f"must be {format_bytes(MIN_MEMORY_BYTES)} or more", why=got)
     for key, do in (("max_upload", "leave it out for no limit"), ("expected_upload", "write it as 10mbit or 1MB")):
         need(

@@ -70,12 +70,13 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "home": ("DIR", "folder for this peer's identity, checkpoints and known addresses"),
         "name": ("TEXT", "name shown to other peers; it is remembered (default: two words made from the peer id)"),
         "role": ("ROLE", "trainer, or rendezvous: connects other peers, trains nothing, and needs no run"),
-        "device": ("DEVICE", "auto, cpu, cuda, cuda:N, mps, or all: one peer for each GPU"),
+        "device": ("DEVICE", "auto, cpu, cuda[:N] (also AMD), xpu[:N], mps, or all: one peer for each NVIDIA GPU"),
         "fragments": ("A:B", "fragments of the model to hold: A to B - 1, counted from 0, or auto"),
         "weights": ("KIND", "precision of the weights: fp32, bf16, or auto for the fastest that fits"),
         "optimizer_bits": ("BITS", "precision of AdamW's moments: 32, 8, or auto for 32 if that fits"),
         "compile": ("", "use torch.compile, mainly for GPUs; the first step is slow, and needs a C++ compiler"),
         "max_memory": ("SIZE", "limit for main memory, and for GPU memory, such as 6GB (default: what is free)"),
+        "max_gpu_memory": ("SIZE", "another limit for GPU memory (default: --max-memory)"),
         "base": ("DIR", "local copy of a LoRA run's base model, or swarm to download it from peers"),
         "data": (
             "FOLDER", "the only folder where a run that you join may read text files; peers with later parts of the "
@@ -115,6 +116,7 @@ OPTION_CHOICES = {
 }  # fmt: skip
 OPTION_READERS: dict[str, Callable[[str], Any]] = {
     "join_timeout_s": float, "until_tokens": parse_count, "threads": parse_count, "max_memory": parse_bytes,
+    "max_gpu_memory": parse_bytes,
     "spare_disk": parse_bytes, "mailbox": parse_bytes, "max_upload": parse_rate, "max_temperature": parse_count,
     "expected_peers": parse_count, "expected_upload": parse_rate, "learning_rate": parse_number,
     "epochs": parse_number, "rank": int, "sequence_length": parse_count, "batch_size": parse_count, "seed": int,

@@ -3,6 +3,7 @@ only in a process that has it, which tests/test_on_gpu.py starts. To run some of
 
     python -m swarm.testing.gpu python -m pytest tests/gpu -k memory
     python -m swarm.testing.gpu --kind mps python -m pytest tests/gpu/apple
+    python -m swarm.testing.gpu --kind xpu python -m pytest tests/gpu/intel
 """
 
 import gc
@@ -11,7 +12,15 @@ import pytest
 
 from swarm.testing.gpu.launch import active
 
-collect_ignore_glob = {"cuda": ["apple/*"], "mps": ["test_*"], None: ["*"]}[active() and active().kind]
+collect_ignore_glob = {
+    "cuda": ["apple/*", "intel/*"], "mps": ["test_*", "intel/*"], "xpu": ["test_*", "apple/*"], None: ["*"],
+}[active() and active().kind]
+
+
+@pytest.fixture(autouse=True)
+def unmeasured(monkeypatch):
+    """The precision that one test's device check has chosen does not apply to the next test."""
+    monkeypatch.setattr("swarm.model.compute.autocast._measured", {})
 
 
 @pytest.fixture

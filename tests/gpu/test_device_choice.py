@@ -1,5 +1,7 @@
 """The check at a peer's first start on a GPU, on a device that is made to compute wrongly; and the doctor's report."""
 
+import math
+
 import pytest
 import torch
 
@@ -7,10 +9,12 @@ from swarm.cli import doctor
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError
 from swarm.evaluation import device_benchmark
+from swarm.model.compute.autocast import fast_half_dtype, set_fast_half_dtype
 from swarm.testing.gpu import kernels
-from swarm.train.holding.device_check import choose_checked_device
+from swarm.train.holding import device_check
+from swarm.train.holding.device_check import check_device, choose_checked_device, measure_precision
 
-pytestmark = pytest.mark.slow
+GPU = torch.device("cuda")
 
 
 def break_operator(monkeypatch, broken, dtypes):
@@ -23,24 +27,70 @@ def break_operator(monkeypatch, broken, dtypes):
     monkeypatch.setattr(kernels, "_compute", wrong)
 
 
-@pytest.mark.parametrize("capability", [8, 7, 6])
-def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability):
+def set_seconds(monkeypatch, float32, bfloat16, float16):
+    """None: the device lacks that type."""
+    def product_seconds(device, dtype, vocabulary):
+        if (seconds := {torch.float32: float32, torch.bfloat16: bfloat16, torch.float16: float16}[dtype]) is None:
+            raise RuntimeError("not implemented")
+        return seconds
+
+    monkeypatch.setattr(device_check, "product_seconds", product_seconds)
+
+
+@pytest.mark.parametrize("seconds, hip, half", [
+    pytest.param((1, 0.3, 0.28), None, torch.bfloat16, id="both types are fast"),
+    pytest.param((1, 1.5, 0.2), None, torch.float16, id="T4"),
+    pytest.param((1, 1.5, 4), None, None, id="GTX 16"),
+    pytest.param((1, 0.95, 0.9), None, None, id="too little gain"),
+    pytest.param((1, None, 0.5), "7.2", torch.float16, id="AMD without bfloat16"),
+    pytest.param((1, 0.3, 0.3), "7.2", torch.bfloat16, id="AMD with bfloat16"),
+])
+def test_timing_chooses_the_precision(meter, monkeypatch, seconds, hip, half):
+    meter.capability = 7
+    monkeypatch.setattr(torch.version, "hip", hip)
+    set_seconds(monkeypatch, *seconds)
+    measure_precision(GPU)
+    assert fast_half_dtype(GPU) == half
+
+
+@pytest.mark.slow
+def test_a_kernel_that_reads_past_its_operands_in_long_sums_is_found(monkeypatch):
+    """Like torch 2.13 on M1 and M2: what it reads is whatever the allocator's cache holds."""
+    compute, leftover = kernels._compute, [0.0]
+
+    def wrong(operator, name, args, options):
+        if name == "fill_" and math.isnan(args[1]):
+            leftover[0] = math.nan
+        result = compute(operator, name, args, options)
+        return result.add_(leftover[0]) if name == "mm" and args[0].shape[1] >= 32_767 else result
+
+    monkeypatch.setattr(kernels, "_compute", wrong)
+    assert "gradient differs" in check_device(GPU, weights="fp32").problem
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("capability, half", [(8, torch.bfloat16), (7, torch.float16), (6, None)])
+def test_a_gpu_is_checked_at_the_first_start_only(tmp_path, meter, capability, half):
     meter.capability, launches = capability, []
     for _ in range(2):
+        set_fast_half_dtype(GPU, torch.float64)
         with meter.measure() as used:
             device, _, config = choose_checked_device(PeerConfig(), tmp_path, pytest.fail)
-        assert device.type == "cuda" and config == PeerConfig()
+        assert device.type == "cuda" and config == PeerConfig() and fast_half_dtype(GPU) == half
         launches.append(used.launches["mm"])
     assert launches[0] > 0 == launches[1]
 
 
+@pytest.mark.slow
 def test_a_gpu_that_is_wrong_in_16_bits_trains_in_fp32(tmp_path, monkeypatch):
     break_operator(monkeypatch, "silu_backward", [torch.bfloat16])
     said = []
     device, _, config = choose_checked_device(PeerConfig(), tmp_path, said.append)
     assert (device.type, config.weights) == ("cuda", "fp32") and "using fp32" in said[0].text
+    assert fast_half_dtype(GPU) is None
 
 
+@pytest.mark.slow
 def test_a_gpu_that_is_always_wrong_gives_way_to_the_cpu_unless_it_was_asked_for(tmp_path, monkeypatch):
     break_operator(monkeypatch, "silu_backward", [torch.bfloat16, torch.float32])
     said = []
@@ -50,6 +100,7 @@ def test_a_gpu_that_is_always_wrong_gives_way_to_the_cpu_unless_it_was_asked_for
         choose_checked_device(PeerConfig(device="cuda"), tmp_path, said.append)
 
 
+@pytest.mark.slow
 def test_the_doctor_checks_and_times_the_gpu(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(device_benchmark.BENCHMARK_SHAPES, "gpu", (1, 64, 1024, 2, 16))
     monkeypatch.setattr(device_benchmark, "TIMED_S", 0.0)

@@ -10,6 +10,7 @@ from swarm.host.device import limit_device_memory
 from swarm.model.chunked_loss import LINEAR_LM_HEADS
 from swarm.model.compute import loss_scale
 from swarm.pipeline.compute import StageCompute
+from swarm.testing.gpu import kernels
 from swarm.train.holding.memory_modes import NextMode
 from tests.gpu.support import BATCH, LLAMA, error, flat, gradient_of, prepared, tiny_run
 from tests.seeds import slow
@@ -46,6 +47,15 @@ def test_a_step_waits_for_the_gpu_once(meter, capability, options, segments):
             inner.forward_backward(Batch(BATCH.tokens, segments))
             assert inner.step(1e-3)
     assert used.waits.total() == 1, used.waits
+
+
+@pytest.mark.parametrize("capability", [7, slow(6), slow(8)])
+def test_grouped_attention_is_fused_on_each_generation_of_cards(meter, capability):
+    meter.capability = capability
+    _, inner, _ = prepared(tiny_run(), "cuda")
+    with meter.measure() as used:
+        inner.forward_backward(BATCH)
+    assert used.launches[kernels.ATTENTION] == LLAMA["num_hidden_layers"]
 
 
 @pytest.mark.slow

@@ -54,13 +54,13 @@ def test_all_flags_arrive():
         "--home /h --name amber --role rendezvous --device cuda:1 --threads 3 --listen /ip4/0.0.0.0/tcp/0 -v "
         "--ui json --announce /ip4/203.0.113.7/tcp/5 --run-id demo-0123456789ab --until-tokens 20M"
         " --join-timeout-s 2.5 --fragments 1:3 --max-memory 6GB"
-        " --spare-disk 2GB --max-upload 8mbit"
+        " --spare-disk 2GB --max-upload 8mbit --max-gpu-memory 4GB"
     )
     assert parse_peer_config([*argv.split(), "--initial-peers", GOOD, OTHER], {}) == PeerConfig(
         initial_peers=[GOOD, OTHER], run_id="demo-0123456789ab", home="/h", name="amber", role="rendezvous",
         device="cuda:1", threads=3, listen=["/ip4/0.0.0.0/tcp/0"], announce=["/ip4/203.0.113.7/tcp/5"],
         until_tokens=20_000_000, ui="json", join_timeout_s=2.5, verbose=True, fragments="1:3",
-        max_memory=6_000_000_000, spare_disk=2_000_000_000, max_upload=1_000_000,
+        max_memory=6_000_000_000, spare_disk=2_000_000_000, max_upload=1_000_000, max_gpu_memory=4_000_000_000,
     )  # fmt: skip
     assert parse_peer_config(["--new-swarm", "--run", "my.yaml"], {}) == PeerConfig(new_swarm=True, run="my.yaml")
 

@@ -14,18 +14,28 @@ from torch import nn
 FIRST_BF16_CAPABILITY = 8
 """NVIDIA's RTX 30 series and newer. Older cards emulate bfloat16, which is slower than fp32"""
 FIRST_FP16_CAPABILITY = 7
-"""V100, T4, RTX 20 and GTX 16. The GTX 10 series computes float16 at 1/64 of its fp32 rate"""
+"""V100, T4 and RTX 20. GTX 16 cards report the same without having tensor cores, which only timing reveals"""
+
+_measured: dict[str, torch.dtype | None] = {}
+"""by device type, since a process trains on one GPU"""
 
 
 def fast_half_dtype(device: torch.device) -> torch.dtype | None:
-    """The 16-bit type in which this device multiplies faster than in fp32; None if there is none. ROCm reports
-    capabilities that mean something else, so AMD cards get none."""
+    """The 16-bit type in which this device multiplies faster than in fp32; None if there is none. Until the device
+    check has measured it, NVIDIA cards get that of their generation and other devices none."""
+    if device.type in _measured:
+        return _measured[device.type]
     if device.type != "cuda" or not torch.cuda.is_available() or torch.version.hip is not None:
         return None
     major = torch.cuda.get_device_capability(device)[0]
     if major >= FIRST_BF16_CAPABILITY:
         return torch.bfloat16
     return torch.float16 if major >= FIRST_FP16_CAPABILITY else None
+
+
+def set_fast_half_dtype(device: torch.device, dtype: torch.dtype | None) -> None:
+    """Record the measured answer of `fast_half_dtype` for this process."""
+    _measured[device.type] = dtype
 
 
 def has_fast_bf16(device: torch.device) -> bool:
@@ -41,8 +51,7 @@ def product_dtype(values: torch.Tensor) -> torch.dtype:
     """The type in which a matrix product of these values would be computed now. Meta tensors, on which memory is
     planned, follow the CPU's autocast."""
     kind = "cpu" if values.is_meta else values.device.type
-    is_cast = kind in ("cpu", "cuda") and torch.is_autocast_enabled(kind)
-    return torch.get_autocast_dtype(kind) if is_cast else values.dtype
+    return torch.get_autocast_dtype(kind) if torch.is_autocast_enabled(kind) else values.dtype
 
 
 def hidden_dtype(model: nn.Module) -> torch.dtype:

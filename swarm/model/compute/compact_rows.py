@@ -28,6 +28,8 @@ TREE_FAMILIES = frozenset({
 """families for which the tests show that trees give the same losses and gradients"""
 GPU_LENGTH_MULTIPLE = 8
 """fused attention on a GPU copies a mask whose rows are not aligned"""
+METAL_LENGTH_MULTIPLE = 64
+"""torch compiles and keeps a Metal graph for each shape, so there should be few shapes"""
 
 
 def compact_hidden_states(
@@ -46,7 +48,8 @@ def compact_hidden_states(
     trees = [build_token_tree(*row) for row in zip(tokens.tolist(), segments, needed, strict=True) if row[2]]
     longest = max(len(tree.ids) for tree in trees)
     if model.device.type != "cpu":
-        longest = min(length, longest + -longest % GPU_LENGTH_MULTIPLE)
+        multiple = METAL_LENGTH_MULTIPLE if model.device.type == "mps" else GPU_LENGTH_MULTIPLE
+        longest = min(length, longest + -longest % multiple)
     return _hidden_states(model, trees, longest)
 
 
@@ -62,7 +65,7 @@ def _hidden_states(model: Any, trees: list[TokenTree], length: int) -> torch.Ten
     nodes = [row * length + node for row, tree in enumerate(trees) for node in tree.nodes]
     block = model.get_submodule(find_blocks(model)[0])[-1]
     # a block that is recomputed would run again in the backward pass, without the hooks
-    is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block)
+    is_trimmed = hasattr(block, "mlp") and "forward" not in vars(block) and model.device.type != "mps"
     with _only_at(block.mlp, on_device(sorted(set(nodes)))) if is_trimmed else nullcontext():
         hidden: torch.Tensor = model.base_model(input_ids=ids, use_cache=False, **inputs)[0]
     return hidden.flatten(0, 1).index_select(0, on_device(nodes))

@@ -18,7 +18,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m swarm.testing.gpu", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--kind", choices=("cuda", "mps"), default=StandIn.kind)
+    parser.add_argument("--kind", choices=("cuda", "xpu", "mps"), default=StandIn.kind)
     parser.add_argument("--memory", type=parse_bytes, default=StandIn.memory_bytes, help="such as 8GB")
     parser.add_argument("--capability", type=int, default=StandIn.capability, help="7: a card without bfloat16")
     parser.add_argument("--report", default="", metavar="FILE", help="append the counters of each process as JSON")

@@ -1,13 +1,16 @@
-// Tells a CPU build of torch that it has one device: CUDA, or MPS if APPLE is defined. The kernels are in kernels.py.
+// Tells a CPU build of torch that it has one device: AS_CUDA, AS_XPU or AS_MPS. The kernels are in kernels.py.
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/detail/MPSHooksInterface.h>
+#include <ATen/detail/XPUHooksInterface.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 
 using namespace c10;
 
-#ifdef APPLE
+#if defined(AS_MPS)
 constexpr DeviceType KIND = DeviceType::MPS;
+#elif defined(AS_XPU)
+constexpr DeviceType KIND = DeviceType::XPU;
 #else
 constexpr DeviceType KIND = DeviceType::CUDA;
 #endif
@@ -38,13 +41,20 @@ struct Hooks : Interface {
 };
 
 namespace at {
-#ifdef APPLE
+#if defined(AS_MPS)
 struct MPSHooks : Hooks<MPSHooksInterface> {
   template <typename... Arguments> MPSHooks(Arguments...) {}
   bool hasMPS() const override { return true; }
   bool isOnMacOSorNewer(unsigned, unsigned) const override { return true; }
 };
 REGISTER_MPS_HOOKS(MPSHooks);
+#elif defined(AS_XPU)
+struct XPUHooks : Hooks<XPUHooksInterface> {
+  template <typename... Arguments> XPUHooks(Arguments...) {}
+  bool hasXPU() const override { return true; }
+  Device getDeviceFromPtr(void*) const override { return Guard::device(); }
+};
+REGISTER_XPU_HOOKS(XPUHooks);
 #else
 struct CUDAHooks : Hooks<CUDAHooksInterface> {
   CUDAHooks(CUDAHooksArgs) {}

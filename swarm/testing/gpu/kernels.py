@@ -13,7 +13,7 @@ import torch
 from swarm.testing.gpu.meter import meter
 
 CPU = torch.device("cpu")
-DLPACK_DEVICES = {"cuda": 2, "mps": 8}
+DLPACK_DEVICES = {"cuda": 2, "mps": 8, "xpu": 14}
 VIEWS = {"as_strided", "view", "_reshape_alias", "unfold", "view_as_real", "view_as_complex", "is_set_to"}
 WAITS = {"_local_scalar_dense", "nonzero", "equal", "masked_select", "_unique2", "unique_consecutive", "bincount"}
 """the host needs a value, or the size of the result"""
@@ -40,7 +40,7 @@ def register_aten() -> None:
         name, _, overload = rest.partition(".")
         if space != "aten" or name == "set_" or _C._dispatch_has_kernel_for_dispatch_key(full_name, key):
             continue
-        is_one_kernel = rest == "copy_" or (name.startswith("_foreach_") and meter.kind == "cuda")
+        is_one_kernel = rest == "copy_" or (name.startswith("_foreach_") and meter.kind != "mps")
         if is_one_kernel or _C._dispatch_has_kernel_for_dispatch_key(full_name, "CPU"):
             operator = getattr(getattr(torch.ops.aten, name), overload or "default")
             library.impl(operator, _kernel(operator, name), key)

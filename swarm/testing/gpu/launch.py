@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ctypes
 import dataclasses
-import fcntl
 import hashlib
 import importlib.abc
 import importlib.machinery
@@ -23,6 +22,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from filelock import FileLock
+
 VARIABLE = "STAND_IN_GPU"
 SOURCE = Path(__file__).with_name("guard.cpp")
 SITE = "from swarm.testing.gpu.launch import install_on_import\n\ninstall_on_import()\n"
@@ -31,7 +32,7 @@ SITE = "from swarm.testing.gpu.launch import install_on_import\n\ninstall_on_imp
 @dataclasses.dataclass(frozen=True)
 class StandIn:
     kind: str = "cuda"
-    """`cuda` or `mps`"""
+    """`cuda`, `xpu` or `mps`"""
     memory_bytes: int = 8_000_000_000
     capability: int = 8
     """major compute capability; below 8 a card has no bfloat16"""
@@ -98,12 +99,11 @@ def _compiled(kind: str) -> Path:
     cache = Path(sys.prefix) if os.access(sys.prefix, os.W_OK) else Path.home() / ".cache"
     folder = cache / "stand-in-gpu" / f"{kind}-{key}"
     folder.mkdir(parents=True, exist_ok=True)
-    with (folder / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with FileLock(folder / "lock"):
         if not (folder / "guard.so").exists():
             (folder / "sitecustomize.py").write_text(SITE)
             subprocess.run([
-                "g++", "-std=c++20", "-shared", "-fPIC", *(["-DAPPLE"] if kind == "mps" else []), str(SOURCE),
+                "g++", "-std=c++20", "-shared", "-fPIC", f"-DAS_{kind.upper()}", str(SOURCE),
                 "-o", str(folder / "partial.so"), f"-I{torch}/include", f"-L{torch}/lib", "-lc10", "-ltorch_cpu",
                 f"-Wl,-rpath,{torch}/lib",
             ], check=True)

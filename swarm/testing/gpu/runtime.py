@@ -1,4 +1,4 @@
-"""`torch.cuda` and `torch.mps` for the stand-in device. Kernels run at once, so streams only count waits."""
+"""`torch.accelerator` and the module of the stand-in device. Kernels run at once, so streams only count waits."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from swarm.host import device_timing
 from swarm.testing.gpu import kernels
 from swarm.testing.gpu.launch import StandIn
 from swarm.testing.gpu.meter import meter
@@ -50,15 +51,21 @@ def install(settings: StandIn) -> None:
     """Called once, directly after torch is imported."""
     meter.kind, meter.capability, meter.total_bytes = settings.kind, settings.capability, settings.memory_bytes
     kernels.register_aten()
-    if settings.kind == "cuda":
+    if settings.kind != "mps":
         with contextlib.suppress(ImportError):
             import bitsandbytes  # noqa: F401  (while it sees no GPU, so that it loads its library for the CPU)
 
             kernels.register_custom("bitsandbytes", BITSANDBYTES_OPERATORS)
-        _install_cuda()
+        _install_card()
     else:
         _install_mps()
     _patch(torch, Generator=_Generator)
+    _patch(device_timing, product_seconds=_product_seconds)
+    _patch(torch._C, _get_accelerator=lambda: torch.device(settings.kind))
+    _patch(
+        torch.accelerator, current_accelerator=lambda check_available=False: torch.device(settings.kind),
+        is_available=lambda: True, device_count=lambda: 1,
+    )
     _patch(
         getattr(torch, settings.kind), empty_cache=lambda: None, synchronize=lambda device=None: meter.count_wait(),
         get_rng_state=lambda device=None: torch.get_rng_state(), manual_seed=lambda seed: None,
@@ -69,26 +76,40 @@ def install(settings: StandIn) -> None:
         atexit.register(_report, settings.report)
 
 
-def _install_cuda() -> None:
+def _product_seconds(device: torch.device, dtype: torch.dtype, vocabulary: int) -> float:
+    """The stand-in has no speed of its own, so it reports the order of types that its capability implies."""
+    first_capability = {torch.bfloat16: 8, torch.float16: 7}.get(dtype)
+    return 1.0 if first_capability is None else 0.25 if meter.capability >= first_capability else 2.0
+
+
+def _install_card() -> None:
     def properties(device: Any = None) -> SimpleNamespace:
         return SimpleNamespace(name=NAME, major=meter.capability, minor=5, total_memory=meter.total_bytes)
 
+    def memory_info(device: Any = None) -> tuple[int, int]:
+        return meter.total_bytes - meter.allocated_bytes, meter.total_bytes
+
+    module = getattr(torch, meter.kind)
     _patch(torch.Tensor, record_stream=lambda self, stream: None)
-    _patch(torch.version, cuda="13.0")
-    _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
+    if meter.kind == "cuda":
+        _patch(torch.version, cuda="13.0")
+        _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
     _patch(
-        torch.cuda, _lazy_init=lambda: None, is_available=lambda: True, device_count=lambda: 1,
+        module, _lazy_init=lambda: None, is_available=lambda: True, device_count=lambda: 1,
         current_device=lambda: 0, set_device=lambda device: None, get_device_name=lambda device=None: NAME,
         get_device_capability=lambda device=None: (meter.capability, 5), get_device_properties=properties,
         is_bf16_supported=lambda including_emulation=True: including_emulation or meter.capability >= 8,
-        mem_get_info=lambda device=None: (meter.total_bytes - meter.allocated_bytes, meter.total_bytes),
-        memory_allocated=lambda device=None: meter.allocated_bytes,
-        memory_reserved=lambda device=None: meter.allocated_bytes,
-        max_memory_allocated=lambda device=None: meter.overall.peak_bytes,
-        reset_peak_memory_stats=lambda device=None: setattr(meter.overall, "peak_bytes", meter.allocated_bytes),
-        Stream=_Stream, Event=_Stream, current_stream=_Stream, stream=contextlib.nullcontext,
+        mem_get_info=memory_info, Stream=_Stream, Event=_Stream, current_stream=_Stream, stream=contextlib.nullcontext,
         device=contextlib.nullcontext, is_current_stream_capturing=lambda: False,
     )
+    _patch(torch.accelerator, get_memory_info=memory_info)
+    for target in (module, torch.accelerator):
+        _patch(
+            target, memory_allocated=lambda device=None: meter.allocated_bytes,
+            memory_reserved=lambda device=None: meter.allocated_bytes,
+            max_memory_allocated=lambda device=None: meter.overall.peak_bytes,
+            reset_peak_memory_stats=lambda device=None: setattr(meter.overall, "peak_bytes", meter.allocated_bytes),
+        )
 
 
 def _install_mps() -> None:

@@ -21,6 +21,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+from transformers.integrations.sdpa_attention import repeat_kv
 
 from swarm.host.memory import BlockBytes
 from swarm.model.compute.segment_attention import takes_positions
@@ -74,9 +75,7 @@ class BlockMeter:
             return None
         has_window = (getattr(config, "sliding_window", None) or math.inf) <= setting.sequence_length
         masks = [torch.float32] * setting.is_packed + [torch.bool] * has_window
-        has_slow_groups = setting.device_type == "cuda" and not setting.has_flash_attention
-        # a packed run also has rows without a mask, and their grouped attention may not be fused
-        cases: list[torch.dtype | None] = [*masks, None] if has_slow_groups or not masks else [*masks]
+        cases: list[torch.dtype | None] = [*masks] or [None]
         found = [_trace(model, blocks[0], setting, length, mask) for mask in cases]
         return BlockBytes(max(one.kept for one in found), max(one.peak for one in found))
 
@@ -183,8 +182,10 @@ class _DeviceKernels(TorchFunctionMode):
         dropout_p: float = 0.0, **options: Any,
     ) -> Any:
         has_flash = self._setting.has_flash_attention and query.dtype != torch.float32
-        is_fused = {"cpu": not dropout_p, "cuda": has_flash or key.shape[1] == query.shape[1]}
-        if not is_fused.get(self._setting.device_type):  # Metal has no fused backward
+        if self._setting.device_type == "cuda" and not has_flash:  # see grouped_attention.py
+            key, value = (repeat_kv(one, query.shape[1] // one.shape[1]) for one in (key, value))
+        # Metal has no fused backward, and only some of AMD's and Intel's GPUs have one
+        if not {"cpu": not dropout_p, "cuda": not torch.version.hip}.get(self._setting.device_type):
             return functional.scaled_dot_product_attention(query, key, value, attn_mask, dropout_p, **options)
         mask = None if attn_mask is None else attn_mask.to(query.dtype)
         result = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(query, key, value, attn_mask=mask)[0]

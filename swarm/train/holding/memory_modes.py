@@ -17,10 +17,12 @@ import torch
 
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError
+from swarm.host.device import has_own_memory
 from swarm.host.retention import FULL_RETENTION, RETENTION_LEVELS, Retention
 from swarm.model.chunked_loss import LINEAR_LM_HEADS, set_chunk_targets
 from swarm.model.compute import split_bf16
 from swarm.model.compute.autocast import fast_half_dtype
+from swarm.model.compute.grouped_attention import fuse_grouped_attention
 from swarm.model.compute.plain_positions import use_plain_positions
 from swarm.model.fragments import find_blocks
 from swarm.model.lora import cast_frozen_parameters, is_adapted
@@ -82,6 +84,8 @@ class MemoryMode:
             train_blocks_with(model, self.block_forward)
         set_chunk_targets(model, self.chunk_targets)
         is_on_gpu = not next(model.parameters()).is_cpu
+        if is_on_gpu:
+            fuse_grouped_attention()
         if is_on_gpu and self.block_forward is plain_forward and model.config.model_type in LINEAR_LM_HEADS:
             use_plain_positions(model)
 
@@ -138,7 +142,7 @@ def memory_modes(
     for recompute, halved, bits in levels:
         if is_possible(halved, bits):
             # autocast lets fp32 adapters meet bfloat16 activations in any module
-            autocast = adapters and half != torch.float16 and device.type != "mps" if halved else casts
+            autocast = adapters and (is_fast or (half is None and device.type != "mps")) if halved else casts
             mode = MemoryMode(
                 halved, bits, recompute=recompute, base=config.base, autocast=autocast, adapters=adapters,
                 home=config.home, uses_fp16=autocast and half == torch.float16,
@@ -152,13 +156,13 @@ def _with_forward_sizes(
 ) -> Iterator[MemoryMode]:
     """A stage that computes a microbatch in slices and does not keep their graphs needs another forward pass, so such
     modes come last."""
-    sizes = forward_sizes(run, on_cuda=device.type == "cuda")
+    sizes = forward_sizes(run, on_gpu=has_own_memory(device))
     sliced = [size for size in sizes if size < microbatch_sequences(run)]
     for some, keeps_parts in ((sizes, True), (sliced, False)):
         for kept, size in itertools.product(_kept(mode, run, round_bytes=round_bytes), some):
             at_once = size if size < run.train.batch_sequences else 0
             sized = replace(kept, forward_sequences=at_once, keeps_parts=keeps_parts and size in sliced)
-            if device.type == "cuda" and not mode.recompute and not at_once:
+            if has_own_memory(device) and not mode.recompute and not at_once:
                 yield replace(sized, chunk_targets=ROOMY_CHUNK_TARGETS)
             yield sized
 

@@ -10,7 +10,7 @@ MAX_IN_FLIGHT = 32
 GPU_IN_FLIGHT = 4
 """microbatches that a stage on a GPU should have memory for; with fewer, it waits for gradients from the network"""
 FORWARD_TOKENS = 2048
-"""tokens of one forward pass without CUDA, at most: more take main memory and are no faster"""
+"""tokens of one forward pass in main memory, at most: more take more memory and are no faster"""
 GPU_FORWARD_TOKENS = 4096
 """with fewer tokens in a forward pass, the kernels of a small model take less time than launching them"""
 
@@ -19,9 +19,9 @@ def microbatch_sequences(run: RunConfig) -> int:
     return max(1, run.train.batch_sequences // MICROBATCHES_PER_STEP)
 
 
-def forward_sizes(run: RunConfig, *, on_cuda: bool) -> list[int]:
+def forward_sizes(run: RunConfig, *, on_gpu: bool) -> list[int]:
     """The numbers of sequences that one forward pass may have, from the fastest down to 1."""
     sizes = [run.train.batch_sequences]
     while sizes[-1] > 1:
         sizes.append(sizes[-1] // 2)
-    return [size for size in sizes if on_cuda or size == 1 or size * run.train.sequence_length <= FORWARD_TOKENS]
+    return [size for size in sizes if on_gpu or size == 1 or size * run.train.sequence_length <= FORWARD_TOKENS]

@@ -25,6 +25,7 @@ from pydantic import Field
 from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state.rules import rules_of
+from swarm.codec.transfer import current_stream, new_stream, on_stream
 from swarm.config import RunConfig
 from swarm.data.text.tokenizer_files import TOKENIZER_FILES, files_digest, read_tokenizer_files, tokenizer_folder
 from swarm.errors import BadMessage, ConfigError, HomeError, NetworkError, PeerRefused
@@ -261,23 +262,23 @@ class BaseReader:
     def __init__(self, file_of: Callable[[int], Path | None]) -> None:
         """`file_of(fragment)`: the file in the home folder with that part of the base, if there is one."""
         self._file_of = file_of
-        self._stream: torch.cuda.Stream | None = None
+        self._stream: torch.Stream | None = None
         self._computed: weakref.WeakValueDictionary[str, torch.Tensor] = weakref.WeakValueDictionary()
 
     async def read(self, fragment: int, name: str, tensor: torch.Tensor, span: slice, dtype: torch.dtype) -> bytes:
         """A span of the flattened `tensor`, which is in memory under this name. Raises PeerRefused."""
         if is_single_threaded(tensor.device):
             return await asyncio.to_thread(self._from_file, fragment, name, span, dtype)
-        if not tensor.is_cuda:
+        if tensor.is_cpu:
             return await asyncio.to_thread(_to_bytes, tensor, span, dtype)
         # on the training stream, each chunk would wait for all queued kernels. Frozen values are written only once
-        stream = self._stream = self._stream or torch.cuda.Stream(tensor.device)  # type: ignore[no-untyped-call]
+        stream = self._stream = self._stream or new_stream(tensor.device)
         if self._computed.get(name) is not tensor:
-            stream.wait_stream(torch.cuda.current_stream(tensor.device))
+            stream.wait_stream(current_stream(tensor.device))
             self._computed[name] = tensor
 
         def copy() -> bytes:
-            with torch.cuda.stream(stream):
+            with on_stream(stream, tensor.device):
                 return _to_bytes(tensor, span, dtype)
 
         return await asyncio.to_thread(copy)

@@ -22,7 +22,7 @@ from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError
-from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes
+from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
@@ -90,10 +90,11 @@ def plan_holding(
 ) -> HoldingPlan:
     """Raises ConfigError if the requested fragments do not fit, and SwarmError if not even one fragment does."""
     main_bytes = min(available_bytes(), config.max_memory or available_bytes())
-    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, config.max_memory)) if device.type == "cuda" else 0
+    gpu_limit = config.max_gpu_memory or config.max_memory
+    gpu_bytes = int((1 - GPU_RESERVE) * free_device_bytes(device, gpu_limit)) if has_own_memory(device) else 0
     if device.type == "mps":
-        main_bytes = min(main_bytes, free_device_bytes(device, None))
-    base = planner_of(run, on_gpu=device.type == "cuda", main_bytes=main_bytes, gpu_bytes=gpu_bytes)
+        main_bytes = min(main_bytes, free_device_bytes(device, gpu_limit))
+    base = planner_of(run, on_gpu=has_own_memory(device), main_bytes=main_bytes, gpu_bytes=gpu_bytes)
     has_stages = any(0 < len(status.held()) < run.fragments for status in statuses.values())
     base = replace(base, spares=config.spare_disk != 0, validates=not config.no_validation, is_needed=has_stages)
     modes = MemoryModeSelector(base, config, device=device)

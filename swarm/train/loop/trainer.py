@@ -137,8 +137,8 @@ class Trainer(ABC):
         else:  # a GPU idles whenever this thread waits for the CPU or the GIL
             sys.setswitchinterval(SWITCH_S)
         try:
-            if (device := self._serving.compute.device).type == "cuda":
-                torch.cuda.set_device(device)  # each thread begins on GPU 0
+            if (device := self._serving.compute.device).type != "cpu" and device.index:
+                torch.accelerator.set_device_index(device.index)  # each thread begins on GPU 0
             self._train()
             self._serving.steps.step_rest()
         except BaseException as error:

@@ -12,8 +12,12 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 
 from swarm.config import RunConfig
+from swarm.host.device import release_cached_memory
 from swarm.model.fragments import FragmentSpec
 from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+
+METAL_CACHE_STEPS = 50
+"""steps after which Apple's allocator is emptied: it reuses buffers of varying sizes badly, so its cache only grows"""
 
 
 class OptimizerSet:
@@ -25,7 +29,7 @@ class OptimizerSet:
         """`bits` of AdamW's moments: 32 or 8. `warn` receives messages for the user."""
         self._train, self._warn, self._bits = run.train, warn, bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
-        self._was_finite = True
+        self._was_finite, self._steps = True, 0
         self._norms: dict[int, list[float]] | None = None
         """by fragment, from `read_loss` until `clip`"""
         self._specs: dict[int, FragmentSpec] = {}
@@ -70,6 +74,9 @@ class OptimizerSet:
         for index, optimizer in self._optimizers.items():
             with within(index):
                 optimizer.step(learning_rate)
+        self._steps += 1
+        if self._steps % METAL_CACHE_STEPS == 0 and any(one.is_mps for one in self.parameters.values()):
+            release_cached_memory()
         return True
 
     def step_fragment(self, index: int, gradients: Mapping[str, torch.Tensor], learning_rate: float) -> bool:

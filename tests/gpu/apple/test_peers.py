@@ -1,15 +1,42 @@
 """On Apple's GPU only the training thread launches kernels, and running out of memory is noticed."""
 
+import os
+
 import pytest
 import torch
 
 from swarm.host.device import choose_device
+from swarm.train.holding.device_check import measure_precision
+from swarm.train.optim import optimizers
 from tests.gpu.support import BATCH, error, gradient_of, prepared, run_file, tiny_run, train_alone, train_in_stages
 from tests.swarm.support import peers_in_process, wait_until
 
 
-def test_auto_takes_it():
+def test_auto_takes_it_and_frees_cached_memory_below_the_hard_limit(monkeypatch):
+    monkeypatch.delenv("PYTORCH_MPS_LOW_WATERMARK_RATIO", raising=False)
     assert choose_device("auto", 0)[0] == torch.device("mps")
+    assert float(os.environ["PYTORCH_MPS_LOW_WATERMARK_RATIO"]) < 1
+
+
+@pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.parametrize("capability, dtype, bound", [(8, "bfloat16", 0.03), (7, "float16", 0.003)])
+def test_it_trains_in_16_bits_if_that_is_faster(meter, capability, dtype, bound, lora):
+    meter.capability, run = capability, tiny_run(lora=lora)
+    measure_precision(torch.device("mps"))
+    _, inner, mode = prepared(run, "mps")
+    assert f" {dtype}" in mode.description
+    assert 1e-5 < error(gradient_of(inner), gradient_of(prepared(run, "cpu")[1])) < bound
+
+
+def test_the_cache_is_emptied_periodically(monkeypatch):
+    emptied = []
+    monkeypatch.setattr(optimizers, "METAL_CACHE_STEPS", 2)
+    monkeypatch.setattr(torch.mps, "empty_cache", lambda: emptied.append(True))
+    _, inner, _ = prepared(tiny_run(), "mps")
+    for _ in range(5):
+        inner.forward_backward(BATCH)
+        inner.step(1e-3)
+    assert len(emptied) == 2
 
 
 @pytest.mark.slow

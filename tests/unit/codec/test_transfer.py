@@ -52,9 +52,9 @@ def calls(monkeypatch):
     monkeypatch.setattr(transfer, "_has_streams", lambda device: True)
     monkeypatch.setattr(transfer, "_stream", lambda device, direction: Stream(direction))
     monkeypatch.setattr(transfer, "_pinned_like", pinned_like)
-    monkeypatch.setattr(torch.cuda, "current_stream", current_stream)
-    monkeypatch.setattr(torch.cuda, "stream", on)
-    monkeypatch.setattr(torch.cuda, "device", contextlib.nullcontext)
+    monkeypatch.setattr(torch.cpu, "current_stream", current_stream)
+    monkeypatch.setattr(torch.cpu, "stream", on)
+    monkeypatch.setattr(torch.cpu, "device", contextlib.nullcontext, raising=False)
     monkeypatch.setattr(torch.Tensor, "record_stream", lambda values, stream: noted.append(f"kept for {stream}"))
     return noted
 

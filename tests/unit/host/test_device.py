@@ -1,5 +1,6 @@
 """Devices and free memory: every choice has its reason, every refusal its way out."""
 
+import math
 import warnings
 
 import psutil
@@ -9,6 +10,7 @@ import torch
 from swarm.errors import ConfigError
 from swarm.host import sensors
 from swarm.host.device import available_bytes, choose_device, is_out_of_memory
+from swarm.host.device_timing import product_seconds
 
 CPU = torch.device("cpu")
 no_cuda = pytest.mark.skipif(torch.cuda.is_available(), reason="this computer has a CUDA device")
@@ -104,9 +106,26 @@ def test_a_gpu_that_is_present_and_not_used_is_named_with_the_reason(nvidia_smi_
         return False
 
     monkeypatch.setattr(torch.version, "cuda", cuda)
-    monkeypatch.setattr(torch.cuda, "is_available", is_available)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: cuda and torch.device("cuda"))
+    monkeypatch.setattr(torch.accelerator, "is_available", is_available)
     device, reason = choose_device("auto", 0)
     assert device == CPU and "GeForce GTX 1660 with driver 550.54 is not used" in reason and words in reason
+
+
+@no_mps
+@pytest.mark.parametrize("kind, hip, build", [("cuda", "7.2", "ROCm"), ("xpu", None, "XPU")])
+def test_a_build_for_amd_or_intel_without_a_gpu_says_so(monkeypatch, kind, hip, build):
+    monkeypatch.setattr(torch.version, "hip", hip)
+    monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: torch.device(kind))
+    monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
+    device, reason = choose_device("auto", 0)
+    assert device == CPU and f"torch finds no {build} device" in reason
+    with pytest.raises(ConfigError, match=f"--device {kind}:1 cannot be used"):
+        choose_device(f"{kind}:1", 0)
+
+
+def test_products_are_timed():
+    assert 0 < product_seconds(CPU, torch.float32, vocabulary=16) < math.inf
 
 
 def test_a_peer_that_sees_one_gpu_asks_who_uses_that_one(nvidia_smi_of_wsl, monkeypatch):

@@ -345,7 +345,7 @@ def test_products_are_in_bfloat16_where_it_is_faster_and_nothing_must_be_exact(w
 
 
 def test_a_gpu_keeps_room_for_four_microbatches_once_others_hold_the_model(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (80 * MB, 80 * MB))
+    monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda index: (80 * MB, 80 * MB))
     config = PeerConfig(weights="fp32", optimizer_bits="32")
     needed, free = (
         plan_holding(run_with(), config, device=torch.device("cuda"), statuses={"other": holding(0, end)}, peer_id="me")

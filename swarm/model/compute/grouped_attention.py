@@ -1,0 +1,32 @@
+"""Keeps grouped-query attention fused on NVIDIA cards without flash attention, such as the T4, RTX 20 and V100.
+
+Without a mask, transformers passes grouped keys to `scaled_dot_product_attention`. In torch 2.13 only flash attention
+takes those, so other cards, and fp32 on any card, would store all scores. With repeated keys the memory-efficient
+kernel applies.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from transformers import AttentionInterface
+from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward, use_gqa_in_sdpa
+
+from swarm.model.compute.autocast import has_fast_bf16, product_dtype
+
+
+def fuse_grouped_attention() -> None:
+    """Applies to all models of this process. Those on other devices compute as before."""
+    AttentionInterface.register("sdpa", _attention)
+
+
+def _attention(
+    module: torch.nn.Module, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor,
+    attention_mask: torch.Tensor | None, *args: Any, **kwargs: Any,
+) -> Any:
+    is_unfused = query.is_cuda and not (has_fast_bf16(query.device) and product_dtype(query) != torch.float32)
+    if is_unfused and query.shape[2] > 1 and use_gqa_in_sdpa(attention_mask, key, value):
+        groups = query.shape[1] // key.shape[1]
+        key, value = repeat_kv(key, groups), repeat_kv(value, groups)
+    return sdpa_attention_forward(module, query, key, value, attention_mask, *args, **kwargs)
