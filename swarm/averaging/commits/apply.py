@@ -457,7 +457,9 @@ class Applier:
 
     def _is_better(self, state: GlobalState, reconciliation: Reconciliation | None) -> bool:
         if reconciliation is None:  # this peer's own copy, or a fragment that was lost
-            return outranks(state.tokens, state.digest, self.ledger.state)
+            own = self.ledger.state
+            is_rolled_back = state.course.changes.rollback_number < own.course.changes.rollback_number
+            return not is_rolled_back and outranks(state.tokens, state.digest, own)
         return self.prefers_history(Manifest.of(state), reconciliation)
 
     def _emit_round(self, commit: Commit, seconds: float, *, counted: float | None) -> None:

@@ -45,6 +45,8 @@ async def reconcile_with(
     elif applier.ledger.pending_tokens:  # the drift is kept only if the common version is known and recent
         oldest = min(oldest, tip.version - STALE_VERSIONS)
     commits: dict[int, Commit] = {}
+    if not (applier.ledger.state.tokens or applier.ledger.pending_tokens) and applier.voters.is_newcomer:
+        waited_s = UNANSWERED_RETRY_S  # this peer has nothing to lose, so silent peers must not delay its join
     may_retry = waited_s < UNANSWERED_RETRY_S
     version, digest, can_tell = tip.version, tip.digest, True
     while can_tell and version >= max(oldest, 0) and not applier.history.includes(version, digest):
