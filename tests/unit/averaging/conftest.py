@@ -40,9 +40,9 @@ def keys() -> list[Keypair]:
 
 @pytest.fixture
 def make_run() -> Callable[..., RunConfig]:
-    def make(train: dict[str, Any] | None = None, **averaging: Any) -> RunConfig:
+    def make(train: dict[str, Any] | None = None, *, format: int = 3, **averaging: Any) -> RunConfig:
         return RunConfig(
-            name="test", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
+            name="test", format=format, model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
             train=TrainConfig(**(train or {})), averaging=AveragingConfig(**averaging),
         )
 
@@ -109,7 +109,16 @@ def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 
 
 @pytest.fixture
-def tell(make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], no_threads: None) -> Tell:
+def run_format() -> int:
+    """Parametrize it where the rules of the formats differ."""
+    return 3
+
+
+@pytest.fixture
+def tell(
+    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], no_threads: None, run_format: int
+) -> Tell:
     """Play a story of four peers."""
-    run = make_run({"total_tokens": 10**9}, bits=8, tokens_per_round=1000)
+    train = {"total_tokens": 10**9, "learning_rate": 10.0, "warmup_tokens": 0}  # the rate limits the size of results
+    run = make_run(train, format=run_format, bits=8, tokens_per_round=1000)
     return lambda story: play_four(run, layout, keys, story)

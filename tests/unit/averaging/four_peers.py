@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
-from unittest import mock
 
 import torch
 
 from swarm.averaging.commits.messages import Commit
-from swarm.averaging.commits.voters import Voters
 from swarm.averaging.round.opener import Opener
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import RunConfig
@@ -22,23 +20,23 @@ Tell = Callable[[Story], None]
 
 
 def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], story: Story) -> None:
-    """They have learnt 100, 200, 300 and 400 tokens. Who must be in a round is tested in commits/test_voters.py."""
+    """They have learnt 100, 200, 300 and 400 tokens."""
     async def told() -> None:
         world = World(run, layout, seed=5)
         peers = [Peer(world, key) for key in keys[:4]]
         for number, peer in enumerate(peers, start=1):
-            peer.averager.is_serving, peer.formats = True, (1, 1)
+            peer.averager.is_serving, peer.formats = True, (1, run.format)
             learn(peer, 0.1 * number, 100 * number)
         meet(peers)
         await story(peers)
 
-    with without_votes():
-        play(told())
+    play(told())
 
 
-def without_votes() -> Any:
-    """As in a swarm with a peer of the first release: any few may make a round without the others."""
-    return mock.patch.object(Voters, "decides_by_tokens", return_value=True)
+def joined_through(founder: Peer) -> None:
+    """A peer without a history follows only those in its join command."""
+    for peer in founder.world.peers.values():
+        peer.averager.context.trusted = {founder.id}
 
 
 def learn(peer: Peer, value: float, tokens: int) -> None:
@@ -68,7 +66,9 @@ def stay_in_touch(peers: list[Peer]) -> None:
 
 
 async def open_round(peers: list[Peer], reducers: list[Peer] | None = None) -> Commit | None:
-    """By the first one, with the others."""
+    """By the first one, with the others. They have lost sight of all further peers, which would vote against it."""
+    for peer in peers:
+        peer.heard = {other.id: peer.heard[other.id] for other in peers if other.id in peer.heard}
     reducers = peers if reducers is None else reducers
     stay_in_touch(peers)
     return await opener_of(peers[0]).open([peer.id for peer in peers[1:]], [peer.id for peer in reducers])

@@ -10,7 +10,7 @@ import pytest
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.outer_step import OuterStep
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, learn, open_round
+from tests.unit.averaging.four_peers import Tell, joined_through, learn, open_round
 
 pytestmark = pytest.mark.usefixtures("small_pieces")
 
@@ -38,6 +38,7 @@ def decided(steps: list[OuterStep]) -> dict[int, list[bool]]:
 
 
 async def alone(peer: Peer, rounds: int) -> None:
+    joined_through(peer)
     for _ in range(rounds):
         assert await open_round([peer]) is not None
         learn(peer, 0.05, 100)
@@ -47,6 +48,7 @@ def agree(peers: list[Peer]) -> bool:
     return len({peer.tip for peer in peers}) == 1
 
 
+@pytest.mark.parametrize("run_format", [1, 2])  # from format 3 on, newcomers may not reduce
 def test_three_join_one_by_a_download_and_all_start_the_momentum_again(tell: Tell, steps: list[OuterStep]) -> None:
     async def story(peers: list[Peer]) -> None:
         await alone(peers[0], 3)

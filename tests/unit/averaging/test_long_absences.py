@@ -9,7 +9,7 @@ from swarm.averaging.commits.history import COMMITS_AT_ONCE
 from swarm.averaging.progress import FORGET_HOLDER_S, HolderProgress
 from swarm.averaging.state.ledger import MIN_SET_ASIDE
 from swarm.testing.simulated_swarm import Peer
-from tests.unit.averaging.four_peers import Tell, learn, open_round, opener_of, stay_in_touch
+from tests.unit.averaging.four_peers import Tell, joined_through, learn, open_round, opener_of, stay_in_touch
 
 
 async def miss_the_commit(peers: list[Peer]) -> Peer:
@@ -43,6 +43,7 @@ def test_its_own_failed_proposals_do_not_displace_a_committed_contribution(tell:
 def test_a_contribution_that_nobody_remembers_is_not_offered_again(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         late, first = await miss_the_commit(peers), peers[0]
+        joined_through(first)
         learn(late, 0.1, 7)
         for _ in range(COMMITS_AT_ONCE + 1):
             learn(first, 0.01, 50)

@@ -312,7 +312,8 @@ def test_the_schedule_follows_what_all_have_trained_since_the_last_round(make_ru
 
 def test_a_member_whitens_what_it_sends_and_keeps_no_drift(make_run, layout, keys):
     async def story():
-        run = make_run({"total_tokens": 10**9}, whiten=True, bits=32, tokens_per_round=100)
+        train = {"total_tokens": 10**9, "learning_rate": 10.0, "warmup_tokens": 0}  # the rate limits results
+        run = make_run(train, whiten=True, bits=32, tokens_per_round=100)
         peer = Peer(World(run, layout, seed=1), keys[0])
         before = peer.parameters["matrix"].detach().clone()
         peer.parameters["matrix"].data.diagonal().add_(torch.linspace(1, 4, 40))

@@ -21,6 +21,7 @@ from swarm.averaging.commits.messages import (
     PartResult,
     RoundProposal,
     make_commit,
+    member_message,
     result_message,
 )
 from swarm.averaging.reduce.reduce import reduce_part
@@ -39,7 +40,6 @@ from swarm.events import Event, Round
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 from swarm.train.loop.boundary import Boundary
-from tests.unit.averaging.four_peers import without_votes
 
 
 class Peer:
@@ -60,6 +60,9 @@ class Peer:
         self.donor = Donor(lambda: [self.ledger.state], lambda: 0.0)
         self.learnt = torch.zeros(layout.numel, dtype=torch.float64)
         self.trained = 0
+        self.unheard: set[str] = set()
+        self.applier.voters.abstains = lambda: True  # type: ignore[method-assign]
+        self.context.trusted = swarm.keys()
         swarm[key.peer_id] = self
 
     @property
@@ -88,7 +91,8 @@ class Peer:
         return []
 
     def alive(self) -> dict[str, Status]:
-        return {peer.id: peer.status() for peer in self.swarm.values() if peer is not self and not peer.dead}
+        others = [peer for peer in self.swarm.values() if peer is not self and peer.id not in self.unheard]
+        return {peer.id: peer.status() for peer in others if not peer.dead}
 
     def status(self) -> Status:
         state = self.ledger.state
@@ -136,7 +140,7 @@ def commit_of(
     proposal = RoundProposal(
         fragment=0, version=state.version + 1, base=state.digest, members=[peer.id for peer in members],
         parts=[Part(start=0, end=layout.num_blocks, owner=0)], nonce=f"{nonce:016x}", push_s=5.0,
-        bits=bits or policy.round_bits(opener.context.run, state.tokens),
+        bits=bits or policy.round_bits(opener.context.run, state.tokens), format=opener.context.run.format,
     )
     bits, shape = proposal.bits, (layout.num_blocks, layout.num_fine_blocks)
     received, tokens = {}, {}
@@ -152,23 +156,32 @@ def commit_of(
     listed = [Contributor(member=members.index(peer), tokens=tokens[peer.id]) for peer in in_order]
     digest = opener.context.results.put(data)
     signature = opener.key.sign(result_message(proposal.id, 0, listed, digest)).hex()
-    return make_commit(opener.key, proposal, listed, [PartResult(hash=digest, signature=signature)])
+    signatures = [peer.key.sign(member_message(proposal.id, tokens.get(peer.id, 0))).hex() for peer in members]
+    results = [PartResult(hash=digest, signature=signature)]
+    return make_commit(opener.key, proposal, listed, results, signatures if proposal.rules.signs_work else [])
 
 
 @pytest.fixture
-def peers(make_run: Callable[..., RunConfig], keys: list[Keypair], layout: FragmentLayout) -> list[Peer]:
+def peers(
+    make_run: Callable[..., RunConfig], keys: list[Keypair], layout: FragmentLayout, run_format: int
+) -> list[Peer]:
     swarm: dict[str, Peer] = {}
-    run = make_run({"total_tokens": 10**9}, tokens_per_round=100)
+    run = make_run({"total_tokens": 10**9, "warmup_tokens": 0}, format=run_format, tokens_per_round=100)
     return [Peer(run, key, layout, swarm) for key in keys[:4]]
 
 
 def play(scene: Coroutine[Any, Any, None]) -> None:
-    with without_votes():
-        asyncio.run(asyncio.wait_for(scene, 30))
+    asyncio.run(asyncio.wait_for(scene, 30))
 
 
 async def consider(commit: Commit, *peers: Peer) -> list[bool]:
-    return [await peer.applier.try_apply(commit) for peer in peers]
+    """The peers hear only the members of that round meanwhile; others would vote against it."""
+    for peer in peers:
+        peer.unheard = peer.swarm.keys() - commit.opening.members
+    applied = [await peer.applier.try_apply(commit) for peer in peers]
+    for peer in peers:
+        peer.unheard = set()
+    return applied
 
 
 def test_a_commit_makes_everybody_equal(peers: list[Peer]) -> None:
@@ -220,7 +233,7 @@ def test_a_commit_of_other_bits_than_the_run_has_is_refused(peers: list[Peer]) -
         usual = policy.round_bits(a.context.run, 0)
         commit = commit_of([a, b], [a], bits=32 if usual < 32 else 8)
         with pytest.raises(BadMessage, match="other bits"):
-            await b.applier.try_apply(commit)
+            await consider(commit, b)
         assert b.tip[0] == 0
 
     play(story())
@@ -337,6 +350,7 @@ def test_commits_are_served_to_those_who_ask_properly(peers: list[Peer]) -> None
 
 
 @pytest.mark.parametrize("was_in_the_other", [True, False])
+@pytest.mark.parametrize("run_format", [1])  # in later formats the commit with more signers replaces its own
 def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was_in_the_other: bool) -> None:
     """The lone peer has applied a commit of its own, better than the one of the others; but they went on from theirs
     before they heard of it, and have more tokens by now. What its commit absorbed is drift again."""

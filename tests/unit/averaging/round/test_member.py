@@ -56,6 +56,11 @@ class World:
         self.sent: list[tuple[str, int, int, bytes]] = []
         self.linked, self.failures = True, list[NetworkError]()
 
+    reach = ""
+
+    def heard_of_outbound(self) -> bool:
+        return False
+
     def maddrs(self, peer_id: str) -> list[str]:
         return []
 
@@ -92,7 +97,7 @@ class World:
         ]
         fields: dict[str, Any] = {
             "fragment": 0, "version": 1, "base": self.ledger.state.digest, "push_s": 0.5, "nonce": f"{nonce:016x}",
-            "bits": BITS,
+            "bits": BITS, "format": self.context.run.format,
             "members": [self.ids[number] for number in order], "parts": parts,
         }
         return RoundProposal(**fields | more)
@@ -146,7 +151,7 @@ def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Story]
     async def story(world: World) -> None:
         world.learn(0.25, tokens=100)
         proposal = world.proposal()
-        assert await world.member.take_part(proposal) == {"tokens": 100}
+        assert (await world.member.take_part(proposal))["tokens"] == 100
         await world.all_sent(2)
         assert [(peer_id, index, tokens) for peer_id, index, tokens, _ in world.sent] == [
             (world.ids[1], 0, 100), (world.ids[2], 1, 100)
@@ -177,7 +182,7 @@ def test_no_contribution_waits_for_the_microbatch_under_way(play: Callable[[Stor
         assert isinstance(boundary, Boundary)
         world.learn(0.25, tokens=100)
         boundary.begin_training()  # somebody trains, and never comes to a boundary
-        assert await world.member.take_part(world.proposal()) == {"tokens": 100}
+        assert (await world.member.take_part(world.proposal()))["tokens"] == 100
         await world.all_sent(2)
 
     play(story)
@@ -221,7 +226,7 @@ def test_of_a_proposal_that_came_to_nothing_only_the_bytes_are_kept(play: Callab
 
 def test_who_has_nothing_says_so_to_every_reducer(play: Callable[[Story], None]) -> None:
     async def story(world: World) -> None:
-        assert await world.member.take_part(world.proposal()) == {"tokens": 0}
+        assert (await world.member.take_part(world.proposal()))["tokens"] == 0
         await world.all_sent(2)
         assert [(tokens, body) for _, _, tokens, body in world.sent] == [(0, b"")] * 2
 
@@ -331,7 +336,7 @@ def test_a_proposal_that_comes_twice_is_contributed_to_once(play: Callable[[Stor
         world.learn(0.1, 100)
         first = asyncio.create_task(world.member.take_part(proposal))
         if not at_once:
-            assert await first == {"tokens": 100}
+            assert (await first)["tokens"] == 100
         world.learn(0.1, 50)
         again = await world.member.take_part(proposal)
         assert again == await first, "the same answer, however late"
@@ -353,7 +358,7 @@ def test_a_flood_of_proposals_is_not_remembered_for_ever_and_stops_nobody(
         world.learn(0.1, 100)
         for nonce in range(10):
             proposal = world.proposal(nonce=nonce)
-            assert await world.member.take_part(proposal) == {"tokens": 100}
+            assert (await world.member.take_part(proposal))["tokens"] == 100
         assert len(world.member._joined) == 3 and proposal.id in world.member._joined
 
     play(story)
@@ -368,7 +373,7 @@ def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callabl
         asked.cancel()
         await world.all_sent(2)
         assert isinstance(world.ledger._contributions[proposal.id], SentContribution)
-        assert await world.member.take_part(proposal) == {"tokens": 100}
+        assert (await world.member.take_part(proposal))["tokens"] == 100
 
     play(story)
 
@@ -388,7 +393,7 @@ def test_the_end_of_a_proposal_may_come_before_its_beginning(play: Callable[[Sto
         assert not world.member.in_round() and not world.proposals and world.ledger.pending_tokens == 100
         other = world.proposal(nonce=1)
         world.member.abort(other.id, by=world.ids[2])
-        assert await world.member.take_part(other) == {"tokens": 100}, "only its opener can end it"
+        assert (await world.member.take_part(other))["tokens"] == 100, "only its opener can end it"
         for _ in range(40):
             world.member.abort("e" * 64, by=world.ids[1])
         assert len(world.member._over) == member.KEPT_OVER

@@ -14,7 +14,7 @@ import torch
 
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
-from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit, result_message
+from swarm.averaging.commits.messages import Contributor, Part, PartResult, RoundProposal, make_commit, push_message
 from swarm.averaging.reduce.trust import Trust
 from swarm.averaging.round import reducer
 from swarm.averaging.round.reducer import ContributorTokens, PartReducer, contributors_of
@@ -33,6 +33,8 @@ from swarm.network.wire.keys import Keypair, verify
 from swarm.train.loop.boundary import Boundary
 
 Story = Callable[["World"], Coroutine[Any, Any, None]]
+LARGE_STEPS = {"learning_rate": 10.0, "warmup_tokens": 0}
+"""the rate limits the size of results"""
 
 
 class World:
@@ -58,7 +60,7 @@ class World:
         )
         self.proposal = RoundProposal(
             fragment=0, version=1, base=ledger.state.digest, members=self.ids, nonce="0" * 16, push_s=push_s,
-            bits=run.averaging.bits,
+            bits=run.averaging.bits, format=run.format,
             parts=[Part(start=0, end=layout.num_blocks, owner=0)],
         )
 
@@ -73,7 +75,12 @@ class World:
     async def push(self, number: int, tokens: int = 100) -> None:
         header = {"id": self.proposal.id, "part": 0, "tokens": tokens}
         data = self.encoded(number) if tokens else b""
-        await self.reducer.receive_contribution(header, data, sender=self.ids[number])
+        await self.push_bytes(number, header, data)
+
+    async def push_bytes(self, number: int, header: dict[str, Any], data: bytes) -> None:
+        message = push_message(header["id"], header["part"], header["tokens"], 1, hashlib.sha256(data).hexdigest())
+        signed = {**header, "signature": self.keys[number].sign(message).hex()}
+        await self.reducer.receive_contribution(signed, data, sender=self.ids[number])
 
     async def reduce(self, tokens: dict[int, int], *, asker: int = 0) -> dict[str, Any]:
         contributors = [{"member": member, "tokens": count} for member, count in tokens.items()]
@@ -91,10 +98,12 @@ class World:
 
 
 @pytest.fixture
-def play(make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]) -> Callable[[Story], None]:
+def play(
+    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], run_format: int
+) -> Callable[[Story], None]:
     def run(story: Story) -> None:
         async def told() -> None:
-            world = World(make_run(bits=8, tokens_per_round=1000), layout, keys)
+            world = World(make_run(LARGE_STEPS, format=run_format, bits=8, tokens_per_round=1000), layout, keys)
             await world.reducer.expect(world.proposal)
             await story(world)
 
@@ -116,7 +125,7 @@ def test_the_result_is_made_unasked_once_all_have_spoken(play: Callable[[Story],
         assert sorted(peer_id for peer_id, _, _ in world.sent) == sorted(world.ids[1:])
         for _, header, body in world.sent:
             assert header["hash"] == result.hash == hashlib.sha256(body).hexdigest()
-        message = result_message(world.proposal.id, 0, _named(contributors), result.hash)
+        message = result.message(world.proposal.id, 0, _named(contributors))
         assert verify(world.ids[0], message, bytes.fromhex(result.signature))
         answer = await world.reduce({0: 100, 1: 100, 2: 100})
         assert PartResult(**answer) == result and len(world.results) == 1, "asked for the same, it says the same"
@@ -296,7 +305,7 @@ def test_nonsense_is_refused_and_changes_nothing(
         with pytest.raises(PeerRefused, match="not a member"):
             await world.reducer.receive_contribution(good, world.encoded(1), sender="stranger")
         with pytest.raises(BadMessage, match="cannot be unpacked"):
-            await world.reducer.receive_contribution(good, world.encoded(1)[:-1], sender=world.ids[1])
+            await world.push_bytes(1, good, world.encoded(1)[:-1])
         await world.push(1)
         with pytest.raises(PeerRefused, match="second push"):
             await world.push(1)
@@ -330,7 +339,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
                 values[span.start * BLOCK_VALUES:span.end * BLOCK_VALUES], fine, 4
             )[0]
             header = {"id": proposal.id, "part": index, "tokens": 100}
-            await world.reducer.receive_contribution(header, data, sender=world.ids[number])
+            await world.push_bytes(number, header, data)
 
         for number in range(3):
             await push(number, 0)
@@ -375,7 +384,7 @@ def test_a_poisoner_among_three_is_left_out_and_named_once(play: Callable[[Story
             torch.full((world.layout.numel,), -1e6), world.layout.num_fine_blocks, 8
         )[0]
         header = {"id": world.proposal.id, "part": 0, "tokens": 100}
-        await world.reducer.receive_contribution(header, poison, sender=world.ids[2])
+        await world.push_bytes(2, header, poison)
         [(contributors, result)] = world.results
         assert contributors == ((0, 100), (1, 100), (2, 100)), "it is in the commit with nothing"
         assert world.value_of(result) == pytest.approx(1.5, abs=0.02)
@@ -408,13 +417,13 @@ def test_a_run_that_trusts_its_peers_takes_the_plain_mean(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair]
 ) -> None:
     async def told() -> None:
-        world = World(make_run(bits=8, tokens_per_round=1000, robust=False), layout, keys)
+        world = World(make_run(LARGE_STEPS, bits=8, tokens_per_round=1000, robust=False), layout, keys)
         await world.reducer.expect(world.proposal)
         await world.push(0)
         await world.push(1)
         far = compress.compress_and_dequantise(torch.full((layout.numel,), -30.0), layout.num_fine_blocks, 8)[0]
         header = {"id": world.proposal.id, "part": 0, "tokens": 100}
-        await world.reducer.receive_contribution(header, far, sender=world.ids[2])
+        await world.push_bytes(2, header, far)
         [(_, result)] = world.results
         assert world.value_of(result) == pytest.approx(-9.0, abs=0.1)
 

@@ -23,7 +23,7 @@ from swarm.errors import PeerRefused
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.network.wire.keys import Keypair
 from swarm.testing.simulated_swarm import Peer, World, play
-from tests.unit.averaging.four_peers import learn, meet, opener_of, without_votes
+from tests.unit.averaging.four_peers import learn, meet, opener_of
 
 KEYS = [Keypair(number.to_bytes(32, "big")) for number in range(1, 13)]
 pytestmark = pytest.mark.usefixtures("no_threads")
@@ -68,11 +68,13 @@ async def level(peers: list[Peer]) -> None:
 
 
 def crowd(
-    make_run: MakeRun, layout: FragmentLayout, story: Any, *, count: int = 9, places: int = 3, **averaging: Any
+    make_run: MakeRun, layout: FragmentLayout, story: Any, *, count: int = 9, places: int = 3,
+    format: int = 3, **averaging: Any
 ) -> None:
     """`story(peers, open_round)`: each has learnt 0.1 and 100 tokens more than the one before."""
     async def told() -> None:
-        world = World(make_run(tokens_per_round=10_000, **averaging), layout, seed=5)
+        run = make_run({"learning_rate": 10.0, "warmup_tokens": 0}, format=format, tokens_per_round=10_000, **averaging)
+        world = World(run, layout, seed=5)
         peers = [Peer(world, key) for key in KEYS[:count]]
         for number, peer in enumerate(peers, start=1):
             peer.averager.is_serving = True
@@ -85,7 +87,7 @@ def crowd(
 
         await story(peers, open_round)
 
-    with mock.patch.object(policy, "MAX_MEMBERS", places), without_votes():
+    with mock.patch.object(policy, "MAX_MEMBERS", places):
         play(told())
 
 
@@ -224,7 +226,7 @@ def test_where_there_is_room_for_all_nobody_is_led_away(make_run: MakeRun, layou
         commit = await open_round()
         assert commit is not None and set(commit.contributions) == {peer.id for peer in peers[:3]}
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, story, format=1)  # in later formats three of nine are no majority
 
 
 def test_crowded_rounds_have_four_bits_at_least(make_run: MakeRun, layout: FragmentLayout) -> None:
@@ -262,7 +264,7 @@ def test_more_than_parties_have_room_for_take_turns(
             meet(peers)
         assert set(turns) == {peer.id for peer in peers} and min(turns.values()) < 12
 
-    crowd(make_run, layout, story)
+    crowd(make_run, layout, story, format=1)  # it names the members itself, and not the committee
 
 
 # ---- whom to ask for results ----

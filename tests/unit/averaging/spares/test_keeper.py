@@ -144,6 +144,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     async def story() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=2)
         await until(lambda: everything_is_spared(world))
+        await until(lambda: all(tip.version for f in range(3) for tip in spared(world, f).values()))  # it knows voters
         before = {f: min(tip.version for tip in spared(world, f).values()) for f in range(3)}
         chunks, results = count_calls(world, "chunk"), count_calls(world, "result")
         await asyncio.sleep(2 * FRESH_S)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from typing import Any
 from unittest import mock
 
@@ -16,7 +17,7 @@ from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 from swarm.testing.simulated_swarm import Peer
 from tests.seeds import slow
-from tests.unit.averaging.four_peers import Tell, learn, meet, open_round
+from tests.unit.averaging.four_peers import Tell, joined_through, learn, meet, open_round
 
 JOINING = {"run_id": "run-0123456789ab", "name": "quick otter", "role": "trainer"}
 TIP = Tip(version=3, digest="a" * 64, tokens=5)
@@ -109,6 +110,7 @@ def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell:
     tell(story)
 
 
+@pytest.mark.parametrize("run_format", [1])  # later formats need the common version for its voters
 def test_nothing_of_a_newcomer_can_be_lost_and_nobody_is_asked(tell: Tell) -> None:
     async def story(peers: list[Peer]) -> None:
         few, others = peers[0], peers[1:]
@@ -164,7 +166,7 @@ def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: T
     async def story(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         for _ in range(3):
-            learn(few[0], 0.01, 1)
+            learn(few[0], 0.01, 10)
             assert await open_round(few) is not None
             await asyncio.sleep(1)
         assert await open_round(many) is not None
@@ -232,6 +234,7 @@ def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: 
     async def story(peers: list[Peer]) -> None:
         away, others = peers[0], peers[1:]
         held(away).ledger.contribute("a" * 64, 1)
+        joined_through(others[0])
         for _ in range(3):
             learn(others[0], 0.01, 10)
             assert await open_round(others) is not None
@@ -307,6 +310,7 @@ def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -
 
 
 @pytest.mark.parametrize("comes_back", [True, False])
+@pytest.mark.parametrize("run_format", [1])  # in later formats a stranger stops no rounds
 def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: bool) -> None:
     """Found in the lab: a line was mended, TCP took longer for one peer than for another that had just begun, and the
     work of half a minute was gone."""
@@ -437,5 +441,29 @@ def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
         assert await applier.adopt(state, now)
         assert few[0].tip == many[0].tip and few[0].averager.pending() == [100 + 30 + 40]
         assert await applier.adopt(state, Reconciliation()), "there is nothing to do any more"
+
+    tell(story)
+
+
+@pytest.mark.parametrize("is_forged", [False, True])
+def test_signatures_count_only_for_a_state_that_their_signers_confirm(tell: Tell, is_forged: bool) -> None:
+    """One of three signers presents their real commits with a state of its own."""
+    async def story(peers: list[Peer]) -> None:
+        away, donor, others = peers[0], peers[1], peers[1:]
+        for group in (peers, others):
+            for peer in group:
+                learn(peer, 0.01, 100)
+            assert await open_round(group) is not None
+            await asyncio.sleep(1)
+        if is_forged:
+            ledger = held(donor).ledger
+            ledger.state = dataclasses.replace(ledger.state, weights=ledger.state.weights + 1)
+            held(donor).applier.history.saw(ledger.state.version, ledger.state.digest)
+        held(away).applier.voters.is_newcomer = False
+        beating = asyncio.create_task(beat(peers))
+        await asyncio.sleep(1)
+        await away.averager.synchroniser.download(held(away).applier, source=donor.id)
+        beating.cancel()
+        assert (away.tip == donor.tip) is not is_forged
 
     tell(story)

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
+from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.sync.departure import APART_S, Departures, abandoned_tokens
 from swarm.errors import DiskFull
@@ -35,9 +36,14 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
         history = CommitHistory()
         history.saw(one.version, one.digest)
         ledger = SimpleNamespace(state=one)
-        appliers.append(SimpleNamespace(fragment=one.fragment, ledger=ledger, history=history, start_is_valid=True))
+        appliers.append(SimpleNamespace(
+            fragment=one.fragment, ledger=ledger, history=history, start_is_valid=True, is_final=lambda: False,
+            is_work_stale_in=lambda new, found: True,
+        ))
     events: list[Any] = []
-    context: Any = SimpleNamespace(run=SimpleNamespace(fragments=2), emit=events.append)
+    context: Any = SimpleNamespace(
+        run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport(events.append)
+    )
     departures = Departures(context, lambda: appliers)
     departures.keep = partial(keep_left_history, folder, 2)
     return departures, appliers, events
