@@ -11,6 +11,7 @@ from swarm.testing.faults.reverts import REVERTS
 from swarm.testing.faults.schedule import CRUMBS, LIES, WRONG_RESULTS, ZEROS, Amend, Crash, Cut, Infiltrate, Schedule
 from swarm.testing.faults.story import outcome_of
 from tests.seeds import slow
+from tests.unit.testing.faults.stored import stored_schedule
 from tests.unit.testing.faults.test_long_schedules import founded
 
 
@@ -46,20 +47,21 @@ FINDING_SEEDS = {
     "result-size": 8, "used-tokens": 8, "committee": 15, "kept-shares": 21, "colleagues": 30,
     "rollback-votes": 224, "refused-commit": 4559,
 }
+IN_REUNIONS = {"stale-work", "final-version", "finished-history", "rolled-back-history"}
+"""safeguards that test_reunions.py removes"""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", REVERTS)
+@pytest.mark.parametrize("name", [name for name in REVERTS if name not in IN_REUNIONS])
 def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
-    seed = FINDING_SEEDS[name]
     with REVERTS[name]():
-        assert outcome_of(draw_long(seed, liar=seed % 3 == 2)).problem
+        assert outcome_of(stored_schedule(FINDING_SEEDS[name])).problem
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("seed", [137, 173, 224, 332, 415, 651, 970, 1001, 2053])
 def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
-    assert not outcome_of(draw_long(seed, liar=seed % 3 == 2)).problem
+    assert not outcome_of(stored_schedule(seed)).problem
 
 
 def test_a_rollback_that_was_signed_during_a_partition_holds_on_both_sides_of_an_adaptive_run() -> None:

@@ -11,6 +11,7 @@ from swarm.testing.faults.long_schedule import KEPT_COMMITS, MAX_PEERS, draw_lon
 from swarm.testing.faults.schedule import Crash, Cut, Fault, Freeze, Join, Schedule
 from swarm.testing.faults.story import Outcome, outcome_of
 from tests.seeds import slow, some
+from tests.unit.testing.faults.stored import stored_schedule
 
 AWAY_AT_S = 16.0
 FOUND_BUGS = {
@@ -87,7 +88,7 @@ def test_a_pause_at_any_moment_loses_no_token(steps: int) -> None:
     assert play(founded(Crash(10.0, 1, steps, 3.0, is_clean=True), peers=2)).tokens_lost == 0
 
 
-@pytest.mark.parametrize("seed", [*some(range(30), always=3), *map(slow, FOUND_BUGS)])
+@pytest.mark.parametrize("seed", some(range(30), always=3))
 def test_drawn_schedules_hold(seed: int) -> None:
     liar = seed % 3 == 2
     outcome = outcome_of(draw_long(seed, liar=liar))
@@ -95,10 +96,17 @@ def test_drawn_schedules_hold(seed: int) -> None:
     assert outcome.versions > 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", FOUND_BUGS)
+def test_schedules_that_have_found_a_bug_hold(seed: int) -> None:
+    assert play(stored_schedule(seed)).versions > 1
+
+
 def test_drawn_schedules_cover_all_formats_sizes_and_limits() -> None:
     schedules = [draw_long(seed) for seed in range(1000)]
     assert schedules[7] == draw_long(7)
     assert {schedule.format for schedule in schedules} == {1, 2, 3}
+    assert any(schedule.is_private and schedule.run_s for schedule in schedules)
     assert max(len(schedule.holds) for schedule in schedules) == MAX_PEERS
     assert any(max(schedule.every_s) >= 30 * min(schedule.every_s) for schedule in schedules)
     cuts = [fault.for_s / s.round_s for s in schedules for fault in s.faults if isinstance(fault, Cut) and fault.for_s]

@@ -34,10 +34,8 @@ ABSENCES = {
     "suspended": Freeze(12.7, 1, 0, 50.0),
     "paused": Crash(12.7, 1, 0, 50.0, is_clean=True),
 }
-FINISHED_BY_A_FRIEND = friends(
-    Cut(12.0, (0,), 40.0), run_s=30.0, peers=3, every_s=(0.1, 1.0, 1.0), round_s=1.0
-)
-"""the fast peer finishes the run alone, while the two others have a fifth of it"""
+FINISHED_BY_A_FRIEND = friends(Cut(12.0, (0,), 40.0), run_s=35.0, peers=4, every_s=(0.1, 1.0, 1.0, 1.0), round_s=1.0)
+"""the fast peer finishes the run alone, before the three others"""
 BOTH_FINISH = friends(Cut(12.0, (0,), 45.0), run_s=20.0)
 AWAY_DURING_A_ROLLBACK = friends(Cut(14.0, (0,), 40.0), Amend(20.0, "rollback"), every_s=(1.0, 0.2))
 
@@ -62,7 +60,7 @@ def test_a_short_absence_loses_nothing():
 
 
 def test_the_larger_side_takes_a_finished_model_unchanged():
-    assert movers(play(FINISHED_BY_A_FRIEND)) == {"p1", "p2"}
+    assert movers(play(FINISHED_BY_A_FRIEND)) == {"p1", "p2", "p3"}
 
 
 def test_the_owner_keeps_its_model_if_both_sides_have_finished():
@@ -85,6 +83,7 @@ def test_the_owner_can_continue_a_complete_run():
     slow("stale-work", friends(ABSENCES["suspended"]), "has stale work"),
     slow("stale-work", friends(ABSENCES["paused"]), "has stale work"),
     ("final-version", friends(Cut(25.0, (), 0.0), run_s=10.0, delay_s=0.3), "changes a complete model"),
+    slow("finished-history", FINISHED_BY_A_FRIEND, "leaves a complete model"),
     slow("rolled-back-history", AWAY_DURING_A_ROLLBACK, "has rolled back"),
 ])
 def test_it_fails_without_its_safeguard(name, schedule, problem):
