@@ -27,7 +27,7 @@ from benches.scale import crowd, many, seats
 from benches.soak import bench as soak
 from benches.stages import memory, pipeline, placement
 from benches.throughput import compare as throughput
-from benches.tuning import finetune, first_minutes, first_tune, recipe, speed_up
+from benches.tuning import finetune, first_minutes, first_tune, recipe, reunion, speed_up
 
 from swarm.host.program import guarded, start
 
@@ -36,7 +36,7 @@ BENCHES = {
     for bench in (
         speed_up, first_tune, throughput, post_training, gpu, large_base, seats, count, many, soak, liars,
         loss, yardstick, recipe, finetune, poison, wan, traffic, rounds, large, overlap, join, churn, crowd,
-        pipeline, placement, memory, step, codec, objectives, text, shared_text, first_minutes,
+        pipeline, placement, memory, step, codec, objectives, text, shared_text, first_minutes, reunion,
     )
 }
 
