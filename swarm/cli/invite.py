@@ -4,6 +4,7 @@
     swarm invite ada                      the same, with a name for their peer
     swarm invite --uses 20 --expires 30d  for a group
     swarm invite --role delegate          for someone who may invite others
+    swarm invite ada --wormhole public    a short code to read out
 
 The line is as good as a key: send it only to the person that it is for. Your friend joins through your peer, or through
 another one that is named in the line. Only the person who started the run, and delegates, can invite.
@@ -12,6 +13,7 @@ another one that is named in the line. Only the person who started the run, and 
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 import textwrap
 import time
@@ -20,7 +22,8 @@ from collections.abc import Sequence
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
 from swarm.host.installation import CHECKOUT, install_and_join
-from swarm.host.program import CommandParser, guarded, start
+from swarm.host.program import CommandParser, guarded, print_stderr, start
+from swarm.session.spoken_code import add_wormhole_option, send_by_code
 from swarm.units import DURATIONS, parse_quantity
 
 MAX_DURATION_S = 3660 * 86400.0
@@ -37,15 +40,21 @@ def main(argv: Sequence[str] | None = None) -> int:
 def run(options: argparse.Namespace) -> int:
     from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
     from swarm.host.saved_run import saved_run
-    from swarm.participant.invitation import invite_line
+    from swarm.network.access.invitation_word import shortened
+    from swarm.participant.invitation import invite_line, with_name
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
+    if options.wormhole is not None and options.uses > 1:
+        raise ConfigError("a code is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     home = Home.open(options.home, exclusive=False)
     config = saved_run(home, options.run_id)
     until = time.time() + options.expires
     line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
-    print_line(line.command, config, options.name)
+    if options.wormhole is not None:
+        _send_code(shortened(with_name(line.command, options.name)), config, options)
+    else:
+        print_line(line.command, config, options.name, is_short=options.short or sys.stdout.isatty())
     if line.ticket_id is None:
         print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
         return 0
@@ -56,18 +65,32 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def print_line(join: str, config: RunConfig, name: str | None = None) -> None:
-    """Print the join command on stdout, and what else the friend needs on stderr."""
+def _send_code(join: str, config: RunConfig, options: argparse.Namespace) -> None:
+    from swarm.participant.inviting import needs_own_text
+
+    def show(code: str) -> None:
+        print_stderr(f"Tell {options.name or 'your friend'} to run this while you wait:\n")
+        data = " --data FOLDER" if needs_own_text(config) and sys.stdout.isatty() else ""
+        print(shlex.join(["swarm", "join", code, "--wormhole", options.wormhole]) + data, flush=True)
+
+    send_by_code(join, server=options.wormhole, on_code=show)
+    print_stderr("\nThe invitation has arrived.")
+
+
+def print_line(join: str, config: RunConfig, name: str | None = None, *, is_short: bool = False) -> None:
+    """Print the join command on stdout, and what else the friend needs on stderr. `is_short`: as one word."""
+    from swarm.network.access.invitation_word import shortened
     from swarm.participant.invitation import with_name
     from swarm.participant.inviting import invitation_notes, needs_own_text
 
-    join = with_name(join, name)
+    notes, join = invitation_notes(join, config), with_name(join, name)
+    join = shortened(join) if is_short else join
     data = " --data FOLDER" if needs_own_text(config) else ""
     if sys.stdout.isatty():
         print(f"Send this line to {name or 'your friend'}:\n", file=sys.stderr, flush=True)
     # scripts take the line apart, or add their own options, so they get it without the placeholder
     print(join + (data if sys.stdout.isatty() else ""), flush=True)
-    for note in invitation_notes(join, config):
+    for note in notes:
         print(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}", file=sys.stderr)
     print(f"\n{_how_to_install(install_and_join(join + data, config))}\n", file=sys.stderr)
 
@@ -78,7 +101,7 @@ def _how_to_install(command: str) -> str:
     if (CHECKOUT / "scripts" / "join").is_file():
         return (
             f"Someone who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
-            f"`{command.partition(' --')[0]}` with the same options installs it and joins."
+            f"`scripts/join{' all' if ' all ' in command else ''}` in place of `swarm join` installs it and joins."
         )
     return "Someone who has not installed swarm first installs the same package as you did."
 
@@ -117,6 +140,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--expires", type=duration_s, default="7d", metavar="TIME", help="how long it is valid, such as 12h (7d)"
     )
+    parser.add_argument("--short", action="store_true", help="print the one-word form also into a pipe or a file")
+    add_wormhole_option(parser, "pass the invitation by a spoken code")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_home()
     return parser

@@ -1,6 +1,8 @@
 """swarm join: train in a friend's run. Paste the line that they sent you:
 
-    swarm join --initial-peers ADDRESS --ticket WORD
+    swarm join WORD
+    swarm join --initial-peers ADDRESS --ticket TICKET
+    swarm join 7-guitarist-revenge --wormhole public
     swarm join ADDRESS          a run that is open to everyone
     swarm join                  resume your last run
 
@@ -19,6 +21,7 @@ from swarm import peer
 from swarm.config import PeerConfig
 from swarm.host.program import guarded
 from swarm.session.peer_options import parse_peer_config
+from swarm.session.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.session.verbs import line_arguments, split_operands, verb_parser
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")
@@ -36,12 +39,24 @@ def join_config(arguments: Sequence[str]) -> PeerConfig:
     for program in _PROGRAMS:  # a whole command was pasted after `swarm join`
         words = words[len(program) :] if words[: len(program)] == program else words
     operands, options = split_operands(words, make_parser())
-    invitation = line_arguments(operands[0] if len(operands) == 1 else shlex.join(operands)) if operands else []
+    own, options = _own_parser().parse_known_args(options)
+    line = operands[0] if len(operands) == 1 else shlex.join(operands)
+    if own.wormhole is not None or is_spoken_code(line):
+        line = receive_by_code(line, server=own.wormhole)
+    invitation = line_arguments(line) if line or operands else []
     return parse_peer_config([*invitation, *options], os.environ, command="join")
+
+
+def _own_parser() -> argparse.ArgumentParser:
+    """Reads the options that `swarm peer` does not have."""
+    parser = argparse.ArgumentParser(prog="swarm join", add_help=False, allow_abbrev=False)
+    add_wormhole_option(parser, "receive the invitation for a spoken code")
+    return parser
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = verb_parser("join", __doc__, _SHOWN)
     parser.usage = "%(prog)s [INVITATION] [options]"
     parser.add_argument("invitation", nargs="?", metavar="INVITATION", help="the line you were sent, or an address")
+    add_wormhole_option(parser, "receive the invitation for a spoken code")
     return parser

@@ -23,12 +23,13 @@ NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
 """file types that a light installation cannot read"""
 
 
-def require(package: str, purpose: str) -> None:
-    """Raises ConfigError if an optional package is not installed. `purpose`: the feature that needs it."""
+def require(package: str, purpose: str, *, distribution: str = "") -> None:
+    """Raises ConfigError if an optional package is not installed. `purpose`: the feature that needs it;
+    `distribution`: its name for pip, if that differs."""
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
-            f"{purpose} needs the package {package}", why="it is an optional dependency",
-            do=install_command(package),
+            f"{purpose} needs the package {distribution or package}", why="it is an optional dependency",
+            do=install_command(distribution or package),
         )
 
 

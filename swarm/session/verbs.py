@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import shlex
 from collections.abc import Collection, Sequence
 
@@ -47,16 +48,22 @@ def split_operands(arguments: Sequence[str], parser: argparse.ArgumentParser) ->
 
 def line_arguments(line: str) -> list[str]:
     """The options in an invitation, without the words that start the program. Raises ConfigError."""
+    from swarm.network.access.invitation_word import decode_invitation, is_invitation_word  # slow for --help
+
     do = "pass the whole line that you were sent, or the address of a peer"
     try:
         words = plain_arguments(shlex.split(line))
     except (ValueError, AttributeError) as error:
         raise ConfigError("this is not a join line", why=str(error), do=do) from None
     words = words[2:] if words[:2] == ["swarm", "join"] else words
+    operands = list(itertools.takewhile(lambda word: not word.startswith("--"), words))
+    pieces = itertools.dropwhile(lambda word: not word[:1].isdigit(), map(plain_word, operands))
+    if is_invitation_word(word := "".join(pieces).rstrip(".")) and not plain_word(words[0]).startswith("/"):
+        words[: len(operands)] = decode_invitation(word).arguments()  # line breaks may have split it
     if words and plain_word(words[0]).startswith(("/ip4/", "/ip6/", "/dns")):
         words.insert(0, "--initial-peers")
     if "--initial-peers" not in words:
-        raise ConfigError("this is not a join line", why="it has no --initial-peers", do=do)
+        raise ConfigError("this is not a join line", why="it has no invitation and no --initial-peers", do=do)
     words = words[next(index for index, word in enumerate(words) if word.startswith("--")) :]
     for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
         if flag not in _LINE_OPTIONS:

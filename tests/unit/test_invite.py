@@ -9,6 +9,7 @@ import time
 import pytest
 
 from swarm.cli import identity, invite
+from swarm.cli.join import join_config
 from swarm.config import AccessConfig, DataConfig, PeerConfig
 from swarm.errors import ConfigError
 from swarm.host.home import Home
@@ -19,7 +20,6 @@ from swarm.network.wire.maddr import through, who_can_join
 from swarm.participant.access_file import accept_ticket, own_ticket, save_ticket
 from swarm.participant.inviting import may_invite
 from swarm.participant.run_choice import with_owner
-from swarm.session.peer_options import parse_peer_config
 from tests.swarm.network_support import RUN, key
 
 ADDRESS = f"/ip4/192.168.1.7/tcp/31337/p2p/{key('owner').peer_id}"
@@ -225,7 +225,7 @@ def test_the_line_asks_for_text_only_where_it_is_not_shared(tmp_path, capsys, mo
     assert invite.main(["Ada L", "--home", str(folder)]) == 0
     shown = capsys.readouterr()
     assert shown.err.startswith("Send this line to Ada L:\n") and "Send this" not in piped.err
-    friend = parse_peer_config(shlex.split(shown.out)[2:], {})
+    friend = join_config(shlex.split(shown.out))
     assert (friend.name, friend.data) == ("Ada L", None if share_text else "FOLDER") and friend.ticket
     assert "a name is for one person" in refused(capsys, invite, "ada", "--uses", "2", "--home", folder)
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import functools
 import hashlib
 
+from base58 import b58decode, b58encode
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
-from hivemind.p2p import PeerID
 
 _ID_PREFIX = bytes.fromhex("002408011220")
 """multihash(identity, 36 bytes) of protobuf {key_type: Ed25519, data: 32 bytes}"""
@@ -41,7 +41,7 @@ class Keypair:
 
 def peer_id_of_key(public_bytes: bytes) -> str:
     """The peer id that contains this public key of 32 bytes."""
-    return str(PeerID(_ID_PREFIX + public_bytes).to_base58())
+    return b58encode(_ID_PREFIX + public_bytes).decode()
 
 
 def key_of_peer_id(peer_id: str) -> bytes:
@@ -81,8 +81,8 @@ def _public_key(peer_id: str) -> Ed25519PublicKey | None:
     than verifying a signature."""
     if len(peer_id) > MAX_PEER_ID_CHARACTERS:  # base58 takes quadratic time
         return None
-    raw = PeerID.from_base58(peer_id).to_bytes()
-    if len(raw) != 38 or not raw.startswith(_ID_PREFIX) or PeerID(raw).to_base58() != peer_id:
+    raw = b58decode(peer_id)
+    if len(raw) != 38 or not raw.startswith(_ID_PREFIX) or b58encode(raw).decode() != peer_id:
         return None
     return Ed25519PublicKey.from_public_bytes(raw[len(_ID_PREFIX):])
 
