@@ -162,7 +162,7 @@ def test_what_is_imported_is_declared():
     declared = {re.split(r"[^\w-]", line)[0].lower().replace("-", "_") for line in wanted.splitlines()}
     imported = {module.split(".")[0] for modules in imports().values() for module in modules}
     others = imported - sys.stdlib_module_names - {"swarm"}
-    assert {{"yaml": "pyyaml"}.get(name, name) for name in others} - declared == set()
+    assert {{"yaml": "pyyaml", "wormhole": "magic_wormhole"}.get(name, name) for name in others} - declared == set()
 
 
 def test_no_two_modules_answer_the_same_request():
