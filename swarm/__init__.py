@@ -8,6 +8,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from swarm._moved import MovedModuleFinder
+from swarm.host.torch_companions import hide_mismatched_companions
 from swarm.version import VERSION
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ __version__ = VERSION
 _LAZY = {"PeerHandle": "api.handle", "SwarmError": "errors", "join": "api.launch", "start": "api.launch"}
 
 sys.meta_path.insert(0, MovedModuleFinder())
+hide_mismatched_companions()
 
 if not TYPE_CHECKING:  # type checkers would accept every attribute
     def __getattr__(name: str) -> Any:

@@ -13,6 +13,7 @@ import argparse
 import dataclasses
 import os
 import sys
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -23,7 +24,7 @@ from swarm.host.saved_run import saved_run
 from swarm.session.peer_options import parse_peer_config, peer_command
 from swarm.session.rendezvous_session import is_rendezvous_without_run
 from swarm.session.restart import resume_config
-from swarm.session.service_files import service_of
+from swarm.session.service_files import service_notes, service_of
 from swarm.ui.log_file import LOG_FILE
 
 
@@ -52,8 +53,8 @@ def run(options: argparse.Namespace) -> int:
     config = dataclasses.replace(resume_config(config), home=str(folder), wait_for_owner=waits)
     service.install(peer_command(config), Path.cwd())
     print(f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}")
-    if sys.platform == "linux":
-        print("To let it run while you are logged out: loginctl enable-linger")
+    for note in service_notes(sys.platform):
+        print(textwrap.fill(note, 79))
     return 0
 
 

@@ -71,6 +71,14 @@ def release_cached_memory() -> None:
         torch.get_device_module().empty_cache()
 
 
+def total_gpu_bytes() -> int:
+    """The memory of the first GPU; 0 if there is none, or if it has no memory of its own."""
+    device = torch.accelerator.current_accelerator(check_available=True)
+    if device is None or not has_own_memory(device):
+        return 0
+    return int(torch.get_device_module(device).get_device_properties(0).total_memory)
+
+
 def free_device_bytes(device: torch.device, max_bytes: int | None) -> int:
     """Bytes of GPU memory that this process may use: the free memory, up to `max_bytes`. Apple's GPU uses main memory,
     up to a size that Metal recommends."""

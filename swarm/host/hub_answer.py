@@ -45,7 +45,8 @@ def find_hub_answer(error: BaseException) -> HubAnswer | None:
             why = "HF_HUB_OFFLINE is set, and this machine has no copy"
             return HubAnswer(why, "unset it, and connect to the internet", may_pass=True)
         response = getattr(cause, "response", None)
-        if response is not None and (answer := _read(response.status_code, response.headers)) is not None:
+        code = "RepoNotFound" if type(cause).__name__ == "RepositoryNotFoundError" else ""  # also for a bare 401
+        if response is not None and (answer := _read(response.status_code, response.headers, code)) is not None:
             return answer
         if response is None and type(cause).__module__.startswith("httpx"):
             why = f"the hub does not answer: {one_line(cause)}"
@@ -53,7 +54,7 @@ def find_hub_answer(error: BaseException) -> HubAnswer | None:
     return None
 
 
-def _read(status: int, headers: Any) -> HubAnswer | None:
+def _read(status: int, headers: Any, default_code: str) -> HubAnswer | None:
     if status == 429:
         # Retry-After: 30, or RateLimit: "api";r=0;t=30
         seconds = re.search(r"\d+$", headers.get("Retry-After") or headers.get("RateLimit") or "")
@@ -62,7 +63,7 @@ def _read(status: int, headers: Any) -> HubAnswer | None:
         return HubAnswer("the hub answers 429: too many requests from this address", do, may_pass=True)
     if status >= 500:
         return HubAnswer(f"the hub answers {status}: it is unavailable", "try again in a few minutes", may_pass=True)
-    if (refusal := REFUSALS.get(headers.get("X-Error-Code", ""))) is not None:
+    if (refusal := REFUSALS.get(headers.get("X-Error-Code", default_code))) is not None:
         return HubAnswer(*refusal, may_pass=False)
     if status in (401, 403):
         return HubAnswer(f"the hub answers {status}: it does not accept your token", LOG_IN, may_pass=False)

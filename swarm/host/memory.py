@@ -159,6 +159,12 @@ class Workload:
     """whether only adapters are trained. They and their gradients are fp32, even with `uses_bf16`"""
     validates: bool = False
     """whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
+    cache_values: int = 0
+    """values in the key-value cache of the answers to one prompt; 0: nothing is sampled"""
+
+    @property
+    def cache_bytes(self) -> int:
+        return self.cache_values * self.value_bytes
 
     @property
     def value_bytes(self) -> int:
@@ -269,6 +275,8 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
         MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),
+        # answers are sampled while there are no activations
+        MemoryItem("key-value cache beyond that", max(0, work.cache_bytes - activations(size, work)), gpu),
         MemoryItem("temporary tensors", temporaries(size, work), gpu, shared=True),
         MemoryItem("allocator cache", heap if work.keeps_heap else 0, False, shared=True),
         MemoryItem("attention masks", _masks(work), gpu, shared=True),
@@ -385,6 +393,12 @@ def _masks(work: Workload) -> int:
     three more bytes for each pair of tokens: for causality, for segments, and for both together."""
     at_once, graphs = _graphs(work)
     return (graphs * work.value_bytes + 3 * at_once) * work.sequence_length**2 if work.masked else 0
+
+
+def sampling_bytes(plan: MemoryPlan, *, on_gpu: bool) -> int:
+    """The memory for a key-value cache: what the plan leaves free, and what only a backward pass needs."""
+    free = plan.gpu_limit_bytes - plan.gpu_bytes if on_gpu else plan.main_limit_bytes - plan.main_bytes
+    return free + sum(row.num_bytes for row in plan.rows if row.what.startswith(("activations", "key-value cache")))
 
 
 def check_fits(plan: MemoryPlan) -> None:

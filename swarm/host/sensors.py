@@ -52,6 +52,17 @@ def is_wsl() -> bool:
     return os.path.isdir(WSL_FOLDER)
 
 
+def is_behind_wsl_nat() -> bool:
+    """Whether this is WSL2 in its default networking mode, in which other computers cannot connect to it."""
+    if not is_wsl():
+        return False
+    try:
+        command = [shutil.which("wslinfo") or "/bin/wslinfo", "--networking-mode"]
+        return subprocess.run(command, capture_output=True, text=True, timeout=5, check=True).stdout.strip() == "nat"
+    except (OSError, subprocess.SubprocessError):  # versions without wslinfo have no other mode
+        return True
+
+
 def query_gpus(fields: str) -> list[str]:
     """Query these nvidia-smi fields. Returns one CSV line per NVIDIA GPU."""
     return _nvidia_smi(f"--query-gpu={fields}", "--format=csv,noheader")

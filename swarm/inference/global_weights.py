@@ -219,6 +219,8 @@ def _saved(
     run: RunConfig, run_folder: Path, which: Which | Path, *, base: str | None, with_base: bool, say: Say
 ) -> GlobalWeights:
     run_choice.check_has_base(run, base)
+    if base is not None:
+        run_choice.allow_local_copy(run, base)
     base = base or run_choice.resolve_base_folder(run, run_folder, None)
     held = _unloaded(run, base, with_base=with_base)
     numels = {index: layout.numel for index, layout in held.layouts.items()}

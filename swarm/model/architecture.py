@@ -15,6 +15,7 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, AutoConfig, PreTrainedConf
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError, one_line
+from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
 from swarm.units import is_path
 
@@ -36,7 +37,7 @@ def architecture(run: RunConfig) -> PreTrainedConfig:
     Raises ConfigError for a folder or hub id that does not exist, an unknown model_type, impossible sizes, and models
     that are quantised, not causal language models, or need code from the hub; NetworkError if the hub is unreachable.
     """
-    values, source = run.model.config, str(run.model.source)
+    values, source = run.model.config, local_copy_or(str(run.model.source))
     try:
         if values is None and is_folder(source):
             values = read_config(Path(source).expanduser())

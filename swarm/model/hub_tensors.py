@@ -1,4 +1,4 @@
-"""Reads single tensors of a large safetensors file on the hub, so that a peer downloads only what it holds.
+"""Reads single tensors of a large safetensors file on the hub, for a peer that holds a part of the model.
 
 The file's header gives the offset of each tensor (https://huggingface.co/docs/safetensors/index), and the hub serves
 byte ranges. Downloaded tensors are kept in the hub's assets cache (~/.cache/huggingface/assets/swarm), each as a small
@@ -64,6 +64,10 @@ class HubFile:
         with safe_open(path, framework="pt", device="cpu", backend="pread") as file:
             tensor: torch.Tensor = file.get_tensor(TENSOR)
         return tensor
+
+    def is_mostly_cached(self) -> bool:
+        size = max((entry["data_offsets"][1] for entry in self._header["tensors"].values()), default=0)
+        return bool(2 * sum(file.stat().st_size for file in self._folder.glob("*.safetensors")) > size)
 
     def get_slice(self, name: str) -> _Rows:
         return _Rows(self._url, self._header["begin"], self._header["tensors"][name])

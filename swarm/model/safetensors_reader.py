@@ -89,6 +89,14 @@ class SafetensorsCheckpoint:
             )  # fmt: skip
         return stack.enter_context(opened)
 
+    def download(self) -> None:
+        """For a peer that will read all tensors: fetch whole files, which is faster, can be resumed, and fills the
+        cache that other programs use. Files that were already fetched in parts are skipped. Raises SwarmError."""
+        for name in sorted(set(self.file_of.values())) if self._folder is None else ():
+            large = open_large(self.source, name, revision=self._revision)
+            if large is not None and not large.is_mostly_cached():
+                self._find(name)
+
     def _opened(self, name: str) -> Any:
         """The opened file, or None if it does not exist."""
         if self._folder is None and (large := open_large(self.source, name, revision=self._revision)) is not None:

@@ -35,6 +35,7 @@ from swarm.network.nat.hole_punching import HolePuncher
 from swarm.network.nat.port_mapping import PortMapping
 from swarm.network.nat.rendezvous import RENDEZVOUS_PROTOCOL, RendezvousLinks, serve_pings
 from swarm.network.transport.body_budget import MAX_BYTES, BodyBudget
+from swarm.network.transport.connection_limits import raise_open_file_limit
 from swarm.network.transport.daemon import Daemon
 from swarm.network.transport.endpoint import PROTOCOL, Endpoint
 from swarm.network.transport.tls import TlsIdentity
@@ -65,6 +66,7 @@ class Network:
         memory_bytes: float = math.inf,
     ) -> None:
         """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use."""
+        raise_open_file_limit()
         self.membership = Membership(clock=clock)
         """decides which peers this one admits; set what is known about the run here before `start`"""
         self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload

@@ -107,7 +107,8 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
 
 def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda text: None) -> tuple[RunConfig, TextSize]:
     """Return the new run that `config` describes, and the size of its text. Raises ConfigError."""
-    from swarm.new_run.settings import USUAL_SWARM, choose_settings  # not at the top, since it imports torch
+    from swarm.new_run.fitting_base import with_fitting_base  # not at the top, since they import torch
+    from swarm.new_run.settings import USUAL_SWARM, choose_settings
 
     assert config.data is not None, "parse_peer_config asks for it"
     text = choose_text(config.data, all_files=config.all_files)
@@ -120,6 +121,8 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
         memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config), eval_data=config.eval_data,
         columns=dict(named.split("=", 1) for named in config.column), system_prompt=config.system_prompt or "",
     )
+    if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
+        run = with_fitting_base(run, config, say)
     access = AccessConfig(join="invite" if config.private else "open")  # an open run needs an owner, too
     return dataclasses.replace(run, access=access, share_text=config.share_text), size
 

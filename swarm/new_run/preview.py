@@ -35,6 +35,7 @@ from swarm.new_run.post_training import format_groups, format_pairs
 from swarm.new_run.start_notes import describe_access
 from swarm.participant.post_training import describe_objective, find_reward
 from swarm.participant.text.training_text import open_text
+from swarm.train.holding.device_check import measure_precision
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_details import previewed_run
 from swarm.train.holding.planner import HoldingPlan, plan_holding
@@ -127,7 +128,7 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
         torch.nn.Module.to(model, device)
         plan.planner.memory_mode.prepare_model(model)
         prompts, generator = sampler.read_prompts(batch.records or ()), torch.Generator(device).manual_seed(run.seed)
-        return sampler.sample(model, prompts, generator=generator, at_once=run.train.batch_sequences)
+        return sampler.sample(model, prompts, generator=generator, at_once=plan.prompts_at_once)
 
 
 def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) -> list[str]:
@@ -142,6 +143,8 @@ def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) ->
 def _needs(run: RunConfig, config: PeerConfig) -> Iterator[str]:
     device, reason = choose_device(config.device, config.threads)
     yield from _item("device", f"{device}: {reason}")
+    if device.type != "cpu":
+        measure_precision(device)
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     costs = costs_of(run)
     yield from _memory(plan)

@@ -30,6 +30,7 @@ from swarm.data.rewards.reward import RewardSource
 from swarm.data.sources.text_size import TextSize, measure_text
 from swarm.data.text.tokenizer import load_tokenizer
 from swarm.forecast.needs import costs_of
+from swarm.host.device import total_gpu_bytes
 from swarm.model.architecture import architecture
 from swarm.model.objectives.training_loss import loss_of, prepare_for_loss
 from swarm.model.skeleton import build_skeleton
@@ -173,8 +174,7 @@ def choose_base(parameters: int, *, is_bf16: bool, memory_bytes: int) -> str:
 
 
 def _memory_bytes() -> int:
-    has_gpu = torch.cuda.is_available()
-    return int(torch.cuda.get_device_properties(0).total_memory if has_gpu else psutil.virtual_memory().total)
+    return total_gpu_bytes() or int(psutil.virtual_memory().total)
 
 
 def choose_fragments(layers: int, parameters: int) -> int:

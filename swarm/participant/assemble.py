@@ -133,7 +133,9 @@ def set_up_training(
     mode = plan.planner.memory_mode
     if len(held.fragments) == run.fragments:
         serving: PipelineService
-        make_inner = InnerOptimizer if sampler is None else partial(GrpoOptimizer, sampler=sampler)
+        make_inner = InnerOptimizer if sampler is None else partial(
+            GrpoOptimizer, sampler=sampler, prompts_at_once=plan.prompts_at_once
+        )
         inner = make_inner(
             held.model, held.fragments, run, between=lambda: serving.run_pending_work(), warn=warn,
             optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences, autocast=mode.autocast,

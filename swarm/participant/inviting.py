@@ -9,6 +9,7 @@ from typing import Any
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError
+from swarm.host.gated_models import access_note
 from swarm.host.home import Home
 from swarm.network.wire.maddr import who_can_join
 from swarm.participant.access_file import own_ticket
@@ -29,7 +30,7 @@ def needs_own_text(run: RunConfig) -> bool:
 
 def invitation_notes(command: str, run: RunConfig) -> list[str]:
     """What the person who sends this command should know."""
-    notes = [who_can_join([word for word in shlex.split(command) if word.startswith("/")])]
+    notes = [who_can_join([word for word in shlex.split(command) if word.startswith("/")]), access_note(run)]
     if needs_own_text(run):
         notes.append(
             "This run does not share its text. Your friend needs --data FOLDER at the end of the line, where FOLDER "

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from swarm.config.describe import model_name
 from swarm.errors import HomeError
 from swarm.events import NewAddress, Ready
+from swarm.host.gated_models import access_note
 from swarm.host.home import Home
 from swarm.host.installation import install_and_join
 from swarm.host.program import default_home, start_words
@@ -40,7 +41,8 @@ class JoinLine:
         self._emit((NewAddress if self._told else Ready)(
             run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
             invite="" if network.membership.is_open else invite, to_add=join_command_note(run),
-            install=install_and_join(join, run), note=who_can_join(maddrs), model=model_name(run),
+            install=install_and_join(join, run), model=model_name(run),
+            note=f"{who_can_join(maddrs)} {access_note(run)}".strip(),
             can_invite=may_invite(run, self._home, network.peer_id),
         ))
         self._told = set(join.split())

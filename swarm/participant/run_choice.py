@@ -26,6 +26,7 @@ from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.data.text.tokenizer_files import files_digest, read_tokenizer_files
 from swarm.errors import ConfigError, SwarmError
 from swarm.events import Check, Event
+from swarm.host.gated_models import use_local_copy
 from swarm.host.home import Home, atomic_write
 from swarm.host.presets import run_file
 from swarm.host.saved_run import saved_run
@@ -256,10 +257,20 @@ def resolve_base_folder(run: RunConfig, folder: Path, base: str | None) -> str |
         check_has_base(run, base)
         atomic_write(file, str(Path(base).expanduser().resolve()).encode())
     if file.is_file():
-        return file.read_text(encoding="utf-8")
+        allow_local_copy(run, copy := file.read_text(encoding="utf-8"))
+        return copy
     if needs_model_from_peers(run, base):
         received.mkdir(exist_ok=True)
     return str(received) if received.is_dir() else None
+
+
+def allow_local_copy(run: RunConfig, base: str) -> None:
+    """Read the config and tokenizer of a hub model from the user's copy in `base`, if the hub does not give them."""
+    if run.model.source is not None and not is_path(run.model.source) and is_folder(base):
+        try:
+            architecture(run)
+        except SwarmError:
+            use_local_copy(run.model.source, base)
 
 
 def needs_model_from_peers(run: RunConfig, base: str | None) -> bool:

@@ -14,8 +14,11 @@ from pathlib import Path
 
 from swarm.errors import SwarmError, one_line
 from swarm.host.program import FINAL_EXIT_CODES, LAUNCHD_VARIABLE
+from swarm.host.sensors import is_wsl
 
 SERVICE_STOP_S, SERVICE_RESTART_S = 120, 30
+PASSED_VARIABLES = ("HF_HOME", "HF_HUB_CACHE", "HF_TOKEN_PATH", "HF_ENDPOINT", "XDG_CACHE_HOME", "CUDA_VISIBLE_DEVICES")
+"""a service does not inherit the shell's environment. HF_TOKEN is left out, since a service file is no place for it"""
 
 
 @dataclass(frozen=True)
@@ -27,7 +30,7 @@ class Service:
 
     def install(self, command: list[str], folder: Path) -> None:
         """Run `command` in `folder` from now on. Raises SwarmError, and then leaves no file."""
-        for word in (*command, str(folder)):
+        for word in (*command, str(folder), *_environment().values()):
             if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", word):  # a line break would begin another setting
                 raise SwarmError(
                     "the service cannot be installed", why=f"{word!r} has a character that a service file cannot hold",
@@ -73,9 +76,31 @@ def service_of(home: Path, platform: str) -> Service:
     )
 
 
+def service_notes(platform: str) -> list[str]:
+    """What the user should know after installing a service on this system."""
+    if platform == "darwin":
+        notes = [
+            "Since macOS 15, a launch agent may be unable to reach your local network. If this peer finds nobody "
+            "there, allow Python under Privacy & Security > Local Network, or run swarm peer in a terminal."
+        ]
+    elif is_wsl():
+        notes = ["A service does not keep WSL running: leave a WSL terminal open."]
+    else:
+        notes = ["To let it run while you are logged out: loginctl enable-linger"]
+    if os.environ.get("HF_TOKEN"):
+        notes.append("The service does not get HF_TOKEN. For a gated or private model, run `hf auth login`.")
+    return notes
+
+
+def _environment() -> dict[str, str]:
+    return {name: os.environ[name] for name in PASSED_VARIABLES if name in os.environ}
+
+
 def _systemd_unit(command: list[str], folder: Path) -> bytes:
     escapes = str.maketrans({"\\": "\\\\", '"': '\\"', "%": "%%", "$": "$$"})
     words = " ".join(f'"{word.translate(escapes)}"' for word in command)
+    literal = {**escapes, ord("$"): "$"}  # systemd expands no variables in Environment=
+    variables = "".join(f'Environment="{name}={value.translate(literal)}"\n' for name, value in _environment().items())
     # systemd continues a line that ends with a backslash, and strips spaces at its end
     directory = str(folder).replace("%", "%%") + ("/" if str(folder).endswith(("\\", " ")) else "")
     return f"""\
@@ -85,7 +110,7 @@ Description=swarm: trains a language model together with others
 [Service]
 ExecStart={words}
 WorkingDirectory=-{directory}
-StandardOutput=null
+{variables}StandardOutput=null
 StandardError=journal
 Restart=on-failure
 RestartSec={SERVICE_RESTART_S}
@@ -104,7 +129,7 @@ def _launch_agent(label: str, command: list[str], folder: Path) -> bytes:
         "Label": label, "ProgramArguments": command, "WorkingDirectory": str(folder), "RunAtLoad": True,
         "KeepAlive": {"SuccessfulExit": False}, "ThrottleInterval": SERVICE_RESTART_S, "ExitTimeOut": SERVICE_STOP_S,
         "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
-        "EnvironmentVariables": {LAUNCHD_VARIABLE: "1"},
+        "EnvironmentVariables": {**_environment(), LAUNCHD_VARIABLE: "1"},
     })
 
 

@@ -37,10 +37,13 @@ def test_grpo_samples_and_steps(tmp_path, autocast):
     records = tuple(
         json.dumps({"prompt": text, "completion": "", "answer": "", "asked": text, "row": {}}) for text in ("ab", "acd")
     )
-    inner = GrpoOptimizer(held.model, held.fragments, run, sampler, autocast=autocast)
+    inner = GrpoOptimizer(held.model, held.fragments, run, sampler, autocast=autocast, at_once=1)
+    sample, sizes = sampler.sample, []
+    sampler.sample = lambda *args, **options: sizes.append(options["at_once"]) or sample(*args, **options)
     try:
         assert inner.forward_backward(Batch(torch.zeros(2, 64), records=records)) > 0
     finally:
         inner.close()
     assert all(gradient.is_cuda and gradient.any() for gradient in gradients_of(held).values())
+    assert sizes == [2], "the limit of a backward pass does not apply to sampling"
     assert inner.stats.no_signal == 0 and inner.step(1e-3)

@@ -60,3 +60,21 @@ def test_the_line_has_each_network_but_none_of_containers(monkeypatch, more, not
     assert {word.split("/")[2] for word in join_command(maddrs).split()[4:]} == ({*more.values()} or {"127.0.0.1"})
     assert note in who_can_join(maddrs)
     assert first_contact.lacks_network([A]) == (not more) and not first_contact.lacks_network(named)
+
+
+@pytest.mark.parametrize(("mode", "more", "note"), [
+    ("nat", {}, "mirrored networking"), ("mirrored", {}, "--open-port"),
+    ("nat", {"tailscale9": "100.100.1.2"}, "own network or VPN"),
+])
+def test_a_line_from_wsl2_says_who_can_use_it(tmp_path, monkeypatch, mode, more, note):
+    (tmp_path / "wslinfo").write_text(f"#!/bin/sh\necho {mode}\n")
+    (tmp_path / "wslinfo").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr("swarm.host.sensors.WSL_FOLDER", str(tmp_path))
+    own = [("lo", "127.0.0.1"), ("lo", "10.255.255.254"), ("eth0", "172.22.1.2"), *more.items()]
+    for module in ("interfaces", "maddr"):
+        found = [(name, ipaddress.ip_address(ip)) for name, ip in own]
+        monkeypatch.setattr(f"swarm.network.wire.{module}.interface_addresses", found.copy)
+    monkeypatch.setattr("psutil.net_if_stats", dict)
+    maddrs = interfaces.with_usable_addresses([f"/ip4/10.255.255.254/tcp/9{EXAMPLE_PEER}"], ["/ip4/0.0.0.0/tcp/9"])
+    assert {maddr.split("/")[2] for maddr in maddrs} == {"172.22.1.2", *more.values()} and note in who_can_join(maddrs)

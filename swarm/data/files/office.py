@@ -19,7 +19,7 @@ from swarm.data.files.file_content import MAX_WHOLE_BYTES, ending, explain, open
 from swarm.data.files.file_offsets import FilePosition
 from swarm.data.files.file_rows import HEADER_LINES, Pick, Row, column_indices, find_header
 from swarm.data.files.text_cache import stamp_of
-from swarm.data.files.word_parts import note_texts, parts_left_out, with_written_formulas
+from swarm.data.files.word_parts import note_texts, parts_left_out, with_breaks_and_formulas
 from swarm.data.text.cell_values import Note, cell_text, ignore_note
 from swarm.data.text.row_formats import OtherFormat
 from swarm.errors import ConfigError
@@ -78,7 +78,7 @@ class Extracted(NamedTuple):
 
 
 def extract_text(path: Path, note: Note = ignore_note, *, is_legacy: bool = False) -> str:
-    """The text of a file whose type is in `EXTRACTORS`. `is_legacy`: without the formulas and notes of a Word document.
+    """The text of a file whose type is in `EXTRACTORS`. `is_legacy`: without Word's line breaks, formulas and notes.
     Raises ConfigError and OSError."""
     text, left_out = _extract(path, stamp_of(path), is_legacy)
     for remark in left_out:
@@ -111,7 +111,7 @@ def _docx_text(path: Path, is_legacy: bool = False) -> Extracted:
     with zipfile.ZipFile(content) as archive:
         kinds = parts_left_out(archive, with_formulas_and_notes=not is_legacy)
         notes = "" if is_legacy else note_texts(archive)
-        text = mammoth.extract_raw_text(content if is_legacy else with_written_formulas(archive) or content).value
+        text = mammoth.extract_raw_text(content if is_legacy else with_breaks_and_formulas(archive) or content).value
     return Extracted(f"{text}{notes}".strip(), tuple(f"the {kind} of Word documents are left out" for kind in kinds))
 
 

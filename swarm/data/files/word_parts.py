@@ -1,4 +1,4 @@
-"""The parts of a Word document that mammoth's plain text lacks: formulas, footnotes, and what is not read at all."""
+"""The parts of a Word document that mammoth's plain text lacks: line breaks, formulas, notes and unread content."""
 
 from __future__ import annotations
 
@@ -13,13 +13,18 @@ _BODY, _NOTES = "word/document.xml", ("word/footnotes.xml", "word/endnotes.xml")
 _SCRIPTS = {"sub": "_", "sup": "^", "lim": "_"}
 _INTEGRAL = "\u222b"
 _HAS_TEXT = re.compile(rb"<w:t[ >]")
+_HAS_BREAK = re.compile(rb"[<:][bc]r[ />]")
 
 
-def with_written_formulas(archive: zipfile.ZipFile) -> BytesIO | None:
-    """A copy of the document whose formulas are text such as (x+1)/2. None if it has none."""
-    if not _has_formulas(archive):
+def with_breaks_and_formulas(archive: zipfile.ZipFile) -> BytesIO | None:
+    """A copy of the document whose line breaks are newlines, and whose formulas are text such as (x+1)/2. None if it
+    has neither."""
+    if not _has_formulas(archive) and not (_BODY in archive.namelist() and _HAS_BREAK.search(archive.read(_BODY))):
         return None
     body = ElementTree.fromstring(archive.read(_BODY))
+    for line_break in [*body.iter(f"{_WORD}br"), *body.iter(f"{_WORD}cr")]:
+        line_break.clear()
+        line_break.tag, line_break.text = f"{_WORD}t", "\n"
     for formula in [*body.iter(f"{_MATH}oMathPara"), *body.iter(f"{_MATH}oMath")]:
         text = _written(formula)
         formula.clear()
@@ -65,6 +70,8 @@ def _written(element: ElementTree.Element) -> str:
     kind = element.tag.removeprefix(_MATH)
     if kind in ("t", f"{_WORD}t"):
         return element.text or ""
+    if kind in (f"{_WORD}br", f"{_WORD}cr"):
+        return "\n"
     written = [(child, _written(child)) for child in element]
     parts = {child.tag.removeprefix(_MATH): text for child, text in written}
 

@@ -22,6 +22,7 @@ from swarm.data.text.chat_template import plain_template
 from swarm.data.text.chat_tokens import EncodedText, encode_continuation
 from swarm.data.text.tokenizer_files import has_tokenizer_of, tokenizer_folder
 from swarm.errors import ConfigError, one_line
+from swarm.host.gated_models import local_copy_or
 from swarm.host.hub_answer import HubAnswer, find_hub_answer
 from swarm.units import is_path, printable
 
@@ -75,7 +76,7 @@ def _spell_out_tokens(tokenizer: PreTrainedTokenizerBase, rows: int, *, template
 def tokenizer_source(run: RunConfig, base: str | None) -> str:
     """The folder or hub id from which this machine loads the run's tokenizer. Raises ConfigError."""
     if not is_path(run.tokenizer):
-        return run.tokenizer
+        return local_copy_or(run.tokenizer)
     named = Path(run.tokenizer).expanduser()
     folder = tokenizer_folder(run, base) or (named if named.is_dir() or base is None else Path(base).expanduser())
     if not folder.is_dir():

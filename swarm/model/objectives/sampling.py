@@ -60,6 +60,14 @@ def sample_answers(
     return groups
 
 
+def cache_values(config: Any) -> int:
+    """Keys and values that the cache of a model holds for one token."""
+    text = config.get_text_config()
+    heads = getattr(text, "num_attention_heads", 1)
+    head_size = getattr(text, "head_dim", None) or text.hidden_size // heads
+    return int(2 * text.num_hidden_layers * (getattr(text, "num_key_value_heads", None) or heads) * head_size)
+
+
 class _Decoder:
     """A model with its cache. Its methods return the logits [rows, vocabulary] after each row."""
 

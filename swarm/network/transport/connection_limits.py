@@ -8,14 +8,18 @@ that half as soon as it has sent its status.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import ipaddress
+import resource
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from swarm.network.wire.maddr import host_and_port
 
 MAX_LINKS, MAX_LINKS_OF_ONE_PEER = 512, 4
+OPEN_FILES = 8 * MAX_LINKS
+"""links in both directions, and everything else. macOS allows 256 by default"""
 MAX_STRANGERS = MAX_LINKS // 2
 ROOMY = MAX_STRANGERS // 2
 """the limit per network applies once unknown peers have this many links"""
@@ -34,6 +38,14 @@ class PeerAddress(Protocol):
 
     @property
     def observed_maddr(self) -> str: ...
+
+
+def raise_open_file_limit() -> None:
+    """For this process and the daemon that it starts, as far as the hard limit allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < OPEN_FILES:
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard if 0 <= hard < OPEN_FILES else OPEN_FILES, hard))
 
 
 def has_capacity(peer_id: str, maddr: str, links: Iterable[PeerAddress], *, is_known: Callable[[str], bool]) -> bool:

@@ -31,6 +31,7 @@ def usable_addresses() -> list[IpAddress]:
     with contextlib.suppress(OSError):
         down = {name for name, state in psutil.net_if_stats().items() if not state.isup}
     found = sorted(interface_addresses(), key=lambda one: (one[1].version, not one[0].startswith(_HOME_INTERFACES)))
+    found = [(name, ip) for name, ip in found if name != "lo" or ip.is_global]  # WSL2 has its DNS address there
     return [
         ip for name, ip in found if not (name in down or _FOR_GUESTS.match(name) or ip.is_loopback or ip.is_link_local)
     ]

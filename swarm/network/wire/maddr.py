@@ -18,6 +18,8 @@ from hivemind.p2p import PeerID
 from hivemind.utils.multiaddr import Multiaddr
 
 from swarm.errors import ConfigError
+from swarm.host.sensors import is_behind_wsl_nat
+from swarm.network.wire.interfaces import interface_addresses
 from swarm.network.wire.keys import MAX_PEER_ID_CHARACTERS
 
 EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW..."
@@ -173,7 +175,13 @@ def who_can_join(maddrs: Sequence[str]) -> str:
         return ""
     if public:
         return "From outside your network this needs IPv6, and your router must open the port."
-    if any(maddr_scope(maddr) == 2 for maddr in maddrs):
+    local = {maddr.split("/")[2] for maddr in maddrs if maddr_scope(maddr) == 2}
+    if local and is_behind_wsl_nat() and local <= {str(ip) for name, ip in interface_addresses() if name == "eth0"}:
+        return (
+            "This works only on this machine, because WSL2 has a network of its own. Turn on mirrored networking and "
+            "add its firewall rule (docs/networking.md), or name a rendezvous peer with --rendezvous."
+        )
+    if local:
         return (
             "This works only in your own network or VPN. For friends elsewhere: add --open-port, forward a port, turn "
             "on IPv6, share a VPN such as Tailscale, or name a rendezvous peer on a public machine with --rendezvous."

@@ -22,6 +22,7 @@ from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors
 from swarm.model.model_builder import CausalModel
 from swarm.model.received_base import base_file, is_received, wire_dtype
+from swarm.model.safetensors_reader import SafetensorsCheckpoint
 from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, build_stage_on_base, join_stages, read_buffers
@@ -72,6 +73,9 @@ class BaseLoader:
                 read_buffers(self._run, stage, weights_from=self._folder)
                 values |= dict(named_tensors(stage.model))
             else:
+                source = None if self._folder else self._run.model.source
+                if source is not None and len(fragments) == self._run.fragments and not values:
+                    SafetensorsCheckpoint(source, revision=self._run.model.revision).download()
                 for fragment, _ in group:
                     values |= self._read_source(fragment)
         return join_stages(self._run, _blocks(fragments), values)

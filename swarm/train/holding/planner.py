@@ -23,13 +23,14 @@ from swarm.averaging.state.policy import max_bits
 from swarm.config import PeerConfig, RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
-from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory
+from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory, sampling_bytes
 from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.compute.sliced_head import SLICE_ROWS
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import is_adapted
+from swarm.model.objectives.sampling import cache_values
 from swarm.model.recompute import BlockForward
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import Status
@@ -75,6 +76,12 @@ class HoldingPlan:
         )
         alone = replace(self.planner, memory_mode=replace(mode, retention=kept))
         return alone.memory_of(range(*self.fragment_span), 0 if is_whole else 1)
+
+    @property
+    def prompts_at_once(self) -> int:
+        """Prompts whose answers can be sampled together, in a run that learns from rewards."""
+        work = replace(self.planner.work, uses_bf16=self.planner.memory_mode.uses_bf16)
+        return max(1, sampling_bytes(self.needed, on_gpu=work.on_gpu) // max(1, work.cache_bytes))
 
     @property
     def memory_summary(self) -> str:
@@ -320,6 +327,8 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     whole = build_skeleton(run)
     text_config, fragments = whole.config.get_text_config(), fragments_of(run, whole)
     hidden = ([tensor.shape for tensor in fragment.tensors if tensor.is_hidden_matrix] for fragment in fragments)
+    phase = run.all_phases()[0]
+    sampled_tokens = phase.group_size * run.train.sequence_length if phase.objective == "grpo" else 0
     work = Workload(
         hidden_size=text_config.hidden_size, num_heads=getattr(text_config, "num_attention_heads", 0),
         sequence_length=run.train.sequence_length, microbatch_sequences=microbatch_sequences(run),
@@ -328,6 +337,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         masked=run.is_mixture,
         muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
         loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0, adapters=is_adapted(whole),
+        cache_values=sampled_tokens and sampled_tokens * cache_values(whole.config),
     )
     sizes = fragment_sizes(run, whole, fragments)
     return MemoryPlanner(sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole))

@@ -18,6 +18,7 @@ from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
 from swarm.errors import one_line
 from swarm.host.device import is_out_of_memory
+from swarm.host.stay_awake import stay_awake
 from swarm.network.network import Network
 from swarm.train.loop.boundary import Boundary
 from swarm.train.loop.serving import PipelineService
@@ -139,7 +140,8 @@ class Trainer(ABC):
         try:
             if (device := self._serving.compute.device).type != "cpu" and device.index:
                 torch.accelerator.set_device_index(device.index)  # each thread begins on GPU 0
-            self._train()
+            with stay_awake():
+                self._train()
             self._serving.steps.step_rest()
         except BaseException as error:
             self.error = _explained(error)

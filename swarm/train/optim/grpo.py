@@ -20,6 +20,7 @@ from swarm.data.rewards.rollouts import Rollout, RolloutSampler, has_signal
 from swarm.errors import ConfigError
 from swarm.model.fragments import FragmentSpec
 from swarm.model.model_builder import CausalModel
+from swarm.pipeline.oom_splitter import OomSplitter
 from swarm.train.optim.inner import InnerOptimizer
 
 ADVANTAGE_EPSILON = 1e-4
@@ -52,12 +53,14 @@ class RolloutStats(NamedTuple):
 class GrpoOptimizer(InnerOptimizer):
     def __init__(
         self, model: CausalModel, fragments: Sequence[FragmentSpec], run: RunConfig, sampler: RolloutSampler,
-        **options: Any,
+        *, prompts_at_once: int | None = None, **options: Any,
     ) -> None:
-        """`options`: as for `InnerOptimizer`. `between` is not called: no round may change the weights between sampling
-        and the gradient."""
+        """`prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `InnerOptimizer`.
+        `between` is not called: no round may change the weights between sampling and the gradient."""
         super().__init__(model, fragments, run, **{**options, "between": self._check_open})
         self._sampler, self._is_closed = sampler, threading.Event()
+        # a limit of its own, because a cache takes far less memory than a backward pass
+        self._sampling_splitter = OomSplitter(max_sequences=prompts_at_once, warn=self._warn)
         self._generator = torch.Generator(model.device).manual_seed(run.seed)
         self._recent: deque[list[Rollout]] = deque(maxlen=RECENT_GROUPS)
         self._unusable, self._entropy, self._has_warned = 0, 0.0, False
@@ -97,7 +100,7 @@ class GrpoOptimizer(InnerOptimizer):
             raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
         try:
             with self._precision.autocast():
-                return self._oom_splitter.run(max(1, len(prompts)), lambda at_once: self._sampler.sample(
+                return self._sampling_splitter.run(max(1, len(prompts)), lambda at_once: self._sampler.sample(
                     self._model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
                 ))
         except RewardError:

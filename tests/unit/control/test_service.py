@@ -79,3 +79,18 @@ def test_a_folder_name_cannot_add_a_setting(home, tmp_path, monkeypatch, capsys,
     monkeypatch.chdir(tmp_path / "a\nRestart=no")
     assert service.main(["install", "--home", home]) == 1 and "cannot hold" in capsys.readouterr().err
     assert not [*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist")]
+
+
+@pytest.mark.parametrize("platform, is_wsl, words", [
+    ("linux", False, "enable-linger"), ("linux", True, "does not keep WSL running"), ("darwin", False, "local network"),
+])
+def test_a_service_gets_the_hubs_folder_but_no_token(home, tmp_path, monkeypatch, capsys, platform, is_wsl, words):
+    monkeypatch.setattr(sys, "platform", platform)
+    monkeypatch.setattr("swarm.session.service_files.is_wsl", lambda: is_wsl)
+    monkeypatch.setenv("HF_HOME", "/mnt/my $models")
+    monkeypatch.setenv("HF_TOKEN", "hf_secret")
+    assert service.main(["install", "--home", home]) == 0
+    [text] = [file.read_text() for file in (*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist"))]
+    assert "HF_HOME" in text and "/mnt/my $models" in text and "hf_secret" not in text
+    printed = " ".join(capsys.readouterr().out.split())
+    assert words in printed and "hf auth login" in printed

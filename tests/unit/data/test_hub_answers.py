@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -83,6 +84,15 @@ def test_what_is_gated_or_private_says_how_to_get_in(kind: str, hub: SmallHub) -
     error = refusal(kind, "some/private")
     assert isinstance(error, ConfigError) and "HF_TOKEN" in error.do
     assert hub.waits == [], "to ask again would not help"
+
+
+@pytest.mark.parametrize("kind", ["model", "weights", "tokenizer"])
+def test_a_bare_401_means_a_wrong_name(kind: str, hub: SmallHub, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("huggingface_hub.utils._http.REPO_API_REGEX", re.compile("^http://"))  # it expects https
+    hub.answers["some/typo"] = (401, {})
+    assert "does not exist" in refusal(kind, "some/typo").why
+    hub.answers["some/typo"] = (401, {"X-Error-Message": "Invalid credentials in Authorization header"})
+    assert "does not accept your token" in refusal(kind, "some/typo").why
 
 
 def test_a_token_opens_what_is_private(hub: SmallHub, monkeypatch: pytest.MonkeyPatch) -> None:

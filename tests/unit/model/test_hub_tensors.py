@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import re
 import threading
@@ -13,12 +14,14 @@ import huggingface_hub.constants
 import pytest
 import torch
 
+from swarm.config import LoraConfig
 from swarm.errors import ConfigError
 from swarm.model import hub_tensors
 from swarm.model.hub_tensors import open_large
 from swarm.model.model_builder import build_model
 from swarm.model.safetensors_reader import ONE, SafetensorsCheckpoint, check_has_safetensors, read_stored
 from swarm.model.stage_builder import build_stage
+from swarm.train.holding.held_model import build_held_model
 from tests.unit.model.parts_support import assert_part_of, run_with, trained
 
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
@@ -133,3 +136,15 @@ def test_some_rows_of_a_tensor_are_downloaded_alone(hub: Hub) -> None:
     rows = read_stored(SafetensorsCheckpoint("somebody/something"), key, slice(250, 254))
     assert torch.equal(rows, read_stored(SafetensorsCheckpoint(str(hub.folder)), key)[250:254])
     assert hub.ranges[3:] == [4 * 16 * 4]
+
+
+@pytest.mark.parametrize("has_parts", [False, True])
+def test_a_peer_with_the_whole_model_fills_the_common_cache(hub: Hub, tmp_path: Path, has_parts: bool) -> None:
+    run = dataclasses.replace(run_with(source="somebody/something"), fragments=2)
+    run = dataclasses.replace(run, model=dataclasses.replace(run.model, lora=LoraConfig(base="bf16")))
+    for part in [(0, 1), (1, 2)] * has_parts:
+        build_held_model(run, part=part)
+    hub.ranges.clear()
+    build_held_model(run)
+    assert len(hub.ranges) <= 3, "only the header is read in ranges"
+    assert bool(list((tmp_path / "cache").rglob(ONE))) != has_parts, "what it has in parts is not downloaded again"

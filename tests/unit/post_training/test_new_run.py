@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
+import torch
 
 from swarm.config import PeerConfig, load_run
 from swarm.errors import ConfigError, SwarmError
@@ -12,9 +13,10 @@ from swarm.events import Progress, Validation
 from swarm.host.home import Home
 from swarm.new_run import preview
 from swarm.new_run.from_model import run_from_model, write_run_file
+from swarm.train.holding.planner import plan_holding
 from swarm.train.storage.validation_record import is_better, is_clearly_better
 from swarm.ui.status import UiState, apply_event, detail_lines, sample_lines, status_line, validation_line
-from tests.unit.post_training.support import save_model, write_rows
+from tests.unit.post_training.support import run_of, save_model, write_rows
 
 
 @pytest.fixture
@@ -107,3 +109,16 @@ def test_the_terminal_shows_rewards_and_rankings():
     assert validation_line(result) == "reward 0.750, 3 of 4 answers right"
     assert sample_lines(result)[0].startswith("  reward 1.00  Who? -> Ada") and "\x1b" not in sample_lines(result)[0]
     assert validation_line(Validation(9, 0.5, 3, 4, ranks_pairs=True)) == "loss 0.500, 3 of 4 pairs ranked right"
+
+
+def test_prompts_are_sampled_together_as_far_as_their_cache_fits():
+    run = run_of("grpo", reward="number", max_answer_tokens=8)
+    plan = plan_holding(run, PeerConfig(), device=torch.device("cpu"), statuses={}, peer_id="")
+    assert plan.prompts_at_once >= run.train.batch_sequences and plan.planner.work.cache_bytes
+
+    def with_cache(values, main_bytes):
+        work = dataclasses.replace(plan.planner.work, cache_values=values)
+        return dataclasses.replace(plan, planner=dataclasses.replace(plan.planner, work=work, main_bytes=main_bytes))
+
+    assert with_cache(10**9, plan.needed.main_bytes + 13 * 10**9).prompts_at_once == 3
+    assert not with_cache(10**9, plan.needed.main_bytes).needed.fits

@@ -19,8 +19,8 @@ def text_of(path):
     return sample.text
 
 
-def write_docx(path):
-    paragraphs = "".join(f"<w:p><w:r><w:t>{text}</w:t></w:r></w:p>" for text in ("One.", "Caf\u00e9."))
+def write_docx(path, texts=("One.", "Caf\u00e9.")):
+    paragraphs = "".join(f"<w:p><w:r><w:t>{text}</w:t></w:r></w:p>" for text in texts)
     namespace = "http://schemas.openxmlformats.org/wordprocessingml/2006/main"
     with zipfile.ZipFile(path, "w") as archive:
         body = f'<w:document xmlns:w="{namespace}"><w:body>{paragraphs}</w:body></w:document>'
@@ -74,6 +74,12 @@ def test_formulas_and_footnotes_are_text_and_the_rest_is_reported(tmp_path):
     assert notes == ["the pictures, charts and embedded objects of Word documents are left out"]
     assert office.extract_text(path, notes.append, is_legacy=True) == "It is ."
     assert "the formulas of Word documents are left out" in notes
+
+
+def test_a_line_break_within_a_paragraph_separates_words(tmp_path):
+    path = write_docx(tmp_path / "a.docx", texts=["Dear Zoe,</w:t><w:br/><w:t>thanks</w:t><w:cr/><w:t>Ada"])
+    assert office.extract_text(path) == "Dear Zoe,\nthanks\nAda"
+    assert office.extract_text(path, is_legacy=True) == "Dear Zoe,thanksAda"
 
 
 def test_a_pdf_is_its_text_and_a_scan_is_named(tmp_path):

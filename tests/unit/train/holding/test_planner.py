@@ -21,6 +21,7 @@ from swarm.config import (
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.memory import PROGRAM_BYTES
 from swarm.network.wire.records import Status, Tip
+from swarm.new_run.fitting_base import with_fitting_base
 from swarm.train.holding.memory_modes import MemoryMode, bfloat16_problem, memory_modes
 from swarm.train.holding.microbatches import MAX_IN_FLIGHT
 from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, plan_holding, planner_of
@@ -353,3 +354,17 @@ def test_a_gpu_keeps_room_for_four_microbatches_once_others_hold_the_model(monke
     )
     assert needed.max_in_flight < 4 <= free.max_in_flight
     assert len(range(*needed.fragment_span)) > len(range(*free.fragment_span)) == free.planner.longest()
+
+
+@pytest.mark.slow
+def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fit(monkeypatch):
+    qwen3 = {
+        "model_type": "qwen3", "num_hidden_layers": 28, "hidden_size": 2048, "intermediate_size": 6144,
+        "num_attention_heads": 16, "num_key_value_heads": 8, "vocab_size": 151_936,
+    }
+    model = ModelConfig(config=qwen3, lora=LoraConfig(base="bf16"))
+    run, said = RunConfig("test", model, DataConfig(stdlib=True), fragments=4), []
+    for gigabytes, base in (16, "bf16"), (6, "nf4"):
+        monkeypatch.setattr("swarm.train.holding.planner.available_bytes", lambda free=gigabytes * 10**9: free)
+        assert with_fitting_base(run, PeerConfig(device="cpu"), said.append).model.lora.base == base
+    assert len(said) == 1 and "nf4" in said[0]
