@@ -4,15 +4,18 @@ are."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Any
 
 import pytest
 
 from swarm.averaging.commits.history import ResultStore
+from swarm.averaging.commits.voters import REFUSAL_S
 from swarm.averaging.follow import DISTRUST_S, FOLLOW_AFTER_S, MAX_DISTRUST_S
 from swarm.averaging.fragment import FragmentAverager
 from swarm.errors import PeerGone
 from swarm.network.wire.records import Tip
+from swarm.testing.faults.reverts import REVERTS
 from swarm.testing.simulated_swarm import Peer
 from tests.unit.averaging.four_peers import Tell, learn, meet, open_round
 
@@ -191,3 +194,23 @@ def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
         assert list(follower._pursuit(held(peers[0])).excluded) == ["peer 49"]
 
     tell(story)
+
+
+@pytest.mark.parametrize("has_safeguard", [True, False])
+def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(tell: Tell, has_safeguard: bool) -> None:
+    """The others have stopped training, so no commit of theirs turns this into a fork."""
+    async def story(peers: list[Peer]) -> None:
+        assert await open_round(peers) is not None
+        await asyncio.sleep(1)
+        learn(peers[0], 0.01, 100)
+        assert await open_round(peers[:1]) is not None
+        meet(peers)
+        for peer in peers:
+            peer.training, peer.averager.leaving = False, True
+            peer.start()
+        await asyncio.sleep(3 * REFUSAL_S)
+        assert (len({peer.tip for peer in peers}) == 1) is has_safeguard
+        assert peers[0].tip[2] == 1100
+
+    with contextlib.nullcontext() if has_safeguard else REVERTS["refused-commit"]():
+        tell(story)

@@ -43,16 +43,16 @@ def test_it_fails_without_its_safeguard(name: str) -> None:
 
 
 FINDING_SEEDS = {
-    "one-history": 0, "left-history": 0, "no-rollback": 1, "few-reducers": 1, "negligible-keys": 5, "idle-keys": 5,
+    "one-history": 1, "left-history": 0, "no-rollback": 1, "few-reducers": 1, "negligible-keys": 5, "idle-keys": 5,
     "result-size": 8, "used-tokens": 8, "committee": 15, "kept-shares": 21, "colleagues": 30,
-    "rollback-votes": 224, "refused-commit": 4559,
+    "rollback-votes": 224,
 }
-IN_REUNIONS = {"stale-work", "final-version", "finished-history", "rolled-back-history"}
-"""safeguards that test_reunions.py removes"""
+TESTED_ELSEWHERE = {"stale-work", "final-version", "finished-history", "rolled-back-history", "refused-commit"}
+"""in test_reunions.py, and the last one in tests/unit/averaging/test_follow.py"""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in REVERTS if name not in IN_REUNIONS])
+@pytest.mark.parametrize("name", [name for name in REVERTS if name not in TESTED_ELSEWHERE])
 def test_a_drawn_schedule_finds_each_missing_safeguard(name: str) -> None:
     with REVERTS[name]():
         assert outcome_of(stored_schedule(FINDING_SEEDS[name])).problem
