@@ -92,18 +92,21 @@ def print_line(join: str, config: RunConfig, name: str | None = None, *, is_shor
     print(join + (data if sys.stdout.isatty() else ""), flush=True)
     for note in notes:
         print(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}", file=sys.stderr)
-    print(f"\n{_how_to_install(install_and_join(join + data, config))}\n", file=sys.stderr)
+    print(f"\n{_how_to_install(install_and_join(join + data))}\n", file=sys.stderr)
 
 
 def _how_to_install(command: str) -> str:
     if command.startswith("git clone"):
         return f"For someone who has not installed swarm:\n\n{command}"
-    if (CHECKOUT / "scripts" / "join").is_file():
+    if (CHECKOUT / "scripts" / "install").is_file():
         return (
             f"Someone who has not installed swarm needs a copy of {CHECKOUT}.\nIn that folder, "
-            f"`scripts/join{' all' if ' all ' in command else ''}` in place of `swarm join` installs it and joins."
+            "`scripts/install join` in place of `swarm join` installs it and joins."
         )
-    return "Someone who has not installed swarm first installs the same package as you did."
+    return (
+        "Someone who has not installed swarm first installs the same package as you did.\nWith its wheel and the "
+        "project's install script: sh install WHEEL"
+    )
 
 
 def person_name(text: str) -> str:

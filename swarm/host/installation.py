@@ -11,16 +11,10 @@ import shlex
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.errors import ConfigError
 
-if TYPE_CHECKING:
-    from swarm.config import RunConfig
-
 CHECKOUT = Path(__file__).resolve().parents[2]
-NEED_EXTRAS = (".parquet", ".gz", ".zst", ".xlsx", ".docx", ".pdf")
-"""file types that a light installation cannot read"""
 
 
 def require(package: str, purpose: str, *, distribution: str = "") -> None:
@@ -48,14 +42,10 @@ def as_invitation(join: str) -> str:
     return join.replace("python -m swarm.peer --initial-peers", "swarm join --initial-peers", 1)
 
 
-def install_and_join(join: str, run: RunConfig) -> str:
-    """The join command for a machine without this program. If the origin of this copy is unknown, the command is meant
-    to be run in the folder of a copy."""
-    reads_tables = any(
-        source.hub is not None or any(name.endswith(NEED_EXTRAS) for name in source.files)
-        for source in run.named_sources().values()
-    )
-    command = as_invitation(join).replace("swarm join", "scripts/join all" if reads_tables else "scripts/join", 1)
+def install_and_join(join: str) -> str:
+    """The join command for a machine without this program or Python. If the origin of this copy is unknown, the command
+    is meant to be run in the folder of a copy."""
+    command = as_invitation(join).replace("swarm join", "scripts/install join", 1)
     url = shareable_url(_origin())
     return f"git clone {url} my-swarm; my-swarm/{command}" if url else command
 

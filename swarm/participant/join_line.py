@@ -41,7 +41,7 @@ class JoinLine:
         self._emit((NewAddress if self._told else Ready)(
             run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
             invite="" if network.membership.is_open else invite, to_add=join_command_note(run),
-            install=install_and_join(join, run), model=model_name(run),
+            install=install_and_join(join), model=model_name(run),
             note=f"{who_can_join(maddrs)} {access_note(run)}".strip(),
             can_invite=may_invite(run, self._home, network.peer_id),
         ))

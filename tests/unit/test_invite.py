@@ -235,4 +235,4 @@ def test_an_installed_wheel_does_not_point_to_a_script_that_it_lacks(tmp_path, c
     monkeypatch.setattr(invite, "CHECKOUT", tmp_path)
     assert invite.main(["--home", str(make_home(tmp_path)[0])]) == 0
     said = capsys.readouterr().err
-    assert "scripts/join" not in said and "installs the same package" in said
+    assert "scripts/" not in said and "installs the same package" in said

@@ -6,10 +6,8 @@ import shlex
 import pytest
 
 from swarm.cli import monitor
-from swarm.config import load_run
 from swarm.errors import ConfigError
 from swarm.host import installation
-from swarm.host.presets import run_file
 from swarm.network.nat import first_contact
 from swarm.network.wire import interfaces
 from swarm.network.wire.maddr import join_command, who_can_join
@@ -41,9 +39,8 @@ def test_a_line_that_was_cut_is_named():
 ])
 def test_the_line_brings_its_installation(monkeypatch, remote, begins):
     monkeypatch.setattr(installation, "_origin", lambda: remote)
-    for name, script in [("demo", "scripts/join"), ("gpt-jt", "scripts/join all")]:
-        line = installation.install_and_join(join_command([A], ticket="abc"), load_run(run_file(name)))
-        assert line == f"{begins}{script} --initial-peers {A} --ticket abc"
+    line = installation.install_and_join(join_command([A], ticket="abc"))
+    assert line == f"{begins}scripts/install join --initial-peers {A} --ticket abc"
 
 
 @pytest.mark.parametrize(("more", "note"), [

@@ -21,12 +21,16 @@ def fuse_grouped_attention() -> None:
     AttentionInterface.register("sdpa", _attention)
 
 
+def repeat_heads(grouped: torch.Tensor, heads: int) -> torch.Tensor:
+    """Keys or values [rows, groups, length, size] -> [rows, heads, length, size]."""
+    return repeat_kv(grouped, heads // grouped.shape[1])
+
+
 def _attention(
     module: torch.nn.Module, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor,
     attention_mask: torch.Tensor | None, *args: Any, **kwargs: Any,
 ) -> Any:
     is_unfused = query.is_cuda and not (has_fast_bf16(query.device) and product_dtype(query) != torch.float32)
     if is_unfused and query.shape[2] > 1 and use_gqa_in_sdpa(attention_mask, key, value):
-        groups = query.shape[1] // key.shape[1]
-        key, value = repeat_kv(key, groups), repeat_kv(value, groups)
+        key, value = repeat_heads(key, query.shape[1]), repeat_heads(value, query.shape[1])
     return sdpa_attention_forward(module, query, key, value, attention_mask, *args, **kwargs)

@@ -21,9 +21,9 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
-from transformers.integrations.sdpa_attention import repeat_kv
 
 from swarm.host.memory import BlockBytes
+from swarm.model.compute.grouped_attention import repeat_heads
 from swarm.model.compute.segment_attention import takes_positions
 from swarm.model.fragments import find_blocks
 from swarm.model.lora import is_adapted
@@ -183,7 +183,7 @@ class _DeviceKernels(TorchFunctionMode):
     ) -> Any:
         has_flash = self._setting.has_flash_attention and query.dtype != torch.float32
         if self._setting.device_type == "cuda" and not has_flash:  # see grouped_attention.py
-            key, value = (repeat_kv(one, query.shape[1] // one.shape[1]) for one in (key, value))
+            key, value = (repeat_heads(one, query.shape[1]) for one in (key, value))
         # Metal has no fused backward, and only some of AMD's and Intel's GPUs have one
         if not {"cpu": not dropout_p, "cuda": not torch.version.hip}.get(self._setting.device_type):
             return functional.scaled_dot_product_attention(query, key, value, attn_mask, dropout_p, **options)

@@ -17,6 +17,7 @@ ADDRESS = f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}"
 @pytest.mark.parametrize("line", [
     ADDRESS, f"python -m swarm.peer --initial-peers {ADDRESS}", f"  swarm peer \u2014initial-peers {ADDRESS}\n",
     f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/join all --initial-peers {ADDRESS}",
+    f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/install join --initial-peers {ADDRESS}",
 ])
 def test_every_form_of_the_line_is_read(line):
     assert line_arguments(line) == ["--initial-peers", ADDRESS]
