@@ -22,7 +22,7 @@ from torch.nn import functional
 
 from swarm.errors import one_line
 from swarm.host.device import has_own_memory
-from swarm.model.base.nf4_kernel import decode_swapped, swap_pairs
+from swarm.model.base.nf4_kernel import decode_swapped, fused_product, swap_pairs
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
 
@@ -32,6 +32,8 @@ WEIGHTS_AT_ONCE = 2**18
 """weights that are encoded at a time, so that they stay in the CPU's cache: a multiple of `WEIGHTS_PER_SCALE`"""
 LARGE_MATRIX_WEIGHTS, CONVERTED_WEIGHTS = 2**25, 2**22
 """a matrix with at least the first number of weights, such as an LM head, is cast in slices of the second size"""
+FUSED_ROWS = 64
+"""with up to this many rows of inputs, as when answers are sampled, decoding a matrix takes longer than the product"""
 NF4 = (
     -1.0, -0.6961928009986877, -0.5250730514526367, -0.39491748809814453, -0.28444138169288635, -0.18477343022823334,
     -0.09105003625154495, 0.0, 0.07958029955625534, 0.16093020141124725, 0.24611230194568634, 0.33791524171829224,
@@ -102,6 +104,10 @@ def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = No
     """`inputs @ matrix.T + bias` in the type of `inputs`, for use outside of autograd."""
     bias = None if bias is None else bias.to(inputs)
     if _uses_kernel(matrix):
+        has_few_rows = inputs.numel() <= FUSED_ROWS * matrix.shape[1] and matrix.shape[1] % WEIGHTS_PER_SCALE == 0
+        if has_few_rows and has_fused_product(inputs.device, inputs.dtype):
+            outputs = _fused_product(inputs, matrix)
+            return outputs if bias is None else outputs + bias
         return functional.linear(swap_pairs(inputs), _swapped_values(matrix, inputs.dtype), bias)
     if not _is_sliced(matrix, inputs.dtype):
         return functional.linear(inputs, values_of(matrix, inputs.dtype), bias)
@@ -143,6 +149,25 @@ def kernel_problem(device: torch.device) -> str:
     return ""
 
 
+@functools.cache
+def has_fused_product(device: torch.device, dtype: torch.dtype) -> bool:
+    """Whether the installed bitsandbytes multiplies by NF4 codes correctly. It has several kernels, by size."""
+    generator = torch.Generator().manual_seed(0)
+    matrix = freeze_matrix(torch.randn(256, 1024, generator=generator), "nf4")
+    assert matrix.scales is not None
+    try:
+        on_device = Matrix(matrix.values.to(device), matrix.scales.to(device), matrix.shape)
+        for rows in (1, 8, FUSED_ROWS):
+            inputs = torch.randn(rows, 1024, generator=generator).to(dtype)
+            exact = inputs.float() @ values_of(matrix, torch.float32).T
+            error = (_fused_product(inputs.to(device), on_device).cpu() - exact).norm() / exact.norm()
+            if not error <= max(1e-4, 2 * torch.finfo(dtype).eps):
+                return False
+    except Exception:  # older versions expect another layout
+        return False
+    return True
+
+
 class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> torch.Tensor:
@@ -164,6 +189,11 @@ def _uses_kernel(matrix: Matrix) -> bool:
 def _swapped_values(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
     assert matrix.scales is not None
     return decode_swapped(matrix.values, matrix.scales, matrix.shape, block=WEIGHTS_PER_SCALE, dtype=dtype)
+
+
+def _fused_product(inputs: torch.Tensor, matrix: Matrix) -> torch.Tensor:
+    assert matrix.scales is not None
+    return fused_product(inputs, matrix.values, matrix.scales, matrix.shape, block=WEIGHTS_PER_SCALE)
 
 
 def _is_sliced(matrix: Matrix, dtype: torch.dtype) -> bool:

@@ -1,6 +1,7 @@
 """A frozen base on a GPU: loading, the 4-bit kernel, sharing, and answering with too little memory."""
 
 import asyncio
+import functools
 import json
 
 import pytest
@@ -12,7 +13,7 @@ from swarm.inference import run_export
 from swarm.inference.local_model import LocalModel
 from swarm.inference.opened_model import open_model
 from swarm.model import frozen_matrix
-from swarm.model.base import tables
+from swarm.model.base import nf4_kernel, tables
 from swarm.model.frozen_matrix import Matrix, freeze_matrix
 from swarm.model.lora import frozen_tensors, is_adapted
 from swarm.participant import run_choice
@@ -20,6 +21,7 @@ from swarm.train.holding import base_cache, base_loader
 from swarm.train.holding.base_cache import BaseCache
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.model_sharing import BaseReader
+from tests.gpu.support import error
 from tests.unit.inference.support import adapted, make_home, make_weights
 from tests.unit.train.holding.test_base_loader import lora_run, write_model
 
@@ -56,7 +58,7 @@ def test_a_base_reaches_the_device_compact_and_tied_from_source_and_cache(meter,
 
 @pytest.mark.parametrize("problem", ["", "bitsandbytes is not installed"])
 def test_nf4_is_decoded_by_one_kernel_or_by_torch(meter, monkeypatch, problem):
-    matrix, inputs = freeze_matrix(torch.randn(256, 128), "nf4"), torch.randn(3, 128)
+    matrix, inputs = freeze_matrix(torch.randn(256, 128), "nf4"), torch.randn(65, 128)
     on_gpu, moved = Matrix(matrix.values.to(GPU), matrix.scales.to(GPU), matrix.shape), inputs.to(GPU)
     assert frozen_matrix.kernel_problem(moved.device) == ""
     monkeypatch.setattr(frozen_matrix, "kernel_problem", lambda device: problem)
@@ -65,6 +67,22 @@ def test_nf4_is_decoded_by_one_kernel_or_by_torch(meter, monkeypatch, problem):
     torch.testing.assert_close(found.cpu(), frozen_matrix.linear(inputs, matrix, None), rtol=1e-4, atol=1e-4)
     assert used.launches["dequantize_4bit"] == (0 if problem else 1)
     assert problem or (used.launches.total() <= 4 and not used.waits), used
+
+
+@pytest.mark.parametrize("is_correct", [True, False])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_few_rows_are_multiplied_without_decoding_if_that_kernel_is_correct(meter, monkeypatch, dtype, is_correct):
+    unchecked = functools.cache(frozen_matrix.has_fused_product.__wrapped__)
+    monkeypatch.setattr(frozen_matrix, "has_fused_product", unchecked)
+    if not is_correct:
+        monkeypatch.setattr(nf4_kernel, "swap_pairs", lambda values: values)
+    matrix, inputs, bias = freeze_matrix(torch.randn(96, 128), "nf4"), torch.randn(4, 1, 128), torch.randn(96)
+    on_gpu = Matrix(matrix.values.to(GPU), matrix.scales.to(GPU), matrix.shape)
+    for _ in range(2):  # the first call checks the kernels
+        with meter.measure() as used:
+            found = frozen_matrix.linear(inputs.to(GPU, dtype), on_gpu, bias.to(GPU))
+    assert error(found.cpu(), frozen_matrix.linear(inputs, matrix, bias)) < max(1e-5, 2 * torch.finfo(dtype).eps)
+    assert (used.launches["gemm_4bit"], used.launches["dequantize_4bit"]) == (is_correct, not is_correct)
 
 
 def test_chunks_for_newcomers_wait_for_training_only_once(monkeypatch):

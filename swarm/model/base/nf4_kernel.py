@@ -26,6 +26,19 @@ def decode_swapped(
     return values
 
 
+def fused_product(
+    inputs: torch.Tensor, codes: torch.Tensor, scales: torch.Tensor, shape: tuple[int, int], *, block: int
+) -> torch.Tensor:
+    """`inputs @ matrix.T` without writing the decoded matrix, where bitsandbytes has a kernel for that. Rows of the
+    matrix must be whole blocks. Raises as `decode_swapped` does."""
+    state = _library().QuantState(
+        scales.float(), shape=torch.Size(shape), blocksize=block, quant_type="nf4", dtype=inputs.dtype
+    )
+    matmul_4bit = importlib.import_module("bitsandbytes").matmul_4bit
+    outputs: torch.Tensor = matmul_4bit(swap_pairs(inputs), codes[:, None], state)
+    return outputs
+
+
 def swap_pairs(values: torch.Tensor) -> torch.Tensor:
     """Swap entries 0 and 1, 2 and 3, ... of the last dimension."""
     return values.reshape(*values.shape[:-1], values.shape[-1] // 2, 2).flip(-1).flatten(-2)

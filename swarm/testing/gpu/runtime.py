@@ -16,7 +16,7 @@ from swarm.testing.gpu.launch import StandIn
 from swarm.testing.gpu.meter import meter
 
 NAME = "Stand-in GPU"
-BITSANDBYTES_OPERATORS = ("quantize_blockwise", "dequantize_blockwise", "quantize_4bit", "dequantize_4bit")
+BITSANDBYTES_OPERATORS = ("quantize_blockwise", "dequantize_blockwise", "quantize_4bit", "dequantize_4bit", "gemm_4bit")
 
 _CpuGenerator = torch.Generator
 
