@@ -70,7 +70,7 @@ def run(options: argparse.Namespace, folder: Path) -> int:
         return not faults
 
     with ThreadPoolExecutor(options.jobs) as pool:
-        undisturbed = dict.fromkeys([Story(people=1), *(story.undisturbed() for story in stories.values())])
+        undisturbed = dict.fromkeys([*(story.undisturbed() for story in stories.values()), Story(people=1)])
         references = {
             story: pool.submit(play, story, setting, folder / f"undisturbed-{number}")
             for number, story in enumerate(undisturbed)

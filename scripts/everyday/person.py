@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import multiprocessing
 import os
 import signal
 import socket
@@ -17,9 +18,16 @@ from typing import IO, Any
 
 import psutil
 
-from swarm.testing.forked import Forked
+from swarm.testing.forked import LOADED, Forked
 
 COMMAND_S = 180.0
+ALSO_LOADED = (
+    "swarm.cli.start", "swarm.cli.export", "swarm.inference.run_export", "swarm.new_run.settings",
+    "transformers.models.auto.modeling_auto", "transformers.models.llama.modeling_llama",
+)
+"""Modules that each command would otherwise import, which takes longer than its part of a story"""
+
+multiprocessing.get_context("forkserver").set_forkserver_preload([*LOADED, *ALSO_LOADED])
 
 
 class StoryFailed(Exception):
@@ -129,7 +137,6 @@ def _slowed_swarm(pace_file: Path, adds_stale_work: bool, arguments: Sequence[st
     import torch
 
     from swarm.session.peer_signals import finish_with_parent
-    from swarm.testing.faults.reverts import harmful_reunions
 
     def slowed(function: Callable[..., Any], share: float) -> Callable[..., Any]:
         def call(*args: Any, **kwargs: Any) -> Any:
@@ -142,5 +149,9 @@ def _slowed_swarm(pace_file: Path, adds_stale_work: bool, arguments: Sequence[st
     os.chdir(pace_file.parent)
     torch.autograd.backward = slowed(torch.autograd.backward, 1.0)
     torch.autograd.grad = slowed(torch.autograd.grad, 0.5)  # pipeline stages
-    with harmful_reunions() if adds_stale_work else contextlib.nullcontext():
+    if not adds_stale_work:
+        return _swarm(arguments)
+    from swarm.testing.faults.reverts import harmful_reunions
+
+    with harmful_reunions():
         return _swarm(arguments)

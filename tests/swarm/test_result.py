@@ -1,10 +1,12 @@
 """Real peers end with one result, and it reaches those who were away."""
 
+import random
+
 import pytest
 
 from swarm.cli.run import main as swarm_run
 from swarm.inference.global_weights import from_home
-from tests.swarm.support import QUICK, Swarm, write_run
+from tests.swarm.support import QUICK, Swarm, own_ports, write_run
 
 pytestmark = pytest.mark.ci
 
@@ -25,10 +27,15 @@ def digests(peer):
     return [state.digest for state in exported(peer).states]
 
 
+def start(swarm, number, *arguments):
+    """Each home folder keeps its port, so that peers find each other after a restart."""
+    return swarm.start_peer("--listen", f"/ip4/127.0.0.1/tcp/{own_ports() + number}", *arguments, number=number)
+
+
 def start_together(swarm, run, *, owner=(), friend=()):
-    first = swarm.start_peer("--new-swarm", "--run", str(run), *owner)
+    first = start(swarm, 0, "--new-swarm", "--run", str(run), *owner)
     wait_for(swarm, lambda: "ready" in first.newest)
-    second = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), *friend)
+    second = start(swarm, 1, "--initial-peers", *first.last("ready", "maddrs"), *friend)
     return first, second
 
 
@@ -48,18 +55,19 @@ def test_an_owner_who_stops_the_run_is_told_of_the_newer_model_and_gets_it(tmp_p
         assert swarm_run(["stop", "--home", str(owner.home)]) == 0
         wait_for_exit(swarm, friend)  # without a terminal it does not wait for the owner
         assert "has not reached the owner" in " ".join(friend.last("complete", "summary"))
-        owner, notes = swarm.start_peer(number=0), []
+        owner, notes = start(swarm, 0), []
         wait_for_exit(swarm, owner)
         assert "is behind" in owner.warnings[-1] and exported(owner, notes.append).missing_tokens > 0
         assert "a friend has the newer one" in notes[0]
 
-        friend = swarm.start_peer("--wait-for-owner", "yes", number=1)
+        friend = start(swarm, 1, "--wait-for-owner", "yes")
         wait_for(swarm, lambda: "to fetch the finished model; Ctrl+C quits" in friend.last("activity", "text", ""))
-        owner = swarm.start_peer(number=0)
+        owner = start(swarm, 0)
         wait_for_exit(swarm, owner, friend)
     assert digests(owner) == digests(friend) and exported(owner).missing_tokens == 0
 
 
+@pytest.mark.slow
 def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_extended(tmp_path):
     checks = []
 
@@ -85,15 +93,15 @@ def test_each_stage_ends_with_the_whole_model(tmp_path):
 
 
 def test_a_late_friend_exports_the_owners_best_checkpoint(tmp_path):
-    words = [f"{number * 7919 % 1009:x}" for number in range(1200)]
-    (tmp_path / "text.txt").write_text("".join(f"{' '.join(words[i:i + 6])}\n" for i in range(0, 1200, 6)))
+    rng = random.Random(0)  # random letters can only be memorized
+    (tmp_path / "text.txt").write_text("".join(f"{''.join(rng.choices('abcdefgh', k=30))}\n" for _ in range(40)))
     run = write_run(
         tmp_path, format=4, share_text=True, data={"held_out_percent": 50}, averaging=QUICK,
-        train={"total_tokens": 60_000, "learning_rate": 0.005, "weight_decay": 0.0},
+        train={"total_tokens": 25_000, "learning_rate": 0.005, "weight_decay": 0.0},
     )
     with Swarm(tmp_path) as swarm:
         owner = swarm.start_peer("--new-swarm", "--run", str(run), "--stay")
         wait_for(swarm, lambda: "complete" in owner.newest)
         friend = swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"))
         wait_for_exit(swarm, friend)
-    assert exported(friend).is_best and exported(friend).tokens < 60_000 and digests(friend) == digests(owner)
+    assert exported(friend).is_best and exported(friend).tokens < 25_000 and digests(friend) == digests(owner)
