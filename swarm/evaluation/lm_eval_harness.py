@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from swarm.errors import ConfigError, one_line
+from swarm.host.installation import install_command
 
 
 def run_lm_eval(
@@ -28,7 +29,7 @@ def run_lm_eval(
     except ImportError as error:
         raise ConfigError(
             "tasks of lm-evaluation-harness cannot be run", why=str(error),
-            do='install it: pip install "swarm-train[eval]", or pip install "lm_eval[hf]>=0.4.9"',
+            do=f"install swarm-train[eval], or run: {install_command('lm_eval[hf]>=0.4.9')}",
         ) from None
     model_args = {"pretrained": str(folder)}
     if device == "cpu" or (device == "auto" and not torch.accelerator.is_available()):

@@ -142,7 +142,7 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     name = config.name
     need(name is None or (0 < len(name) <= 40 and name.isprintable()), "name", "must be 1 to 40 visible characters")
     known_run_id = config.run_id is None or re.fullmatch(RUN_ID_PATTERN, config.run_id)
-    need(bool(known_run_id), "run_id", "must look like demo-0123456789ab")
+    need(bool(known_run_id), "run_id", "must look like demo-0123456789ab", do="swarm runs lists the ids")
     has_no_run = config.role == "rendezvous" and not (config.new_swarm or config.initial_peers or config.run_id)
     need(
         not config.mailbox or has_no_run, "mailbox", "is only for a rendezvous peer without a run",

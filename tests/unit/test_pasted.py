@@ -26,6 +26,14 @@ def test_a_pasted_line_is_read(line):
     assert monitor.make_parser().parse_args(shlex.split(line)).initial_peers == [A, B]
 
 
+def test_advice_on_extras_suits_an_environment_without_pip(monkeypatch, tmp_path):
+    monkeypatch.setattr("sys.prefix", str(tmp_path))
+    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    assert installation.install_command("extra").startswith("uv pip install --python ")
+    (tmp_path / "pipx_metadata.json").touch()
+    assert installation.install_command("extra") == f"pipx inject {tmp_path.name} extra"
+
+
 def test_a_line_that_was_cut_is_named():
     with pytest.raises(ConfigError, match="49 characters instead of 52"):
         parse_peer_config(["--initial-peers", A[:-3]], {})

@@ -31,6 +31,7 @@ from swarm.data.text.cell_values import Note, without_nulls
 from swarm.data.text.row_formats import is_scored_task
 from swarm.errors import ConfigError, NetworkError, one_line
 from swarm.host.hub_answer import LOG_IN, HubAnswer, find_hub_answer
+from swarm.host.installation import install_command
 from swarm.units import printable
 
 PARQUET = "refs/convert/parquet"
@@ -144,7 +145,7 @@ def _refused(source: SourceConfig, error: Exception) -> ConfigError:
     if "zstd not supported" in str(error):
         return ConfigError(
             f"the data set {source.hub!r} is compressed with zstandard", why="`datasets` needs a package to read it",
-            do="pip install zstandard",
+            do=install_command("zstandard"),
         )
     advice = REPLACED.get(str(source.hub).lower())
     general = "check hub, subset, split and revision; for data sets with a loading script try revision: " + PARQUET
