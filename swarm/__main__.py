@@ -30,7 +30,7 @@ def main() -> NoReturn:
         print(f"swarm: unknown command {command!r}; {hint}", file=sys.stderr)
         sys.exit(2)
     module = command_module(command)
-    if command in ("peer", "start", "join"):  # a peer handles signals and the output of libraries itself
+    if command in ("peer", "start", "join", "follow"):  # a peer handles signals and the output of libraries itself
         sys.exit(module.main(arguments))
     start(module.main, arguments)
 

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # before torch is imported: several workers share the cores
+os.environ["SWARM_MDNS"] = "off"  # multicast must not leave this machine; the lab turns it on in its namespaces
 
 import psutil
 import pytest

@@ -24,7 +24,7 @@ LAYERS = [
 ROOMS = {
     "averaging": ["state", "commits", "reduce", "round", "sync", "spares", "seats"],
     "data": ["base", "text", "examples", "files", "shared", "sources", "stream", "rewards"],
-    "network": ["wire", "access", "transport", "nat", "discovery", "mailbox"],
+    "network": ["wire", "access", "transport", "nat", "discovery", "mailbox", "group"],
     "participant": ["text"],
     "train": ["optim", "storage", "holding", "loop"],
 }

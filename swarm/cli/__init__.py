@@ -9,6 +9,8 @@ COMMANDS = {
     "start": "fine-tune a model on your data, or resume your run",
     "invite": "invite a friend to your run",
     "join": "train in a friend's run",
+    "follow": "take part in every run of a friend's group",
+    "group": "list or remove the members of your group",
     "status": "show how your run is doing",
     "stop": "stop your peer after it has handed over its work",
     "runs": "list your runs and their scores, or delete one",
@@ -31,7 +33,9 @@ COMMANDS = {
     "identity": "back up or restore your peer's identity",
     "completion": "print a shell completion script",
 }
-RARE_COMMANDS = ("limits", "service", "doctor", "monitor", "plan", "remove", "identity", "completion", "finish")
+RARE_COMMANDS = (
+    "follow", "group", "limits", "service", "doctor", "monitor", "plan", "remove", "identity", "completion", "finish",
+)
 """`swarm --help` only names these, so that it fits one screen"""
 
 

@@ -2,7 +2,8 @@
 
     swarm invite                          for one person, within a week
     swarm invite ada                      the same, with a name for their peer
-    swarm invite --uses 20 --expires 30d  for a group
+    swarm invite ada --group              for all your runs: see swarm follow
+    swarm invite --uses 20 --expires 30d  for 20 people
     swarm invite --role delegate          for someone who may invite others
     swarm invite ada --wormhole public    a short code to read out
 
@@ -21,6 +22,7 @@ from collections.abc import Sequence
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
+from swarm.host.home import Home
 from swarm.host.installation import CHECKOUT, install_and_join
 from swarm.host.program import CommandParser, guarded, print_stderr, start
 from swarm.session.spoken_code import add_wormhole_option, send_by_code
@@ -38,39 +40,65 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.host.home import Home  # imported here, because --help must not wait for hivemind
-    from swarm.host.saved_run import saved_run
+    from swarm.host.saved_run import saved_run  # imported here, because --help must not wait for hivemind
     from swarm.network.access.invitation_word import shortened
     from swarm.participant.invitation import invite_line, with_name
+    from swarm.participant.inviting import needs_own_text
 
     if options.name is not None and options.uses > 1:
         raise ConfigError("a name is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     if options.wormhole is not None and options.uses > 1:
         raise ConfigError("a code is for one person", why=f"--uses is {options.uses}", do="leave out one of the two")
     home = Home.open(options.home, exclusive=False)
-    config = saved_run(home, options.run_id)
     until = time.time() + options.expires
+    if options.group:
+        return _invite_to_group(home, until, options)
+    config = saved_run(home, options.run_id)
     line = invite_line(home, config, until=until, role=options.role, uses=options.uses)
     if options.wormhole is not None:
-        _send_code(shortened(with_name(line.command, options.name)), config, options)
+        _send_code(shortened(with_name(line.command, options.name)), options, needs_text=needs_own_text(config))
     else:
         print_line(line.command, config, options.name, is_short=options.short or sys.stdout.isatty())
     if line.ticket_id is None:
         print("This run is open: anyone who has the line can join, and pass it on.", file=sys.stderr)
         return 0
-    people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
-    end = time.strftime("%Y-%m-%d %H:%M", time.localtime(until))
-    print(f"For {people}, until {end}. The owner of the run withdraws it with:", file=sys.stderr)
-    print(f"swarm remove {line.ticket_id}", file=sys.stderr)
+    _print_terms(options, until, f"The owner of the run withdraws it with:\nswarm remove {line.ticket_id}")
     return 0
 
 
-def _send_code(join: str, config: RunConfig, options: argparse.Namespace) -> None:
-    from swarm.participant.inviting import needs_own_text
+def _invite_to_group(home: Home, until: float, options: argparse.Namespace) -> int:
+    from swarm.network.access.invitation_word import encode_invitation
+    from swarm.network.wire.maddr import who_can_join
+    from swarm.session.group.group_invitation import group_invitation
 
+    if options.role != "member" or options.run_id is not None:
+        raise ConfigError(
+            "--group cannot be used with --role or --run-id", why="a group has all your runs, and only you invite to it"
+        )
+    invitation, ticket_id = group_invitation(home, name=options.name or "", until=until, uses=options.uses)
+    join = f"swarm join {encode_invitation(invitation)}"
+    if options.wormhole is not None:
+        _send_code(join, options)
+    else:
+        print_stderr(f"Send this line to {options.name or 'your friend'}:\n")
+        print(join, flush=True)
+    access = "Members can join all runs that you start or resume without --no-group, and get their shared text."
+    for note in filter(None, [access, who_can_join(invitation.maddrs)]):
+        print_stderr(f"\n{textwrap.fill(note, 79, break_on_hyphens=False)}")
+    print_stderr("")
+    _print_terms(options, until, f"You withdraw it with:\nswarm group remove {ticket_id}")
+    return 0
+
+
+def _print_terms(options: argparse.Namespace, until: float, withdrawal: str) -> None:
+    people = options.name or ("one person" if options.uses == 1 else f"{options.uses} people")
+    print_stderr(f"For {people}, until {time.strftime('%Y-%m-%d %H:%M', time.localtime(until))}. {withdrawal}")
+
+
+def _send_code(join: str, options: argparse.Namespace, *, needs_text: bool = False) -> None:
     def show(code: str) -> None:
         print_stderr(f"Tell {options.name or 'your friend'} to run this while you wait:\n")
-        data = " --data FOLDER" if needs_own_text(config) and sys.stdout.isatty() else ""
+        data = " --data FOLDER" if needs_text and sys.stdout.isatty() else ""
         print(shlex.join(["swarm", "join", code, "--wormhole", options.wormhole]) + data, flush=True)
 
     send_by_code(join, server=options.wormhole, on_code=show)
@@ -143,6 +171,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--expires", type=duration_s, default="7d", metavar="TIME", help="how long it is valid, such as 12h (7d)"
     )
+    parser.add_argument("--group", action="store_true", help="invite to your group, which has all your runs")
     parser.add_argument("--short", action="store_true", help="print the one-word form also into a pipe or a file")
     add_wormhole_option(parser, "pass the invitation by a spoken code")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")

@@ -18,22 +18,45 @@ import sys
 from collections.abc import Sequence
 
 from swarm import peer
+from swarm.cli.follow import add_follow_options, follow_group, is_for_group
 from swarm.config import PeerConfig
-from swarm.host.program import guarded
+from swarm.host.program import confirm, guarded, print_stderr
 from swarm.session.peer_options import parse_peer_config
 from swarm.session.spoken_code import add_wormhole_option, is_spoken_code, receive_by_code
 from swarm.session.verbs import line_arguments, split_operands, verb_parser
 
 _SHOWN = ("initial_peers", "ticket", "name", "data", "device", "max_memory", "max_upload", "hours", "home")
 _PROGRAMS = (["swarm", "join"], ["swarm", "peer"], ["python", "-m", "swarm.peer"])
+_FOLLOWING = """\
+This is an invitation to a group. If you follow its owner, your peer also takes
+part in their later runs, and waits in between. It runs no code of theirs, and
+uses neither your files nor your Hugging Face login unless you allow it."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    return guarded(lambda: peer.launch(join_config(sys.argv[1:] if argv is None else argv)))
+    return guarded(lambda: _join(sys.argv[1:] if argv is None else argv))
+
+
+def _join(arguments: Sequence[str]) -> int:
+    invitation, options, follows = _read(arguments)
+    if not follows and not is_for_group(invitation):
+        return peer.launch(parse_peer_config([*invitation, *options], os.environ, command="join"))
+    if not follows and sys.stdin.isatty() and sys.stderr.isatty():
+        print_stderr(_FOLLOWING)
+        follows = confirm("Follow this owner?")
+    if not follows:
+        print_stderr("note: taking part in the group's current or next run only; --follow takes part in all")
+    return follow_group(invitation, options, once=not follows)
 
 
 def join_config(arguments: Sequence[str]) -> PeerConfig:
     """The config of the equivalent `swarm peer` command. Raises ConfigError."""
+    invitation, options, _ = _read(arguments)
+    return parse_peer_config([*invitation, *options], os.environ, command="join")
+
+
+def _read(arguments: Sequence[str]) -> tuple[list[str], list[str], bool]:
+    """The invitation as options of `swarm peer`, the user's own options, and whether --follow was given."""
     words = list(arguments)
     peer.note_altered_line(words)
     for program in _PROGRAMS:  # a whole command was pasted after `swarm join`
@@ -44,19 +67,25 @@ def join_config(arguments: Sequence[str]) -> PeerConfig:
     if own.wormhole is not None or is_spoken_code(line):
         line = receive_by_code(line, server=own.wormhole)
     invitation = line_arguments(line) if line or operands else []
-    return parse_peer_config([*invitation, *options], os.environ, command="join")
+    return invitation, options, own.follow
 
 
 def _own_parser() -> argparse.ArgumentParser:
     """Reads the options that `swarm peer` does not have."""
     parser = argparse.ArgumentParser(prog="swarm join", add_help=False, allow_abbrev=False)
-    add_wormhole_option(parser, "receive the invitation for a spoken code")
+    _add_own_options(parser)
     return parser
+
+
+def _add_own_options(parser: argparse.ArgumentParser) -> None:
+    add_wormhole_option(parser, "receive the invitation for a spoken code")
+    parser.add_argument("--follow", action="store_true", help="take part in all runs of a group; see swarm follow")
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = verb_parser("join", __doc__, _SHOWN)
     parser.usage = "%(prog)s [INVITATION] [options]"
     parser.add_argument("invitation", nargs="?", metavar="INVITATION", help="the line you were sent, or an address")
-    add_wormhole_option(parser, "receive the invitation for a spoken code")
+    _add_own_options(parser)
+    add_follow_options(parser, is_shown=False)
     return parser

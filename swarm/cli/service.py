@@ -3,8 +3,8 @@
     swarm service install --hours 22:00-07:00
     swarm service remove
 
-Join or start a run manually first: the service resumes it. Further options are those of swarm peer. It is a user
-unit of systemd on Linux, and a launch agent on macOS.
+Join or start a run manually first: the service resumes it. If you follow a group, the service follows it. Further
+options are those of swarm peer. It is a user unit of systemd on Linux, and a launch agent on macOS.
 """
 
 from __future__ import annotations
@@ -21,6 +21,8 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.host.saved_run import saved_run
+from swarm.session.group.following import check_follow_options, load_following
+from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_options import parse_peer_config, peer_command
 from swarm.session.rendezvous_session import is_rendezvous_without_run
 from swarm.session.restart import resume_config
@@ -45,13 +47,19 @@ def run(options: argparse.Namespace) -> int:
             "a service resumes a run, and does not start or join one", why="you would not see its errors",
             do="give these options to swarm peer once, end it with Ctrl+C, then install the service without them",
         )
-    if not is_rendezvous_without_run(config):
+    following = load_following(folder) if config.run_id is None else None
+    if following is not None:
+        check_follow_options(config)
+        if config.mdns == "auto":
+            config = dataclasses.replace(config, mdns=following.consent.options.get("mdns", "auto"))
+    elif not is_rendezvous_without_run(config):
         saved_run(Home.open(folder, exclusive=False), config.run_id)
     if not service.file.exists():
         Home.open(folder).close()  # raises if a peer is running there, since the service could not start
     waits = "yes" if config.wait_for_owner == "auto" and config.role == "trainer" else config.wait_for_owner
     config = dataclasses.replace(resume_config(config), home=str(folder), wait_for_owner=waits)
-    service.install(peer_command(config), Path.cwd())
+    command = peer_command(with_mdns_choice(config, is_service=True))
+    service.install([command[0], "-m", "swarm", "follow", *command[3:]] if following else command, Path.cwd())
     print(f"installed and started {service.file}\nswarm status shows what it does; its log is {folder / LOG_FILE}")
     for note in service_notes(sys.platform):
         print(textwrap.fill(note, 79))

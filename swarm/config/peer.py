@@ -155,6 +155,10 @@ class PeerConfig:
     """Ids of the peers whose runs the mailbox keeps. Default: anybody's"""
     max_gpu_memory: int | None = None
     """Limit in bytes for GPU memory. Default: `max_memory`"""
+    no_group: bool = False
+    """Do not announce this run to the owner's group; the run's folder remembers it"""
+    mdns: str = "auto"
+    """Find peers in the local network by multicast DNS: `on`, `off` or `auto`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

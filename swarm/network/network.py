@@ -26,6 +26,7 @@ from swarm.network.discovery import join
 from swarm.network.discovery.dht import Dht
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.discovery.removal_notices import RemovalNotices
+from swarm.network.group.board import GROUP_PROTOCOL, Board
 from swarm.network.mailbox.server import MailboxServer
 from swarm.network.mailbox.store import MailboxStore
 from swarm.network.nat import reachability
@@ -86,6 +87,7 @@ class Network:
         self.mailbox: MailboxServer
         self.maddrs: list[str] = []
         self._listen: list[str] = []
+        self._other_endpoints: list[Endpoint] = []
         self._mapping: PortMapping | None = None
         self._daemon: Daemon | None = None
         self._watcher: asyncio.Task[None] | None = None
@@ -166,8 +168,22 @@ class Network:
         serve_pings(self.endpoint)
         if mailbox is not None:
             self.mailbox = MailboxServer(self.endpoint, mailbox, owners=mailbox_owners)
+        await self.add_endpoint(GROUP_PROTOCOL, Board().serve)
         self.hole_puncher = HolePuncher(self.endpoint, inside=None, willing=True)
         self.maddrs = with_usable_addresses(await self._serve(daemon, capacity=RENDEZVOUS_CAPACITY), self._listen)
+
+    async def add_endpoint(self, protocol: str, register: Callable[[Endpoint], None]) -> Endpoint:
+        """Serve another protocol outside the run, with the handlers that `register` adds. Raises NetworkError."""
+        assert self._daemon is not None
+        endpoint = self._make_endpoint(self._daemon, protocol, Membership(), _as_given)
+        register(endpoint)
+        try:
+            await asyncio.wait_for(endpoint.start(), STEP_S)
+        except Exception as error:
+            why = str(error) or type(error).__name__
+            raise NetworkError("libp2p's daemon stopped answering", why=why, do="try again") from error
+        self._other_endpoints.append(endpoint)
+        return endpoint
 
     async def _start_daemon(self, folder: Path, listen: list[str], announce: list[str], **options: bool) -> Daemon:
         self._daemon = await Daemon.start(self.keypair, folder=folder, listen=listen, announce=announce, **options)
@@ -293,6 +309,8 @@ class Network:
         if self._watcher is not None:
             self._watcher.cancel()
         await self._cancel_all()  # a start() that is under way ends its daemon itself
+        for endpoint in self._other_endpoints:
+            await _bounded(endpoint.stop())
         for name in _PARTS:
             if hasattr(self, name):
                 await _bounded(getattr(self, name).stop())

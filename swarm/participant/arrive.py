@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import math
 import shutil
 import time
@@ -34,6 +35,7 @@ from swarm.network.wire.records import Status
 from swarm.participant.access_file import load_access, prepare_membership, save_changes
 from swarm.participant.mailbox.run_key import can_use_mailbox
 from swarm.participant.mailbox.run_mailbox import RunMailbox
+from swarm.participant.nearby import NearbyPeers
 from swarm.participant.own_forwarders import OwnForwarders, named_rendezvous, save_rendezvous
 from swarm.participant.run_choice import (
     RunChoice,
@@ -104,7 +106,7 @@ def enter_swarm(
         mailbox = RunMailbox(network, home.run_folder(run_id), emit)
     connection = SwarmConnection(config, home, network, waits=waits, emit=emit, mailbox=mailbox)
     expected = choice.run or run_joined_before(config, home)
-    connection.connect(rendezvous, run=expected)
+    connection.connect(rendezvous, run=expected, run_id=run_id)
     run = choice.run or (mailbox and mailbox.run) or (None if connection.named_that_answered() else expected)
     run = run or network.run(connection.find_run(run_id))
     folder = save_run(run, home)
@@ -135,6 +137,7 @@ class SwarmConnection:
         self._depositing: asyncio.Task[None] | None = None
         self._book = AddressBook(home, me=network.peer_id)
         self._initial_maddrs: list[str] = []
+        self._nearby: NearbyPeers | None = None
         self._answered: list[str] = []
         """ids of the peers that answered at the start"""
         self._publishing: asyncio.Task[None] | None = None
@@ -157,9 +160,11 @@ class SwarmConnection:
         """Whether this peer depends on others for its start, and all of them have left. Any thread may call it."""
         return self._needs_peers and not self._network.endpoint.linked_peers()
 
-    def connect(self, rendezvous: Sequence[str] = (), *, run: RunConfig | None = None) -> None:
-        """Start networking. `run`: the one that this peer expects, if any. Raises JoinError (no peer answers, clock
-        off, identity in use) or NetworkError (port)."""
+    def connect(
+        self, rendezvous: Sequence[str] = (), *, run: RunConfig | None = None, run_id: str | None = None
+    ) -> None:
+        """Start networking. `run`: the one that this peer expects, if any; `run_id`: the one that it looks for. Raises
+        JoinError (no peer answers, clock off, identity in use) or NetworkError (port)."""
         config, home = self._config, self._home
         for leftover in home.path.glob("p2p-*"):  # left by a peer whose watchdog was killed, too
             shutil.rmtree(leftover, ignore_errors=True)
@@ -180,7 +185,8 @@ class SwarmConnection:
             try:
                 self._answered = self._network.run(self._network.start(
                     folder=home.path, listen=listen, announce=config.announce, initial_peers=self._initial_maddrs,
-                    introduce=not config.no_introductions, rendezvous=rendezvous, connect=lambda: self._dial(wanted),
+                    introduce=not config.no_introductions, rendezvous=rendezvous,
+                    connect=functools.partial(self._dial, wanted, listen, run_id),
                 ))
                 break
             except NetworkError:
@@ -198,9 +204,11 @@ class SwarmConnection:
             if is_new_run:  # its line for friends would not work; other peers keep trying
                 raise
 
-    async def _dial(self, wanted: list[str]) -> list[str]:
+    async def _dial(self, wanted: list[str], listen: list[str], run_id: str | None) -> list[str]:
         """Link to the first peers, and return their ids. `wanted`: the addresses in the join command."""
         endpoint, maddrs = self._network.endpoint, self._initial_maddrs
+        if self._config.mdns == "on":
+            self._nearby = NearbyPeers(self._network, listen, maddrs, run_id)
         if self._mailbox is not None:
             await self._mailbox.look()
             if reason := endpoint.membership.reason_to_leave(endpoint.peer_id, is_alone=False):
@@ -252,9 +260,9 @@ class SwarmConnection:
 
     async def find_run(self, run_id: str | None) -> RunConfig:
         """Ask the swarm for this run, or for the one that it has. Raises JoinError."""
+        asked = self.named_that_answered() or (self._answered if run_id else [])  # the id verifies the config
         return await join.find_run(
-            self._network.endpoint, self._network.dht, self.named_that_answered(), run_id=run_id,
-            deadline_s=self._config.join_timeout_s,
+            self._network.endpoint, self._network.dht, asked, run_id=run_id, deadline_s=self._config.join_timeout_s
         )
 
     async def trusted_by_others(self) -> list[str]:
@@ -268,6 +276,8 @@ class SwarmConnection:
         network = self._network
         join.serve_run(network.endpoint, run, trusted)
         network.start_directory(run_id=run.run_id, my_status=my_status)
+        if self._nearby is not None and (port := self._port()) is not None:
+            self._nearby.announce(run.run_id, port)
         network.directory.subscribe(on_new_address=lambda maddrs: self._book.remember([maddrs]))
         for peer_id in self._answered:
             network.directory.add_contact(peer_id, self._maddrs_of(peer_id))

@@ -11,6 +11,7 @@ from swarm.config import RunConfig
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.gated_models import access_note
 from swarm.host.home import Home
+from swarm.network.access.invitation_word import shortened
 from swarm.network.wire.maddr import who_can_join
 from swarm.participant.access_file import own_ticket
 from swarm.participant.invitation import invite_line, with_name
@@ -47,4 +48,4 @@ def named_invitation(home: Home, run: RunConfig, name: str) -> dict[str, Any]:
         raise ConfigError("a name must be at most 40 visible characters")
     command = with_name(invite_line(home, run, until=time.time() + 7 * DURATIONS["d"]).command, name.strip() or None)
     data = " --data FOLDER" if needs_own_text(run) else ""
-    return {"line": command + data, "notes": invitation_notes(command, run)}
+    return {"line": shortened(command) + data, "notes": invitation_notes(command, run)}

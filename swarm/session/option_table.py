@@ -35,6 +35,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "wait_for_owner": (
             "WHEN", "serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal",
         ),
+        "no_group": ("", "do not announce this run to the members of your group; it is remembered for the run"),
         "restart": ("", "restart the peer automatically after a crash (not on Windows)"),
     },
     "a new run from --model and --data": {
@@ -95,6 +96,10 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
             "that friends can take turns",
         ),
         "mailbox_owners": ("ID", "keep only the runs of these peers in the mailbox (default: anybody's)"),
+        "mdns": (
+            "WHEN", "find peers in your local network by multicast DNS: on, off, or auto, which is on in a terminal "
+            "and in a service, except in a container",
+        ),
         "no_introductions": ("", "do not introduce peers behind routers to each other, or forward their links"),
     },
     "limits (swarm limits changes them while the peer runs)": LIMITS_HELP,
@@ -112,7 +117,7 @@ OPTION_CHOICES = {
     "role": ("trainer", "rendezvous"), "ui": ("auto", "plain", "live", "json"),
     "weights": ("auto", "fp32", "bf16"), "optimizer_bits": ("auto", "32", "8"),
     "wait_for_owner": ("auto", "yes", "no"),
-    "on_battery": ("train", "pause"), "on_busy_gpu": ("train", "pause"),
+    "on_battery": ("train", "pause"), "on_busy_gpu": ("train", "pause"), "mdns": ("auto", "on", "off"),
 }  # fmt: skip
 OPTION_READERS: dict[str, Callable[[str], Any]] = {
     "join_timeout_s": float, "until_tokens": parse_count, "threads": parse_count, "max_memory": parse_bytes,

@@ -24,8 +24,9 @@ from swarm.new_run.from_model import write_run_file
 from swarm.session.control_socket import ControlSocket
 from swarm.session.joining import join_swarm, watch_first_contact
 from swarm.session.kept_invitation import with_kept_invitation
+from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_signals import Interrupted, Stop
-from swarm.session.restart import PAUSED, load_libraries
+from swarm.session.restart import FOLLOWING_VARIABLE, PAUSED, STOPPED_BY_USER, load_libraries
 from swarm.session.run_ending import RunEnding
 from swarm.session.steering import Steering
 from swarm.session.taking_turns import deposit_work, reason_to_rejoin
@@ -108,12 +109,7 @@ class PeerSession:
     def _handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
         steering, peer = self._steering, self._peer
-        commands: dict[str, Callable[[], None]] = {
-            "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,
-            "limits": lambda: steering.set_limits(dict(request["changes"])), "finish": self._stop.ask,
-            "checkpoint": peer.write_checkpoint if peer else lambda: None,
-        }
-        commands[request["command"]]()
+        steering.execute(request, finish=self._stop.ask, checkpoint=peer.write_checkpoint if peer else lambda: None)
         return {
             **self._dashboard.document(), "lines": self._dashboard.lines(), "pid": os.getpid(),
             "pause": steering.pause_reason(), "limits": steering.limits(), **(peer.diagnostics() if peer else {}),
@@ -133,7 +129,9 @@ class PeerSession:
             if self._peer is not None and not self._stop.asked:
                 reason, code = self._train(self._peer, on_ready)
         self._bus.emit(Left(reason))
-        return 0 if self._stop.asked else code
+        if self._stop.asked:
+            return STOPPED_BY_USER if FOLLOWING_VARIABLE in os.environ else 0
+        return code
 
     def _wait_until_free(self) -> None:
         shown = None
@@ -151,13 +149,18 @@ class PeerSession:
             self._bus.emit(Activity("starting"))
 
     def _join(self, stack: contextlib.ExitStack) -> Participant:
-        config, bus = self._steering.config, self._bus
+        from swarm.session.group.owned_group import with_group_rendezvous  # pydantic would delay the first output
+
+        config, bus = with_mdns_choice(with_group_rendezvous(self._steering.config)), self._bus
         with watch_first_contact(config, bus):
             load_libraries()
             if config.model is not None:
                 config = write_run_file(config, self._home, bus.emit)
             peer = join_swarm(config, self._home, bus, on_run=self._keep_journal)
             stack.callback(peer.close)
+        from swarm.session.group.announcer import announcing  # imports torch
+
+        stack.enter_context(announcing(peer, config, bus.emit))
         self._dashboard.recall_validations(peer.entry.folder)
         self._dashboard.watch(peer)
         for name in dict.fromkeys(config.report_to):

@@ -165,11 +165,7 @@ class _RendezvousSession:
     def handle_command(self, request: dict[str, Any]) -> dict[str, Any]:
         """Execute a command of the user, on any thread, and return the status. Raises SwarmError."""
         steering, activity = self._steering, self._activity
-        commands: dict[str, Callable[[], None]] = {
-            "status": lambda: None, "pause": lambda: steering.pause(request.get("seconds")), "resume": steering.resume,
-            "limits": lambda: steering.set_limits(dict(request["changes"])), "finish": self._stop.ask,
-        }
-        commands[request["command"]]()
+        steering.execute(request, finish=self._stop.ask)
         lines = [activity_line(activity), f"forwarded {format_bytes(self._forwarded_bytes)}"]
         if self._mailbox is not None:
             lines.append(f"mailbox: {self._mailbox_use()}")

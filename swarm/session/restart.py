@@ -42,6 +42,8 @@ SUPERVISOR_POLL_S = 1.0
 
 PARENT_VARIABLE = "SWARM_PARENT_PID"
 """set by the Python API, so that the peer finishes when the user's program is killed"""
+FOLLOWING_VARIABLE, STOPPED_BY_USER = "SWARM_FOLLOWING", 76
+"""With this variable, which `swarm follow` sets, a peer that was told to stop has this exit code instead of 0"""
 
 PeerMain = Callable[[PeerConfig, Callable[[], object]], int]
 """Runs a peer and returns its exit code. Calls the function once the peer is in the swarm."""

@@ -82,6 +82,15 @@ class Steering:
             self._save()
         self.read_sensors()
 
+    def execute(self, request: Mapping[str, Any], **others: Callable[[], object]) -> None:
+        """Execute a request from the control socket. `others`: the caller's own commands. Raises SwarmError, or
+        KeyError for an unknown command."""
+        commands: dict[str, Callable[[], object]] = {
+            "status": lambda: None, "pause": lambda: self.pause(request.get("seconds")), "resume": self.resume,
+            "limits": lambda: self.set_limits(dict(request["changes"])), **others,
+        }
+        commands[request["command"]]()
+
     def limits(self) -> dict[str, Any]:
         return {key: getattr(self.config, key) for key in LIMITS_HELP}
 

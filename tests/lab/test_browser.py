@@ -11,6 +11,7 @@ from playwright.sync_api import expect, sync_playwright
 from swarm.config import DataConfig
 from swarm.events import Activity, Complete, Progress, Ready, Round, Validation, Warning
 from swarm.host.home import Home
+from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.access.tickets import decode
 from tests.unit.test_invite import make_home
 from tests.unit.ui.test_page import make_page, peer
@@ -113,9 +114,9 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         tab.goto(page.url)
         tab.get_by_label("name of the friend").fill("Ada & L")
         tab.get_by_role("button", name="Create invitation").click()
-        expect(tab.locator("#join")).to_contain_text("--name 'Ada & L'")
-        words = tab.locator("#join").text_content().split()
-        assert words[:2] == ["swarm", "join"] and decode(words[words.index("--ticket") + 1])[0].run_id == run.run_id
+        expect(tab.locator("#join")).to_contain_text("swarm join 1")
+        invitation = decode_invitation(tab.locator("#join").text_content().split()[2])
+        assert invitation.name == "Ada & L" and decode(invitation.ticket)[0].run_id == run.run_id
         expect(tab.get_by_role("heading", level=1)).to_have_text("some/model-135M")
         expect(tab.locator("#result")).to_contain_text("Yes 0 \u2192 41of 50 answers right5.000 \u2192 0.500")
         expect(tab.locator("#outlook")).to_have_text("25 % done, about 12 min left")

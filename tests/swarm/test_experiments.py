@@ -39,6 +39,7 @@ class User:
     def __init__(self, folder, site):
         self.program = str(site / "bin" / "swarm")
         environ = {name: value for name, value in os.environ.items() if not name.startswith("SWARM_")}
+        environ["SWARM_MDNS"] = "off"
         terminal = {"COLUMNS": "80", "LINES": "24", "TERM": "xterm"}
         self.options = {"cwd": folder, "env": environ | terminal | {"PYTHONPATH": str(site), "HOME": str(folder)}}
 

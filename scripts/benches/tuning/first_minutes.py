@@ -36,6 +36,7 @@ class Terminal:
         self._began, self.frames = time.monotonic(), [(0.0, f"\x1b[2J\x1b[H$ {command}\r\n")]
         environ = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "SWARM_"))}
         environ |= {"TERM": "xterm", "COLUMNS": str(COLUMNS), "LINES": str(LINES), "SWARM_HOME": "home"}
+        environ["SWARM_MDNS"] = "off"
         environ["PATH"] = f"{folder}/.venv/bin:{environ['PATH']}"
         master, slave = os.openpty()
         self.process = subprocess.Popen(command.split(), cwd=folder, env=environ, stdout=slave, stderr=slave)

@@ -55,17 +55,18 @@ log = logging.getLogger(__name__)
 
 async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -> list[str]:
     """Link to every address that answers; returns their peer ids. Tries until one does or the deadline passes.
+    Addresses that are added to `maddrs` meanwhile are tried too.
 
     Raises JoinError: nobody answered (with a reason for each address), a clock off by more than `MAX_SKEW_S`, or a
     second process with the same identity.
     """
-    targets: defaultdict[str, list[str]] = defaultdict(list)
-    for maddr in maddrs:
-        targets[peer_id_of(maddr)].append(maddr)
     loop = asyncio.get_running_loop()
     began, deadline = loop.time(), loop.time() + deadline_s
     reasons: dict[str, str] = {}
     while True:
+        targets: defaultdict[str, list[str]] = defaultdict(list)
+        for maddr in maddrs:
+            targets[peer_id_of(maddr)].append(maddr)
         limit_s = min(max(deadline - loop.time(), FIRST_TRY_S), LONGEST_TRY_S)
         results = await _try_each(endpoint, targets, limit_s=limit_s)
         answered = [peer_id for peer_id, result in results.items() if isinstance(result, Link)]

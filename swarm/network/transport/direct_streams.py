@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from hivemind.p2p import P2P, PeerID
 
@@ -38,6 +39,12 @@ async def open_stream(
         return reader, writer, str(info.addr)
     except Exception as error:  # hivemind and its libraries raise many kinds, also for an invalid peer id
         raise PeerGone(f"cannot reach {peer_id[:80]}", why=why or failure_reason(error)) from None
+
+
+async def disconnect(p2p: P2P, peer_id: str) -> None:
+    """Close all connections to a peer, so that the next stream needs a new one."""
+    with contextlib.suppress(Exception), closed_on_failure():  # the daemon's end is reported elsewhere
+        await asyncio.wait_for(p2p._client.disconnect(PeerID.from_base58(peer_id)), BLIND_S)
 
 
 def failure_reason(error: Exception) -> str:

@@ -38,7 +38,8 @@ def test_the_service_resumes_the_run_with_the_options(home, tmp_path, monkeypatc
         command = [word % () for word in shlex.split(file.read_text().split("ExecStart=")[1].splitlines()[0])]
     else:
         command = plistlib.loads(file.read_bytes())["ProgramArguments"]
-    assert parse_peer_config(command[3:], {}) == PeerConfig(home=home, hours="22-7", phone=True, wait_for_owner="yes")
+    expected = PeerConfig(home=home, hours="22-7", phone=True, wait_for_owner="yes", mdns="off")  # see conftest.py
+    assert parse_peer_config(command[3:], {}) == expected
     assert service.main(["remove", "--home", home]) == 0 and not file.exists()
     assert (tmp_path / "calls").read_text().count(file.name) == 2, "started and stopped"
 

@@ -18,6 +18,7 @@ import swarm.ui.page as pages
 from swarm.errors import ConfigError
 from swarm.events import Validation
 from swarm.host.home import Home
+from swarm.network.access.invitation_word import decode_invitation
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status as PeerStatus
 from swarm.network.wire.records import Tip
@@ -179,7 +180,8 @@ def test_the_page_makes_invitations(tmp_path):
     folder, run = make_home(tmp_path)
     with contextlib.closing(make_page(home=Home.open(folder, exclusive=False), run=run)) as page:
         first, second = (json.loads(get(f"{page.url}/invite?name=Ada%20L", b"")[2])["line"] for _ in range(2))
-        assert first != second and re.fullmatch(r"swarm join --initial-peers .* --ticket \w+ --name 'Ada L'", first)
+        assert first != second and re.fullmatch(r"swarm join \w+", first)
+        assert decode_invitation(first.split()[2]).name == "Ada L"
         assert [get(f"{page.url}/invite?name={name}", b"")[0] for name in ("x" * 41, "a%0Ab", "")] == [400, 400, 200]
 
 

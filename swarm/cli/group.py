@@ -1,0 +1,118 @@
+"""swarm group: list the members of your group and who is online, or remove one from all your runs.
+
+    swarm group
+    swarm group remove ada      a name, or the id of a member or invitation
+
+swarm invite NAME --group invites a member. Members who follow you take part in every run that you start or resume,
+unless you pass --no-group.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import json
+import time
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from swarm.cli import remove
+from swarm.errors import ConfigError, NetworkError, SwarmError
+from swarm.host.home import Home
+from swarm.host.program import CommandParser, add_join_timeout, guarded, print_stderr
+from swarm.host.saved_run import saved_run
+from swarm.network.transport.without_torch import skip_hivemind_init
+from swarm.session.control_socket import NotRunning, ask_peer
+from swarm.units import printable
+
+if TYPE_CHECKING:
+    from swarm.network.group.board import Roll
+    from swarm.network.wire.keys import Keypair
+    from swarm.session.group.owned_group import OwnedGroup
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    return guarded(lambda: run(options))
+
+
+def run(options: argparse.Namespace) -> int:
+    from swarm.network.wire.keys import Keypair  # imported here, so that --help does not wait
+    from swarm.session.group.owned_group import OwnedGroup
+
+    if (options.action == "remove") != (options.peer is not None):
+        raise ConfigError("only swarm group remove takes a name, and it needs one", do="swarm group remove NAME")
+    home = Home.open(options.home, exclusive=False)
+    group, keypair = OwnedGroup(home.path), Keypair(home.key_bytes())
+    if not group.exists():
+        raise ConfigError(f"{home.path} has no group", do="invite its first member: swarm invite NAME --group")
+    return (_remove if options.action == "remove" else _list)(options, home, group, keypair)
+
+
+def _list(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:
+    from swarm.session.group.owned_group import refusal_of
+
+    rolls = asyncio.run(_ask_boards(home, group, keypair))
+    roster, removed, online = group.roster(), group.removed(), {member for roll in rolls for member in roll.online}
+    cards = dict(roster.cards)
+    for card in (card for roll in rolls for card in roll.cards):
+        with contextlib.suppress(NetworkError):
+            ticket = card.verified_ticket()
+            if ticket.owner == keypair.peer_id and not refusal_of(ticket, roster, removed):
+                cards[ticket.holder] = card
+    absent = "offline" if rolls else "unknown"
+    members = [
+        {"name": card.name, "id": one, "state": "removed" if one in removed else "online" if one in online else absent}
+        for one, card in sorted(cards.items(), key=lambda item: item[1].name)
+    ]
+    width = max((len(member["name"]) for member in members), default=0)
+    lines = [f"{printable(one['name']):<{width}}  {one['state']:<7}  {one['id']}" for one in members]
+    print(json.dumps({"members": members}) if options.json else "\n".join(lines) or "nobody has joined your group yet")
+    if not rolls:
+        print_stderr("note: neither your peer nor a rendezvous peer answers, so who is online is unknown")
+    return 0
+
+
+async def _ask_boards(home: Home, group: OwnedGroup, keypair: Keypair) -> list[Roll]:
+    skip_hivemind_init()
+    from swarm.network.access.tickets import GUEST_S, Ticket, encode
+    from swarm.network.group.board_client import by_peer, outgoing_endpoint, post_letters
+    from swarm.network.group.letters import GROUP_ID
+
+    boards = by_peer(group.rendezvous())
+    with contextlib.suppress(NotRunning):
+        ask_peer(home.path, "status")
+        boards |= by_peer(maddr for maddr in home.join_maddrs if maddr.endswith(f"/{keypair.peer_id}"))
+    async with outgoing_endpoint(group.folder) as endpoint:
+        root = Ticket(run_id=GROUP_ID, owner=keypair.peer_id)
+        ticket = encode(root.grant(keypair, "guest", endpoint.peer_id, date=time.time() + GUEST_S))
+        calls = (post_letters(endpoint, maddrs, ticket=ticket) for maddrs in boards.values())
+        answers = await asyncio.gather(*calls, return_exceptions=True)
+    return [answer for answer in answers if not isinstance(answer, BaseException)]
+
+
+def _remove(options: argparse.Namespace, home: Home, group: OwnedGroup, keypair: Keypair) -> int:
+    removed = group.removed()
+    names = {member: card.name for member, card in group.roster().cards.items() if member not in removed}
+    key = remove.find_peer(options.peer, (), names)
+    remove.check_other(key, keypair)
+    group.remove(key)
+    print(f"{printable(names.get(key, key))} is removed from your group, and from each of your runs when it runs")
+    try:
+        ask_peer(home.path, "status")  # a running peer applies it to its run
+    except NotRunning:
+        with contextlib.suppress(SwarmError):  # the last run may be someone else's
+            remove.check_owner(saved_run(home), keypair.peer_id)
+            remove.run(argparse.Namespace(**vars(options) | {"peer": key, "run_id": None}))
+    return 0
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = CommandParser("group", __doc__)
+    parser.add_argument("action", nargs="?", choices=("list", "remove"), default="list", help="what to do (list)")
+    parser.add_argument("peer", nargs="?", metavar="NAME", help="the member to remove")
+    parser.add_argument("--json", action="store_true", help="print the list as one JSON object")
+    add_join_timeout(parser)
+    parser.add_home()
+    return parser

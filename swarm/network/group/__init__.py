@@ -1,0 +1,1 @@
+"""Groups that outlive a run: how an owner tells its members about the current one."""

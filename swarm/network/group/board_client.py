@@ -1,0 +1,84 @@
+"""Calls to a board (board.py). They raise NetworkError."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import time
+from collections.abc import AsyncIterator, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from swarm.errors import PeerGone
+from swarm.network.access.membership import Membership
+from swarm.network.group.board import GROUP_PROTOCOL, MAX_POST_BYTES, Letters, Roll
+from swarm.network.group.letters import MAX_LETTER_BYTES, Card
+from swarm.network.transport.body_budget import BodyBudget
+from swarm.network.transport.daemon import Daemon
+from swarm.network.transport.endpoint import Endpoint
+from swarm.network.wire.frames import parse_json
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import best_maddrs, is_forwarded, located_forwarders
+from swarm.network.wire.records import parse
+
+BOARD_CALL_S = 15.0
+
+
+def board_maddrs(join_maddrs: list[str], owner: str) -> list[str]:
+    """Where members wait: at the owner's rendezvous peers, or else at its own peer."""
+    own = [maddr for maddr in join_maddrs if maddr.endswith(f"/{owner}") and not is_forwarded(maddr)]
+    return list(dict.fromkeys(located_forwarders(join_maddrs)))[:4] or best_maddrs(own)
+
+
+def by_peer(maddrs: Iterable[str]) -> dict[str, list[str]]:
+    """Peer id -> its addresses, in the order given."""
+    found: dict[str, list[str]] = {}
+    for maddr in dict.fromkeys(maddrs):
+        found.setdefault(maddr.rpartition("/")[2], []).append(maddr)
+    return found
+
+
+@contextlib.asynccontextmanager
+async def outgoing_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
+    """An endpoint that listens nowhere. It has a temporary identity, since the user's peer may be running."""
+    async def as_given(peer_id: str, maddrs: list[str]) -> list[str]:
+        return maddrs
+
+    keypair = Keypair(secrets.token_bytes(32))
+    daemon = await Daemon.start(
+        keypair, folder=folder, listen=[], announce=[], accept_incoming=False, share_contacts=False
+    )
+    endpoint = Endpoint(
+        daemon, keypair.peer_id, clock=time.time, budget=BodyBudget(limit=MAX_POST_BYTES, is_known=lambda _: False),
+        is_known=lambda _: False, find_maddrs=as_given, membership=Membership(), protocol=GROUP_PROTOCOL,
+    )
+    try:
+        yield endpoint
+    finally:
+        await endpoint.stop()
+        await daemon.stop()
+
+
+async def fetch_letter(endpoint: Endpoint, maddrs: list[str], card: Card) -> bytes:
+    """The sealed letter on the board with these addresses; empty if it has none."""
+    return await _call(endpoint, maddrs, "group_wait", card.model_dump(), b"", MAX_LETTER_BYTES)
+
+
+async def post_letters(
+    endpoint: Endpoint, maddrs: list[str], *, ticket: str, version: str = "", letters: Mapping[str, str] | None = None
+) -> Roll:
+    """See `Board.post`. `ticket`: the owner's, or that of its guest."""
+    body = b"" if letters is None else Letters(by_member=dict(letters)).model_dump_json().encode()
+    header = {"ticket": ticket, "version": version}
+    return parse(Roll, parse_json(await _call(endpoint, maddrs, "group_post", header, body, MAX_POST_BYTES)))
+
+
+async def _call(
+    endpoint: Endpoint, maddrs: list[str], method: str, header: dict[str, Any], body: bytes, max_answer: int
+) -> bytes:
+    link = await endpoint.link_to(maddrs[0].rpartition("/")[2], maddrs=maddrs)
+    try:
+        return (await link.call(method, header, body, deadline_s=BOARD_CALL_S, max_answer=max_answer))[1]
+    except PeerGone:
+        link.close("the board does not answer")
+        raise

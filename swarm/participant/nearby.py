@@ -1,0 +1,64 @@
+"""Links to peers of the run that mDNS finds in the local network."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+
+from swarm.errors import NetworkError
+from swarm.network.discovery.mdns import Mdns, peer_secret, run_secret
+from swarm.network.network import Network
+from swarm.network.transport.direct_streams import disconnect
+from swarm.network.wire.maddr import peer_id_of
+
+DIAL_FOR_S, DIAL_EVERY_S = 60.0, 1.0
+"""After an announcement. A link from before a change of address looks alive for some seconds"""
+YIELD_S = 2.0
+"""the peer with the higher id waits this long, because dials that cross cost five seconds"""
+MAX_NEARBY = 64
+
+
+class NearbyPeers:
+    """On the network's event loop, with which it stops."""
+
+    def __init__(self, network: Network, listen: Sequence[str], maddrs: list[str], run_id: str | None) -> None:
+        """`maddrs`: of the peers that this one knows; addresses that are found are added in place. `run_id`: None if
+        the run is not known yet."""
+        self._network, self._maddrs = network, maddrs
+        sought = [peer_secret(peer_id_of(maddr)) for maddr in maddrs]
+        sought += [run_secret(run_id, network.membership.owner)] if run_id else []
+        self._mdns = Mdns(self._on_found, sought=sought, listen=listen)
+        self._dialling: dict[str, tuple[list[str], asyncio.Task[None]]] = {}
+        self._task = asyncio.create_task(self._mdns.run_forever())
+
+    def announce(self, run_id: str, port: int) -> None:
+        me, secret = self._network.peer_id, run_secret(run_id, self._network.membership.owner)
+        self._mdns.sought |= {secret}
+        self._mdns.announced = me, port, (peer_secret(me), secret)
+
+    def _on_found(self, peer_id: str, maddrs: list[str]) -> None:
+        earlier, task = self._dialling.get(peer_id, ([], None))
+        is_full = task is None and len(self._dialling) >= MAX_NEARBY
+        if peer_id == self._network.peer_id or is_full or (task is not None and not task.done() and earlier == maddrs):
+            return
+        if task is not None:
+            task.cancel()
+        self._maddrs[:] = [*maddrs, *(maddr for maddr in self._maddrs if maddr not in (*earlier, *maddrs))]
+        self._dialling[peer_id] = maddrs, asyncio.create_task(self._dial(peer_id, maddrs))
+
+    async def _dial(self, peer_id: str, maddrs: list[str]) -> None:
+        network, endpoint, loop = self._network, self._network.endpoint, asyncio.get_running_loop()
+        await asyncio.sleep(YIELD_S if network.peer_id > peer_id else 0.0)
+        until, may_disconnect = loop.time() + DIAL_FOR_S, True
+        while loop.time() < until:
+            link = endpoint.direct_link(peer_id)
+            if hasattr(network, "directory"):
+                network.directory.add_contact(peer_id, maddrs)
+            if link is None or link.is_silent:
+                if link is not None and may_disconnect:  # libp2p would open the new stream on the dead connection
+                    may_disconnect = False
+                    await disconnect(endpoint.p2p, peer_id)
+                with contextlib.suppress(NetworkError):
+                    await endpoint.dial_directly(peer_id, maddrs)
+            await asyncio.sleep(DIAL_EVERY_S)

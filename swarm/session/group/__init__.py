@@ -1,0 +1,1 @@
+"""Standing groups: the owner announces each run, and members follow."""

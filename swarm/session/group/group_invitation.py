@@ -1,0 +1,28 @@
+"""The command with which a friend joins the group of a home folder's owner."""
+
+from __future__ import annotations
+
+from swarm.errors import ConfigError
+from swarm.host.home import Home
+from swarm.network.access.invitation_word import Invitation
+from swarm.network.access.tickets import decode
+from swarm.network.group.board_client import board_maddrs
+from swarm.network.group.letters import MAX_MEMBERS
+from swarm.network.wire.keys import Keypair
+from swarm.network.wire.maddr import located_forwarders
+from swarm.session.group.owned_group import OwnedGroup
+
+
+def group_invitation(home: Home, *, name: str, until: float, uses: int) -> tuple[Invitation, str]:
+    """The invitation, and the id with which the owner withdraws it. Raises SwarmError."""
+    if uses > MAX_MEMBERS:
+        raise ConfigError(f"a group has at most {MAX_MEMBERS} members", do="invite a crowd to one run, without --group")
+    keypair, group = Keypair(home.key_bytes()), OwnedGroup(home.path)
+    if not (boards := board_maddrs(home.join_maddrs, keypair.peer_id)):
+        raise ConfigError(
+            "members could not reach you yet", why="your peer has no address at which they can wait",
+            do="start a run first; behind a router, with --rendezvous",
+        )
+    ticket = group.invite(keypair, until=until, uses=uses)
+    group.remember_rendezvous(located_forwarders(home.join_maddrs))
+    return Invitation(boards, ticket, name), decode(ticket)[0].holder
