@@ -66,6 +66,15 @@ def llama(layers, hidden, inner, heads, groups, vocabulary):
     }
 
 
+def test_no_attention_scores_are_planned_on_a_card_without_flash_attention():
+    meter = BlockMeter(build_skeleton(run_of(llama(1, 3072, 8192, 24, 8, 1024), lora=True)))
+    flash, t4, unfused = (
+        meter.measure(BlockSetting(4096, False, False, True, device, has_flash)).kept
+        for device, has_flash in [("cuda", True), ("cuda", False), ("mps", False)]
+    )
+    assert flash < t4 < 1.1 * flash and unfused > 2 * t4
+
+
 def plan_on_gpu(config, *, gpu_bytes, main_bytes):
     run = run_of(config, lora=True, length=1024, fragments=config["num_hidden_layers"])
     planner = planner_of(run, on_gpu=True, main_bytes=main_bytes, gpu_bytes=int(gpu_bytes * (1 - GPU_RESERVE)))
