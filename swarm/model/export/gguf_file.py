@@ -31,6 +31,18 @@ GGUF_FAMILIES = {
 }
 CONVERTER_SCRIPT = "convert_hf_to_gguf.py"
 GET_CONVERTER = "git clone --depth 1 https://github.com/ggml-org/llama.cpp, then add --converter llama.cpp"
+_RUN_CONVERTER = """
+import json, os, runpy, sys
+from transformers import PreTrainedConfig
+del sys.argv[0]
+sys.path[0] = os.path.dirname(os.path.abspath(sys.argv[0]))
+with open(os.path.join(sys.argv[1], "config.json"), encoding="utf-8") as file:
+    legacy = {key: value for key, value in json.load(file).items() if key.startswith("rotary_")}
+to_dict = PreTrainedConfig.to_dict
+PreTrainedConfig.to_dict = lambda self: legacy | to_dict(self)
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""The converter reads GPT-NeoX's `rotary_pct` through transformers, whose version 5 removes that key"""
 _TYPES = {torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16"}
 
 
@@ -54,7 +66,7 @@ def write_gguf(folder: Path, file: Path, *, name: str, dtype: torch.dtype, conve
     SwarmError if that fails, and OSError."""
     if converter is not None:
         options = ["--outfile", str(file), "--outtype", _TYPES[dtype].lower(), "--model-name", name]
-        command = [sys.executable, str(converter), str(folder), *options]
+        command = [sys.executable, "-c", _RUN_CONVERTER, str(converter), str(folder), *options]
         if (done := subprocess.run(command, capture_output=True, text=True, errors="replace")).returncode:
             raise SwarmError(
                 "llama.cpp's converter cannot convert this model", why=done.stderr.strip().rpartition("\n")[2][:500],
