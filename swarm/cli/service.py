@@ -21,7 +21,6 @@ from swarm.errors import ConfigError
 from swarm.host.home import Home
 from swarm.host.program import CommandParser, guarded
 from swarm.host.saved_run import saved_run
-from swarm.session.group.following import check_follow_options, load_following
 from swarm.session.mdns_choice import with_mdns_choice
 from swarm.session.peer_options import parse_peer_config, peer_command
 from swarm.session.rendezvous_session import is_rendezvous_without_run
@@ -36,6 +35,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    from swarm.session.group.following import check_follow_options, load_following  # slow for --help
+
     config = parse_peer_config(options.options, os.environ)
     folder = Path(config.home).expanduser().absolute()
     service = service_of(folder, sys.platform)
