@@ -45,6 +45,10 @@ from swarm.model.architecture import architecture
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 
+MILESTONES = 10
+"""equal parts of a run, after each of which the model is measured"""
+OVERFITTING = "overfitting"
+"""the topic of its warning"""
 FEWEST_TOKENS, MOST_TOKENS, RUN_SHARE = 2_048, 16_384, 0.025
 """tokens to measure, of all sources together: this share of the run's, within these bounds. Eleven forward passes over
 that share take about a tenth of the time of the training"""

@@ -26,12 +26,15 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.evaluation.final_exam import FinalExam, model_with_states
 from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
+from swarm.evaluation.stage_validator import StageValidator
+from swarm.evaluation.validation_set import MILESTONES, OVERFITTING
 from swarm.events import Check, Event, Round, Validation, Warning
 from swarm.host.malloc import trim_heaps
 from swarm.host.memory import MemoryPlan
 from swarm.participant.participant import Participant
 from swarm.participant.result.own_result import is_best_rolled_back
 from swarm.participant.run_choice import noted_folder
+from swarm.train.loop.stage import StageTrainer
 from swarm.train.loop.trainer import lower_thread_priority
 from swarm.train.storage.checkpoint import BEST_FOLDER, Checkpoint, load_newest, write_checkpoint
 from swarm.train.storage.validation_record import (
@@ -44,8 +47,6 @@ from swarm.train.storage.validation_record import (
 )
 from swarm.units import format_count
 
-MILESTONES = 10
-"""equal parts of a run, after each of which the model is measured"""
 EXTRA_TIME_SHARE, SHORTEST_PAUSE_S = 0.02, 20.0
 """for measurements between two milestones"""
 SAMPLE_TIME_SHARE, SAMPLES_S = 0.015, 3.0
@@ -57,7 +58,6 @@ BEST_BYTES_PER_S = 50e3
 MAX_WAITING_BYTES = 1_000_000_000
 BACKLOG_S, LAST_VALIDATION_S, ABANDON_S = 20.0, 900.0, 30.0
 """timeouts: for pending milestones and for the final weights after training, and for the thread when closing"""
-OVERFITTING = "overfitting"
 T = TypeVar("T")
 
 log = logging.getLogger(__name__)
@@ -98,8 +98,13 @@ class Validator:
         """Used instead of `join`: if Ctrl+C interrupts that, Python before 3.13 takes the thread for ended, and the
         process aborts when it exits while the thread is inside torch."""
         self._has_ended.set()
+        self._in_stages: StageValidator | None = None
         plan = participant.plan
-        if participant.config.no_validation or plan is None or plan.fragment_span != (0, participant.run.fragments):
+        if participant.config.no_validation or plan is None:
+            return
+        if plan.fragment_span != (0, participant.run.fragments):
+            if isinstance(participant.trainer, StageTrainer):
+                self._in_stages = StageValidator(participant, participant.trainer)
             return
         if not plan.planner.validates:
             self._say_not_measured("there is no memory for a second copy of the trained weights")
@@ -124,6 +129,8 @@ class Validator:
     def close(self) -> None:
         self._is_closed = True
         self._wake.set()
+        if self._in_stages is not None:
+            self._in_stages.close()
         self._close_held_out()  # the thread may be waiting for a reward function
         if self._has_ended.wait(ABANDON_S) and self._thread.is_alive():
             self._thread.join(ABANDON_S)  # it still frees its tensors

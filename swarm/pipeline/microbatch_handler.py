@@ -215,6 +215,15 @@ class MicrobatchHandler:
         header, _ = await asyncio.shield(entry.task)
         return records.parse(MicrobatchAnswer, header)
 
+    async def infer_own(self, number: int, batch: Batch) -> MicrobatchAnswer:
+        """The loss of a batch of this peer, on which nothing is trained. Raises NetworkError."""
+        request = MicrobatchRequest(
+            origin=self._me, number=number, start=0, sequences=len(batch), length=batch.tokens.shape[1],
+            bits=self._bits, back_bits=self._back_bits, train=False, segments=batch.num_segments,
+        )
+        header, _ = await self._begin(request, lambda: (batch, None), is_own=True).task
+        return records.parse(MicrobatchAnswer, header)
+
     async def abandon(self, numbers: Collection[int]) -> dict[str, list[Verdict]]:
         """Forget own microbatches that will not be finished. Returns the known peers to notify, and the verdicts for
         them."""

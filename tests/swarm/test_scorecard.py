@@ -49,6 +49,7 @@ def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):
     assert right["before"] == 0 and right["rows"] == loss["rows"] > 10 and loss["verdict"] == "better"
     assert {sample["expected"] for sample in card["samples"]} == {"Muh!"}
     assert {one["name"] for one in card["contributors"]} == ({"Ada", "Bo"} if is_staged else {"Ada"})
+    assert 0 < owner.last("validation", "loss") < loss["before"], "it is also measured while it trains"
     figures = f"{loss['before']:.3f} {loss['after']:.3f} {loss['rows']} better"
     for peer in swarm.peers:
         assert figures in " ".join(" ".join(peer.last("complete", "summary")).split())

@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import threading
 import time
 from collections.abc import Callable
 
 from swarm.averaging.averager import Averager
 from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
 from swarm.train.loop.serving import PipelineService
@@ -39,6 +42,8 @@ class StageTrainer(Trainer):
         self._originating: asyncio.Task[None] | None = None
         self._origin_ends = False
         """this peer makes no new microbatches from its own text, but still serves those of others"""
+        self._inference_numbers = itertools.count(int(time.time()))
+        """far below those of the microbatches that train"""
         serving.compute.gradients.subscribe(self._on_accumulated)
 
     def start(self) -> None:
@@ -54,6 +59,14 @@ class StageTrainer(Trainer):
             with contextlib.suppress(Exception):
                 self._network.run(self.stop_origin(deadline_s=DRAIN_S), timeout_s=2 * DRAIN_S)
         super().stop()
+
+    async def measure_loss(self, batch: Batch) -> float | None:
+        """The pipeline's loss on a batch that is not trained on; None if it is not finite. Raises NetworkError, also
+        while this peer does not serve the first fragment."""
+        if self._leaving.is_set():
+            raise PeerRefused("this peer is leaving")
+        answer = await self._serving.chain.infer_own(next(self._inference_numbers), batch)
+        return answer.loss if answer.finite else None
 
     @property
     def tokens(self) -> int:

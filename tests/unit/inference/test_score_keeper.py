@@ -1,16 +1,20 @@
 """Who measures the result of a run, and what the others are told."""
 
 import asyncio
+import concurrent.futures
+import contextlib
+import queue
 from types import SimpleNamespace
 
 import pytest
 
 from swarm.config import PeerConfig
 from swarm.data.files.local_files import LocalFiles
-from swarm.evaluation import score_keeper
+from swarm.errors import PeerRefused
+from swarm.evaluation import score_keeper, stage_validator
 from swarm.evaluation.final_exam import FinalExam, model_with_states
 from swarm.evaluation.score_keeper import ScoreKeeper
-from swarm.events import Bus
+from swarm.events import Bus, Validation
 from swarm.host.home import Home
 from swarm.network.wire.records import Tip
 from swarm.train.holding.model_sharing import tensors_of
@@ -82,3 +86,32 @@ def test_a_peer_that_cannot_measure_says_why_and_names_the_contributors(tmp_path
     peer.bus.listen(said.append)
     card = finish(ScoreKeeper(peer), weights)
     assert not card.scores and len(card.contributors) == 2 and "only a part" in said[-1].text
+
+
+def test_a_run_in_stages_is_measured_at_its_milestones_and_warned_of_overfitting(tmp_path, monkeypatch):
+    monkeypatch.setattr(stage_validator, "POLL_S", 0.001)
+    monkeypatch.setattr(stage_validator, "RETRY_S", 0.001)
+    peer, events = make_peer(tmp_path / "ada", make_weights(tmp_path), {}, "Ada"), queue.Queue()
+    losses, now = [None, 5.0, 2.0, 3.0, 3.5, 1.0], SimpleNamespace(step=0)
+
+    def submit(_):
+        future = concurrent.futures.Future()
+        if now.step:
+            future.set_result(losses[now.step])
+        else:  # a stage is missing at first
+            now.step = 1
+            future.set_exception(PeerRefused("no peer holds fragment 1"))
+        return future
+
+    def on_event(event):
+        events.put(event)
+        now.step += isinstance(event, Validation) and now.step < len(losses) - 1
+
+    peer.bus.listen(on_event)
+    peer.alive_statuses = {"Ada": SimpleNamespace(serving=(0, 1)), "Bo": SimpleNamespace(serving=(0, 1))}
+    peer.network.submit, peer.swarm_tokens = submit, lambda: 10_000 * max(1, now.step)
+    trainer = SimpleNamespace(tokens=0, measure_loss=lambda row: None)
+    with contextlib.closing(stage_validator.StageValidator(peer, trainer)):
+        seen = [events.get(timeout=60) for _ in range(7)]
+    assert [one.loss if isinstance(one, Validation) else one.is_over for one in seen] == [5, 2, 3, 3.5, False, 1, True]
+    assert "at 20k tokens (loss 2.000, now 3.500)" in seen[4].text
