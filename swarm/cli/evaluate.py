@@ -51,8 +51,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     check_options(parser, options)
     if options.card and options.target is None:
         parser.error("--card writes into an export: give it as TARGET")
+    options.tasks |= options.reward is not None
     if options.answers is not None and (not options.tasks or options.compare is not None):
         parser.error("--answers writes the answers of --tasks, without --compare")
+    if options.answers is not None and not options.answers.expanduser().absolute().parent.is_dir():
+        parser.error(f"--answers: there is no folder {options.answers.parent}")
     return guarded(lambda: run(options))
 
 
@@ -234,7 +237,10 @@ def choose_rows(
             asked, text_files(asked, data), most=options.examples or EXAMPLES, max_tokens=options.max_tokens, warn=warn,
             sequences=is_compared * (options.sequences or DEFAULT_SEQUENCES),
         )
-    text = read_given_text(data, run, prompt_field=options.prompt_field, text_field=options.text_field, warn=warn)
+    text = read_given_text(
+        data, run, prompt_field=options.prompt_field, text_field=options.text_field, warn=warn,
+        is_for_reward=options.reward is not None,
+    )
     if run is not None and (trained := text.count_trained(run, asked.files)):
         warn(f"the run has trained on {trained:,} of these {len(text.samples):,} rows, which flatters the model")
     return text.name, ChosenRows.of_file(
@@ -268,13 +274,13 @@ def compare_models(
     from swarm.inference.opened_model import open_model
 
     asked = rows.model
-    original = asked.metadata.get("base") or options.base or (asked.run and asked.run.model.source)
+    original = asked.metadata.get("base") or options.base or (asked.run.model.source if asked.run else None)
     if not (options.compare or original):
         raise ConfigError(
             "the original of this model is not known", why="it was not trained from a model on the hub",
             do="name its folder: --compare FOLDER",
         )
-    other, labels = Path(options.compare or original), ["original", "trained"]
+    other, labels = Path(options.compare or str(original)), ["original", "trained"]
     if options.compare:
         labels = [other.name, options.target.name if options.target else "swarm"]
         labels = labels if len({label[:11] for label in labels} - {""}) == 2 else ["other", "this"]
@@ -286,9 +292,12 @@ def compare_models(
 
 def write_answers(path: Path, answers: Sequence[dict[str, Any]]) -> None:
     """Raises HomeError."""
-    from swarm.host.home import atomic_write
+    from swarm.errors import HomeError
 
-    atomic_write(path.expanduser(), "".join(json.dumps(answer) + "\n" for answer in answers).encode())
+    try:
+        path.expanduser().write_text("".join(json.dumps(answer) + "\n" for answer in answers), encoding="utf-8")
+    except OSError as error:
+        raise HomeError(f"cannot write {path}", why=error.strerror or "", do="check --answers") from None
 
 
 def text_files(asked: OpenedModel, folder: str | None) -> LocalFiles:

@@ -96,8 +96,8 @@ class ChosenRows:
         whole = self._exam(is_scored=is_scored)
         length = context_length(other.model, other.prompt_format)
         exams = translate_exam(whole, other.tokenizer, length=length, max_tokens=self.max_tokens)
-        total, left = (len(one.questions) + len(one.windows) for one in (whole, exams[0]))
-        if not left:
+        total, left = len(whole.questions), len(exams[0].questions)
+        if not (left or exams[0].windows):
             raise ConfigError(
                 "there are no rows on which both models can be measured",
                 why="none are held out, or they are too long for one of the models", do="name others with --data",

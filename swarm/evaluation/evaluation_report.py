@@ -67,6 +67,9 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
     if report.get("tasks"):
         columns = ["source", "right", "95 % interval", "macro-F1", "rows"]
         found.append((f"Answers to {file or 'held-out rows'}", columns, [*map(_accuracy, report["tasks"])]))
+    if rewarded := [score for score in report.get("tasks", ()) if score.get("reward") is not None]:
+        rows = [[printable(one["name"]), f"{one['reward']:.3f}", f"{one['questions']:,}"] for one in rewarded]
+        found.append(("Reward", ["source", "mean", "rows"], rows))
     if report.get("raft"):
         rows = [*_scores(report["raft"]), [
             "average", *(f"{100 * report['raft_average'][key]:.1f}" for key in ("quasi_exact_match", "macro_f1")),

@@ -148,18 +148,23 @@ def _fits(question: Question, length: int) -> bool:
 def translate_exam(
     exam: Exam, tokenizer: PreTrainedTokenizerBase, *, length: int, max_tokens: int | None = None
 ) -> tuple[Exam, Exam]:
-    """The rows that another model can take too, in the tokens of the first model and of that one."""
+    """The rows that another model can take too, in the tokens of the first model and of that one. Plain text
+    that is too long for it is split."""
     encoder, is_same = make_encoder(tokenizer), tokenizer.get_vocab() == exam.tokenizer.get_vocab()
     questions, windows = [], []
     for own in exam.questions:
         other = encode_question(own.source, own.row, encoder, tokenizer)
         if other is not None and _fits(other, length) and bool(other.rejected) == bool(own.rejected):
             questions.append((own, replace(other, max_tokens=max_tokens or other.max_tokens)))
-    for row in exam.windows:
+    waiting = list(reversed(exam.windows))
+    while waiting:
+        row = waiting.pop()
         ids = text_to_ids(tokenizer, str(exam.tokenizer.decode(row.tokens[0].tolist())))
         translated = row if is_same else Batch(torch.tensor([ids]))
-        if (is_same or row.segments is None) and 1 < translated.numel() <= length:
+        if (is_same or row.segments is None) and 1 < translated.numel() <= length and row.num_targets:
             windows.append((row, translated))
+        elif row.segments is None and row.numel() > 3 and translated.numel() > length:
+            waiting += [Batch(half) for half in reversed(row.tokens.chunk(2, dim=1))]
     first, second = (
         Exam(own_tokenizer, [both[side] for both in questions], [both[side] for both in windows], exam.is_scored)
         for side, own_tokenizer in enumerate((exam.tokenizer, tokenizer))

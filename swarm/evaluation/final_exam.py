@@ -92,7 +92,7 @@ class FinalExam:
             before, after = stored.outcomes(
                 exam, lambda model: self._take(model, self._check_time), free_bytes=free_bytes, between=self._check_time
             )
-        return compare(before and Taken(exam, before), Taken(exam, after))
+        return compare(None if before is None else Taken(exam, before), Taken(exam, after))
 
     def _take(self, model: CausalModel, between: Callable[[], None]) -> Outcome:
         with contextlib.ExitStack() as stack:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import filecmp
+import glob
 import json
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from itertools import islice
 from pathlib import Path
 
+import torch
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import ModelConfig, RunConfig, SourceConfig
@@ -56,7 +58,7 @@ class GivenText:
             return []
         parts = ((one.text, not index or one.name != texts[index - 1].name) for index, one in enumerate(texts))
         tokens = join_tokens(tokenise_parts(parts, tokenizer))
-        return [Batch(window.long()[None]) for window in tokens.split(length) if len(window) > 1]
+        return [Batch(window.long()[None]) for window in torch.split(tokens, length) if len(window) > 1]
 
     def count_trained(self, run: RunConfig, files: LocalFiles) -> int:
         """The rows whose prompt or text the run has trained on, as far as its files are on this machine."""
@@ -104,9 +106,12 @@ def _training_paths(run: RunConfig, files: LocalFiles | None) -> list[Path]:
 
 def read_given_text(
     data: str, run: RunConfig | None, *, prompt_field: str | None = None, text_field: str | None = None,
-    warn: Callable[[str], None] = lambda text: None,
+    is_for_reward: bool = False, warn: Callable[[str], None] = lambda text: None,
 ) -> GivenText:
-    """All rows of `data`, read like those of the model's run if they have the same columns. Raises SwarmError."""
+    """All rows of `data`, read like those of the model's run if they have the same columns. `is_for_reward`: as in a
+    run with rewards, whose rows need no answer. Raises SwarmError."""
+    if not (Path(data).expanduser().exists() or glob.has_magic(data)):
+        raise ConfigError(f"there is no file or folder {data}", do="check the path")
     text, named = choose_text(data), prompt_field is not None or text_field is not None
     plain = SourceConfig(
         format="text" if prompt_field is None else "chat", files=[text.pattern], prompt_field=prompt_field,
@@ -122,6 +127,9 @@ def read_given_text(
         if has_own_columns and not named:
             local = {"files": [text.pattern], "hub": None, "stdlib": False, "streaming": False}
             sources.insert(0, SourceConfig(**{**asdict(own), **local}))
+    if is_for_reward:
+        asked = [*sources[:-1], replace(sources[-1], text_field=plain.text_field)]  # a lone column is the prompt
+        sources = [replace(one, format="prompts") for one in asked if one.format in ("text", "chat")] + sources
     for source in sources[:-1]:
         with contextlib.suppress(ConfigError):
             return GivenText(Path(text.pattern).name, _read_all(source, warn))

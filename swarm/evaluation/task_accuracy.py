@@ -26,6 +26,8 @@ class Score:
     macro_f1: float
     shortened: int = 0
     """number of prompts that were too long for the model, so that examples were left out"""
+    reward: float | None = None
+    """mean reward, if that gives partial credit"""
 
 
 def ask_raft(
@@ -105,7 +107,9 @@ def _score(name: str, rows: list[dict[str, Any]]) -> Score:
     rights = [row["expected"] for row in rows]
     answers = [row["expected"] if row["reward"] >= 1 else row["reply"] for row in rows]
     f1 = macro_f1(answers, rights, normalize=lambda text: normalize(final_answer(text)))
-    return Score(name, len(rows), mean(row["reward"] >= 1 for row in rows), f1)
+    rewards = [row["reward"] for row in rows]
+    partial = None if set(rewards) <= {0, 1} else mean(rewards)
+    return Score(name, len(rows), mean(reward >= 1 for reward in rewards), f1, reward=partial)
 
 
 def average(scores: Sequence[Score]) -> dict[str, float]:

@@ -52,7 +52,7 @@ def ending_of(
         steps = steps if stays else {"offer it": f"{start_words('peer')} --stay{where}", **steps}
     summary += notes
     summary.append("The model can repeat its training text; its card names files, peers and rows.")
-    return Complete(summary, steps, scorecard and scorecard.model_dump())
+    return Complete(summary, steps, None if scorecard is None else scorecard.model_dump())
 
 
 def held_out_summary(record: ValidationRecord) -> list[str]:

@@ -7,6 +7,7 @@ import torch
 
 from swarm.config import DataConfig, LoraConfig, ModelConfig, PeerConfig, RunConfig, TrainConfig
 from swarm.data.base.batch import Batch
+from swarm.evaluation.final_exam import FinalExam
 from swarm.evaluation.validator import Validator
 from swarm.events import Round, Validation, Warning
 from swarm.train.holding.held_model import build_held_model
@@ -69,7 +70,7 @@ def wait_for_rounds(peer, count):
 
 
 def train_alone(folder, device, *, lora):
-    """Start, train, validate, leave, and resume. Returns the first peer's events."""
+    """Start, train, validate, leave, score, and resume. Returns the first peer's events."""
     with peers_in_process() as make:
         peer = make(folder / "home", new_swarm=True, run=run_file(folder, lora=lora), device=device)
         peer.participant.join()
@@ -79,6 +80,8 @@ def train_alone(folder, device, *, lora):
             wait_until(lambda: events_of(peer, Validation), timeout_s=200, what="a validation")
             wait_for_rounds(peer, 2)
             peer.participant.leave()
+        (loss,) = FinalExam(peer.participant).measure(peer.participant.averager.states()).scores
+        assert loss.before is not None and loss.before != loss.after
         tips = peer.tips()
         peer.close()
         again = make(folder / "home", device=device)

@@ -12,9 +12,10 @@ import torch
 from scipy import stats
 
 from swarm.cli import evaluate
+from swarm.data.base.batch import Batch
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.evaluation.comparison import Taken, compare, is_repetitive
-from swarm.evaluation.exam import Outcome, make_exam, take_exam
+from swarm.evaluation.exam import Outcome, make_exam, take_exam, translate_exam
 from swarm.evaluation.noise import judge, mean_margin, share_interval
 from swarm.evaluation.questions import generate_answers
 from swarm.evaluation.stored_outcomes import StoredModel
@@ -147,6 +148,24 @@ def test_another_file_is_scored_whole_and_a_copy_of_the_training_file_is_not(fol
     assert report(capsys, export, "--data", copy, "--tasks")["tasks"][0]["questions"] == held_out < 30
     found = report(capsys, export, "--eval-data", copy, "--examples", 5)
     assert f"trained on {200 - held_out} of these 200 rows" in found["warnings"][0] and found["sequences"] == 5
+
+
+def test_prompts_without_answers_are_scored_by_a_reward_function(folder, tmp_path, capsys):
+    (tmp_path / "mine.py").write_text("def score(prompts, **kwargs):\n    return [int(text[-1]) / 4 for text in prompts]\n")
+    rows = write_rows(tmp_path / "prompts.jsonl", [{"prompt": f"Say {n}"} for n in range(5)])
+    (score,) = report(capsys, folder / "export", "--data", rows, "--reward", f"{tmp_path}/mine.py:score")["tasks"]
+    assert (score["questions"], score["reward"], score["quasi_exact_match"]) == (5, 0.5, 0.2)
+
+
+def test_text_is_split_for_a_model_with_another_tokenizer_and_compared_per_byte():
+    longer, shorter = byte_tokenizer(), byte_tokenizer()
+    shorter.add_tokens(["abcd"])
+    exam = make_exam({}, [Batch(torch.tensor([[257] * 16]))], shorter, length=16)
+    first, second = translate_exam(exam, longer, length=32)
+    assert [[row.numel() for row in one.windows] for one in (first, second)] == [[8, 8], [32, 32]]
+    outcomes = (Outcome(exam="", losses=[loss, loss]) for loss in (4.0, 1.0))
+    (score,) = compare(*map(Taken, (first, second), outcomes)).scores
+    assert (score.name, score.before, score.after, score.verdict) == ("loss per byte", 1.0, 1.0, "within noise")
 
 
 def test_any_two_models_are_compared(folder, tmp_path, capsys):
