@@ -40,7 +40,7 @@ def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):
             "--initial-peers", *owner.last("ready", "maddrs"), "--name", "Bo", "--page", "off", "--fragments", parts[1]
         )
         swarm.wait_for(
-            lambda: all("complete" in peer.newest for peer in swarm.peers), timeout_s=WAIT_S, what="the summaries"
+            lambda: "complete" in owner.newest and friend.process.poll() == 0, timeout_s=WAIT_S, what="the end"
         )
         swarm.finish()
     card = owner.last("complete", "result")

@@ -17,11 +17,13 @@ from swarm.evaluation.score_keeper import ScoreKeeper
 from swarm.events import Bus, Validation
 from swarm.host.home import Home
 from swarm.network.wire.records import Tip
+from swarm.participant.post_training import find_reward
 from swarm.train.holding.model_sharing import tensors_of
 from swarm.train.holding.planner import planner_of
 from swarm.train.storage.scorecard import read_scorecard
 from swarm.ui.ending import ending_of
 from tests.unit.inference.support import adapted, make_home, make_weights
+from tests.unit.post_training.support import write_rows
 
 TRAINER = SimpleNamespace(role="trainer", is_dormant=False, formats=(1, 4))
 
@@ -78,6 +80,24 @@ def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_pa
     with Home.open(tmp_path / "ada") as home:
         ending = ending_of(weights.run, home, tokens=9, scorecard=card)
     assert ending.result == card.model_dump() and "Trained by Ada 75.0 %, Bo 25.0 %." in ending.summary
+
+
+@pytest.mark.parametrize(("source", "phase", "names"), [
+    ("pairs", {"objective": "dpo"}, ["answers right", "pairs ranked right", "loss"]),
+    ("prompts", {"objective": "grpo", "reward": "exact", "max_answer_tokens": 2}, ["answers right"]),
+])
+def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_path, source, phase, names):
+    answers = {"chosen": "yes", "rejected": "no"} if source == "pairs" else {"answer": "yes"}
+    rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"Is {number} fine?", **answers} for number in range(30)])
+    weights = make_weights(
+        tmp_path, **adapted(tmp_path / "base"), data=None, phases=[phase], train={"sequence_length": 64},
+        sources={"rows": {"format": source, "files": [str(rows)], "held_out_percent": 20}},
+    )
+    peer = make_peer(tmp_path / "ada", weights, {}, "Ada")
+    peer.reward = find_reward(weights.run, None)
+    card = FinalExam(peer).measure(weights.states)
+    assert [score.name for score in card.scores] == names and None not in [score.before for score in card.scores]
+    assert {sample.expected for sample in card.samples} == {"yes"}
 
 
 def test_a_peer_that_cannot_measure_says_why_and_names_the_contributors(tmp_path):
