@@ -90,7 +90,7 @@ class Validator:
         self._wake, self._is_closed = threading.Event(), False
         self._finished_at: float | None = None
         self._began = self._written_at = time.monotonic()
-        self._busy_s = self._sampling_s = 0.0
+        self._busy_s = self._sampling_s = self._sampled_loss = 0.0
         self._is_overfitting = False
         self._held_out: HeldOutSet | None = None
         self._thread = threading.Thread(target=self._run, name="validation", daemon=True)
@@ -238,6 +238,8 @@ class Validator:
     def _measure_now(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
         model = model_with_states(self._peer, snapshot.states)
         result = held_out.measure(model, swarm_tokens=snapshot.tokens, between=self._between)
+        with_samples |= result.loss < self._sampled_loss / 2  # the answers on display would contradict the score
+        self._sampled_loss = result.loss if with_samples else self._sampled_loss
         began = time.monotonic()
         samples = held_out.samples(model, between=self._between, seconds=SAMPLES_S) if with_samples else []
         self._sampling_s += time.monotonic() - began if with_samples else 0.0

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from swarm.config import RunConfig
 from swarm.events import Complete
 from swarm.host.home import Home
 from swarm.host.program import default_home, start_words
-from swarm.train.storage.scorecard import Scorecard
 from swarm.train.storage.validation_record import ValidationRecord, is_clearly_better, read_validations
-from swarm.ui.scorecard_text import scorecard_lines
 from swarm.ui.status import validation_line
+
+if TYPE_CHECKING:
+    from swarm.train.storage.scorecard import Scorecard
 
 
 def home_option(home: Home) -> str:
@@ -27,6 +29,7 @@ def ending_of(
     """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
     `notes`: further lines of the summary."""
     from swarm.train.storage.result_file import load_result  # imports torch, which a paused peer has not loaded
+    from swarm.ui.scorecard_text import scorecard_lines
 
     summary, out = [f"The run {run.run_id} is complete: {tokens:,} tokens."], f"{run.name}-model"
     where = home_option(home)
@@ -45,7 +48,7 @@ def ending_of(
         "export it": f"{start_words('export')} {out}{source}",
         "try it": f"{start_words('chat')} {out}",
         "share it": f"hf upload --private {out} {out}",
-        "train on": f"{start_words('peer')} --new-swarm --model {out} --data FOLDER{where}",
+        "train on": f"{start_words('start')} {out} FOLDER{where}",
     }
     if swarm:
         summary.append("This peer holds a part of the model. An export needs a running peer for each part.")

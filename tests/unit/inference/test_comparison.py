@@ -151,7 +151,7 @@ def test_another_file_is_scored_whole_and_a_copy_of_the_training_file_is_not(fol
 
 
 def test_prompts_without_answers_are_scored_by_a_reward_function(folder, tmp_path, capsys):
-    (tmp_path / "mine.py").write_text("def score(prompts, **kwargs):\n    return [int(text[-1]) / 4 for text in prompts]\n")
+    (tmp_path / "mine.py").write_text("def score(prompts):\n    return [int(text[-1]) / 4 for text in prompts]\n")
     rows = write_rows(tmp_path / "prompts.jsonl", [{"prompt": f"Say {n}"} for n in range(5)])
     (score,) = report(capsys, folder / "export", "--data", rows, "--reward", f"{tmp_path}/mine.py:score")["tasks"]
     assert (score["questions"], score["reward"], score["quasi_exact_match"]) == (5, 0.5, 0.2)
