@@ -59,6 +59,7 @@ def test_verdicts_and_intervals_agree_with_scipy():
     assert judge([0.3]) == judge([0.0, 0.0]) == "within noise" and judge([-1.0, -1.1, -0.9]) == "worse"
 
 
+@pytest.mark.ci
 def test_batched_answers_are_those_of_generate():
     model, tokenizer = trained_model(run_of("dpo")).model.eval(), byte_tokenizer()
     questions = exam_of(pairs(5)).questions
@@ -68,6 +69,7 @@ def test_batched_answers_are_those_of_generate():
         assert [token for token in output[0, len(question.prompt) :].tolist() if token != 256] == list(answer.ids)
 
 
+@pytest.mark.ci
 def test_a_model_that_is_loaded_a_fragment_at_a_time_has_the_same_losses():
     run, exam = run_of("dpo"), exam_of(pairs(3))
     states = [moved(state, tokens=9) for state in build_held_model(run).states.values()]

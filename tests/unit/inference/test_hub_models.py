@@ -32,6 +32,11 @@ def test_the_original_is_measured_on_the_text_that_its_run_holds_out(answer, tmp
     (_, original, said), (_, trained, _) = answer(evaluate, "ada/tiny", "--data", "text.txt"), answer(evaluate)
     assert weights.run.run_id in said and original["model"] == "ada/tiny"
     assert original["tokens"] == trained["tokens"] and original["nats_per_token"] != trained["nats_per_token"]
+    compared = answer(evaluate, "--compare")[1]
+    (loss,) = compared["comparison"]["scores"]
+    assert compared["labels"] == ["original", "trained"] and loss["rows"] == trained["sequences"]
+    wanted = [original["nats_per_token"], trained["nats_per_token"]]
+    assert [loss["before"], loss["after"]] == pytest.approx(wanted, abs=1e-3)
 
     (tmp_path / "other.txt").write_text("Another text altogether. " * 500)
     _, other, said = answer(evaluate, "ada/tiny", "--data", "other.txt")

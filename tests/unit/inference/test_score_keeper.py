@@ -63,6 +63,7 @@ def finish(keeper, weights, owner="Ada"):
     return keeper.card
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("has_adapters", [False, True])
 def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_path, has_adapters):
     weights, live = make_weights(tmp_path, **(adapted(tmp_path / "base") if has_adapters else {})), {}
@@ -82,6 +83,7 @@ def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_pa
     assert ending.result == card.model_dump() and "Trained by Ada 75.0 %, Bo 25.0 %." in ending.summary
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("source", "phase", "names"), [
     ("pairs", {"objective": "dpo"}, ["answers right", "pairs ranked right", "loss"]),
     ("prompts", {"objective": "grpo", "reward": "exact", "max_answer_tokens": 2}, ["answers right"]),
