@@ -178,9 +178,9 @@ class Validation(Event):
     loss: float
     """Mean loss on the validation set"""
     right: int = 0
-    """Answers that the model predicts token for token"""
+    """Generated answers that match those of the rows"""
     questions: int = 0
-    """0 for plain text"""
+    """0 for plain text, for long answers, and in a run in stages"""
     samples: list[dict[str, str]] = field(default_factory=list)
     """`prompt` and `text` of generations from fixed prompts. Empty if there was no time for them"""
     targets: int = 0
