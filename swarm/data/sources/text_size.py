@@ -20,6 +20,8 @@ from swarm.data.text.tokenizer import tokenise_texts
 SAMPLE_CHARS = 1_000_000
 """Number of characters that are tokenised. Their ratio of tokens to characters is applied to the rest."""
 USUAL_SHARE = 0.99
+MESSAGES_KEPT_TOGETHER = 32
+"""A chat with more messages can be divided between its turns, and needs no row for all of them."""
 
 
 class TextSize(NamedTuple):
@@ -29,13 +31,13 @@ class TextSize(NamedTuple):
     longest: int
     """Length of the longest text in tokens."""
     usual_longest: int = 0
-    """The same without the longest hundredth of the texts."""
+    """The same without the longest hundredth of the texts, and with `MESSAGES_KEPT_TOGETHER` of a longer chat."""
 
 
 def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: LocalFiles) -> TextSize:
     """The size of all local sources of the run. Raises ConfigError for text that cannot be read."""
     sample_chars = sample_tokens = 0
-    lengths = array("Q")
+    lengths, needs = array("Q"), array("Q")
     template = ChatTemplate(tokenizer) if tokenizer.chat_template else None
     for source in run.named_sources().values():
         if source.hub is not None:
@@ -44,7 +46,9 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
             for sample in shard.samples():
                 text = sample.prompt + sample.text
                 if text:
+                    messages = text.count('"role": ') if sample.prompt == CHAT and source.format == "chat" else 1
                     lengths.append(len(text))
+                    needs.append(len(text) * MESSAGES_KEPT_TOGETHER // max(MESSAGES_KEPT_TOGETHER, messages))
                 if sample_chars < SAMPLE_CHARS:
                     part = text if sample.prompt == CHAT else text[:SAMPLE_CHARS]
                     written = _written_chat(sample.text, template) if sample.prompt == CHAT else part
@@ -55,8 +59,8 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
     if run.all_phases()[0].objective == "grpo":  # each prompt counts as one row
         return TextSize(documents, documents * run.train.sequence_length, run.train.sequence_length)
     tokens_per_char = sample_tokens / max(1, sample_chars)
-    longest = np.quantile(lengths or [0], [1, USUAL_SHARE], method="higher")
-    return TextSize(documents, *(round(float(count) * tokens_per_char) for count in (sum(lengths), *longest)))
+    chars = sum(lengths), max(lengths, default=0), np.quantile(needs or [0], USUAL_SHARE, method="higher")
+    return TextSize(documents, *(round(float(count) * tokens_per_char) for count in chars))
 
 
 def _written_chat(text: str, template: ChatTemplate | None) -> str:

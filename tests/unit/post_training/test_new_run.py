@@ -57,6 +57,8 @@ def test_rows_and_answers_follow_the_data_the_model_and_the_memory(asked, tmp_pa
     assert chosen(row).train.sequence_length == 2048
     assert chosen(row, positions=1200).train.sequence_length == 1200
     assert chosen(row, max_memory=10**6).train.sequence_length == 1024
+    turns = [{"role": role, "content": "Hi."} for role in ("user", "assistant")] * 100
+    assert chosen({"messages": turns}).train.sequence_length == 1024
     run = chosen({"answer": "7", "solution": row["answer"]}, reward="regex")
     assert 1500 < run.phases[0].max_answer_tokens < run.train.sequence_length == 2048
 
