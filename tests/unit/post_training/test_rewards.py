@@ -113,7 +113,7 @@ def test_any_answer_of_a_list_is_right():
 
 
 def sample(source, answers):
-    """The rewards of one greedy answer for each row, and the warnings."""
+    """The rewards of one greedy answer for each row, and the warnings about rows. The random model never stops."""
     run, warnings = run_of("grpo", reward="exact", max_answer_tokens=2), []
     records = [
         json.dumps({"prompt": f"Q{n}", "completion": "", "asked": f"Q{n}", "answer": answer, "row": {"n": answer}})
@@ -121,7 +121,7 @@ def sample(source, answers):
     ]
     with contextlib.closing(RolloutSampler(run, byte_tokenizer(), source, warn=warnings.append)) as sampler:
         groups = sampler.sample(trained_model(run).model, sampler.read_prompts(records), generator=None, at_once=4)
-    return [rollout.reward for (rollout,) in groups], warnings
+    return [rollout.reward for (rollout,) in groups], [text for text in warnings if "are cut off" not in text]
 
 
 @pytest.mark.parametrize(("name", "good", "bad", "problem"), [
