@@ -73,7 +73,8 @@ def add_vocabulary(writer: GGUFWriter, tokenizer: PreTrainedTokenizerBase, *, ro
     for add, token in zip((writer.add_eot_token_id, writer.add_eom_token_id), reversed(others), strict=False):
         add(token)
     if tokenizer.chat_template:
-        writer.add_chat_template(tokenizer.get_chat_template())
+        # llama.cpp sets `date_string` to today, which would replace the date that Llama 3 was trained with
+        writer.add_chat_template(re.sub(r"\bdate_string\b", "training_date", tokenizer.get_chat_template()))
 
 
 def _core(tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:

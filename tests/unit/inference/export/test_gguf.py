@@ -76,6 +76,12 @@ def test_a_gguf_file_gives_the_same_logits(tmp_path, family):
     torch.testing.assert_close(loaded(ids).logits, model(ids).logits)
 
 
+def test_llama_cpp_cannot_replace_the_date_in_a_template(tmp_path):
+    hf_folder.export(chat_model(tmp_path / "base"), letter_tokenizer("{{ date_string }}"), tmp_path / "model")
+    write_gguf(tmp_path / "model", tmp_path / "model.gguf", name="tiny", dtype=torch.float32)
+    assert "date_string" not in gguf.GGUFReader(tmp_path / "model.gguf").fields["tokenizer.chat_template"].contents()
+
+
 def test_the_file_has_the_template_the_stop_tokens_and_the_rotary_scaling(command, tmp_path):
     (tmp_path / ".model.gguf.scratch-999999999").mkdir()  # left by a killed export
     code, said = command("model", "--gguf")
