@@ -43,10 +43,11 @@ class WordedExamples:
         heads = [asked or ("" if self._is_legacy else answer) for asked, answer in texts]
         tails = [(asked, answer if head == asked else "") for (asked, answer), head in zip(texts, heads, strict=True)]
         prompts = tokenise_texts(heads, self._tokenizer, is_legacy=self._is_legacy)
-        num_long = 0
-        for (asked, _), prompt, answer in zip(texts, prompts, tokenise_answers(tails, self._tokenizer), strict=True):
+        answers, num_long = tokenise_answers(tails, self._tokenizer), 0
+        for group, (asked, _), prompt, answer in zip(groups, texts, prompts, answers, strict=True):
             ids = np.concatenate([prompt, answer])
-            num_long += bool(asked) and len(ids) >= self._length
+            # few-shot examples only fill the room that their task leaves, so it is no loss if the first one is cut
+            num_long += bool(asked) and len(group.samples) == 1 and len(ids) >= self._length
             yield from self._objective.examples(ids, rng, prompt=len(prompt) if asked else 0)
         if num_long and not self._has_warned:
             self._has_warned = True

@@ -146,8 +146,8 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     """Lets the rest of a long text be read."""
     opened, tokenise = threading.Event(), concatenated_stream.tokenise_parts
 
-    def slowly(parts: Any, tokenizer: Any) -> Iterator[Any]:
-        for block in tokenise(parts, tokenizer):
+    def slowly(parts: Any, tokenizer: Any, **options: Any) -> Iterator[Any]:
+        for block in tokenise(parts, tokenizer, **options):
             for at in range(0, len(block), 10_000):
                 yield block[at : at + 10_000]
                 assert at < 20_000 or opened.wait(60)
