@@ -131,9 +131,7 @@ class Peer:
         return {}, self.donor.chunk(header["digest"], header["index"])
 
 
-def commit_of(
-    members: list[Peer], contributors: list[Peer], *, nonce: int = 0, bits: int | None = None
-) -> Commit:
+def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, bits: int | None = None) -> Commit:
     """The round that the first member opens, as far as its commit; nobody has heard of it yet. One part, its own."""
     opener, layout = members[0], members[0].layout
     state = contributors[0].ledger.state
@@ -180,7 +178,7 @@ async def consider(commit: Commit, *peers: Peer) -> list[bool]:
         peer.unheard = peer.swarm.keys() - commit.opening.members
     applied = [await peer.applier.try_apply(commit) for peer in peers]
     for peer in peers:
-        peer.unheard = set()
+        peer.unheard.clear()
     return applied
 
 

@@ -55,11 +55,7 @@ class World:
         )
         self.sent: list[tuple[str, int, int, bytes]] = []
         self.linked, self.failures = True, list[NetworkError]()
-
-    reach = ""
-
-    def heard_of_outbound(self) -> bool:
-        return False
+        self.reach, self.heard_of_outbound = "", lambda: False
 
     def maddrs(self, peer_id: str) -> list[str]:
         return []
