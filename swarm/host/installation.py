@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.machinery
 import importlib.metadata
 import importlib.util
 import json
@@ -31,7 +32,8 @@ def install_command(package: str) -> str:
     """The command that adds a package to this installation. Environments made by uv and pipx have no pip."""
     if (Path(sys.prefix) / "pipx_metadata.json").is_file():
         return shlex.join(["pipx", "inject", Path(sys.prefix).name, package])
-    if importlib.util.find_spec("pip") is None:
+    # not importlib.util.find_spec: setuptools takes that for an import of pip, and then fails to import itself
+    if importlib.machinery.PathFinder.find_spec("pip") is None:
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, package])
     return shlex.join([sys.executable, "-m", "pip", "install", package])
 

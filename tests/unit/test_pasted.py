@@ -28,7 +28,7 @@ def test_a_pasted_line_is_read(line):
 
 def test_advice_on_extras_suits_an_environment_without_pip(monkeypatch, tmp_path):
     monkeypatch.setattr("sys.prefix", str(tmp_path))
-    monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
+    monkeypatch.setattr("sys.path", [])
     assert installation.install_command("extra").startswith("uv pip install --python ")
     (tmp_path / "pipx_metadata.json").touch()
     assert installation.install_command("extra") == f"pipx inject {tmp_path.name} extra"
