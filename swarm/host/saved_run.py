@@ -28,7 +28,7 @@ def saved_run(home: Home, run_id: str | None = None) -> RunConfig:
             why="neither --new-swarm nor --initial-peers was given",
             do="start one with swarm start MODEL DATA, or join one with the line that a friend sent you",
         )
-    file = home.run_folder(run_id) / "run.json"
+    file = home.run_folder(run_id, make=False) / "run.json"
     try:
         return run_from_json(file.read_bytes(), run_id=run_id)
     except OSError as error:
