@@ -19,8 +19,12 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    from swarm.session.group.following import FOLLOWING_FILE  # slow for --help
+
     status = ask_peer(options.home, "finish")
     then = "swarm status shows the result" if status.get("complete") else "swarm start resumes from here"
+    if (options.home.expanduser() / FOLLOWING_FILE).exists():
+        then = "swarm follow continues to follow your group"
     print("handing over the peer's work ...", flush=True)
     deadline = time.monotonic() + FINISH_S
     while time.monotonic() < deadline:

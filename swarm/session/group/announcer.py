@@ -25,6 +25,7 @@ from swarm.network.wire.maddr import join_command
 from swarm.network.wire.records import PeerIdText, Strict
 from swarm.participant.access_file import save_changes
 from swarm.participant.invitation import invite_line
+from swarm.participant.inviting import needs_own_text
 from swarm.participant.participant import Participant
 from swarm.session.group.owned_group import OwnedGroup, read_stored, refusal_of
 from swarm.units import DURATIONS, printable
@@ -103,6 +104,8 @@ class Announcer:
         if self._endpoint is None:
             self._endpoint = await self._network.add_endpoint(GROUP_PROTOCOL, self._board.serve)
             self._emit(Check("group", "this run is announced to your group; swarm group lists its members", 0.0))
+            if needs_own_text(self._run):
+                self._emit(Warning("this run does not share its text, so only members who gave --data take part"))
         self._group.remember_rendezvous(self._network.rendezvous.maddrs)
         self._read_roll(self._board.post(self._network.peer_id, "", None))
         self._write_letters(has_run=True)
