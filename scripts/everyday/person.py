@@ -42,7 +42,7 @@ class Person:
         self.command: list[str] = []
         self.events: list[dict[str, Any]] = []
         """Since the last start"""
-        self.tokens_of_earlier_starts = 0
+        self._earlier_tokens = 0
         self._process: Forked | None = None
         self._frozen: list[psutil.Process] = []
         self.change_address()
@@ -59,7 +59,7 @@ class Person:
 
     def start(self) -> None:
         """The peer waits for the owner as it does on a terminal."""
-        self.tokens_of_earlier_starts += self.last("progress", "tokens") or 0
+        self._earlier_tokens = self.trained_tokens
         self.events = []
         self._process = process = Forked(self._main, [
             *self.command, "--home", str(self.home), "--listen", self._address, "--name", self.name, "--ui", "json",
@@ -82,6 +82,11 @@ class Person:
         if self.last("complete", "event"):
             return 1.0
         return float(self.last("progress", "trained_tokens") or 0) / float(self.last("progress", "total_tokens") or 1)
+
+    @property
+    def trained_tokens(self) -> int:
+        """In all starts."""
+        return self._earlier_tokens + max((e["tokens"] for e in self.events if e["event"] == "progress"), default=0)
 
     def last(self, kind: str, key: str) -> Any:
         return next((event[key] for event in reversed(self.events) if event["event"] == kind), None)

@@ -66,8 +66,7 @@ def play(story: Story, setting: Setting, folder: Path) -> Outcome:
     with _LOADING:
         model = AutoModelForCausalLM.from_pretrained(folder / "owner-model").float()
         score = setting.task.score(model, AutoTokenizer.from_pretrained(folder / "owner-model"))
-    tokens = sum(one.tokens_of_earlier_starts + (one.last("progress", "tokens") or 0) for one in people)
-    return Outcome(score, len(set(exports)) == 1, tokens)
+    return Outcome(score, len(set(exports)) == 1, sum(person.trained_tokens for person in people))
 
 
 def _export(person: Person, out: Path) -> str:

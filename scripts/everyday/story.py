@@ -19,7 +19,7 @@ class Absence:
     """Share of the run that is trained meanwhile. With 1, the others complete the run"""
 
     def __str__(self) -> str:
-        until = "the end" if self.length >= 1 else f"{self.start + self.length:.0%}"
+        until = "the end" if self.start + self.length >= 1 else f"{self.start + self.length:.0%}"
         return f"{self.kind} of {f'friend {self.person}' if self.person else 'the owner'} {self.start:.0%} to {until}"
 
 

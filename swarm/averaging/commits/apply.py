@@ -322,7 +322,7 @@ class Applier:
     async def _fetch(self, result_hash: str, holders: list[str], size: int, *, relay: str) -> bytes:
         data = self._context.results.get(result_hash)
         me, endpoint = self._context.keypair.peer_id, self._context.endpoint
-        problem: NetworkError = PeerRefused("nobody else was in that round")
+        problem: NetworkError | None = None
         alive = self._context.directory.alive()  # dialling a dead peer takes long
         for holder in sorted(dict.fromkeys(holders), key=lambda peer_id: peer_id not in alive):
             if data is not None:
@@ -338,9 +338,10 @@ class Applier:
                     raise BadMessage(f"{holder[-6:]} sent other bytes than the hash says")
                 data = body
             except NetworkError as error:
-                problem = error
+                if not isinstance(problem, PeerRefused):  # a refusal leads to a download, and a dead peer to a retry
+                    problem = error
         if data is None:
-            raise problem
+            raise problem or PeerRefused("nobody else was in that round")
         self._context.results.put(data)  # from here others can fetch it too
         return data
 
