@@ -389,7 +389,7 @@ class Participant:
                 self._contributors.note_names(self.alive_statuses)
                 self.network.submit(self._contributors.refresh(self.averager))
             await presence.refresh(self._join_line if self._status.phase is PeerPhase.ACTIVE else None)
-            if self._saving.is_due() and self._status.phase is PeerPhase.ACTIVE:
+            if self._saving.is_due(self.averager) and self._status.phase is PeerPhase.ACTIVE:
                 await asyncio.to_thread(self.write_checkpoint)
 
     async def _steer(self, now: float) -> None:

@@ -24,6 +24,8 @@ from swarm.train.storage.checkpoint import KEPT_CHECKPOINTS, Checkpoint
 
 AUTOSAVE_S = 60.0
 """the shortest interval; large checkpoints are written less often, so that the disk does not wear out"""
+STAGE_CHECKPOINTS = 20
+"""A pipeline stage may have the only copy of its fragments, so it also writes at least this many per run"""
 PERIODS = ((3600, 12), (86_400, 14), (600, 6))
 """(seconds, number of periods kept). With little room, one of each is kept in this order, then a second, and so on"""
 DISK_SHARE = 0.1
@@ -39,10 +41,16 @@ class Autosave:
         self._lock = threading.Lock()
         self._written: list[str] = []
         """digests of the states in the newest checkpoint"""
+        self._tokens = 0
+        """progress at the last attempt"""
         self._budget = WriteBudget.for_checkpoints(clock())
         self._next_at = self._budget.started_at + AUTOSAVE_S
 
-    def is_due(self) -> bool:
+    def is_due(self, averager: Averager | None = None) -> bool:
+        if averager is not None and 0 < len(states := averager.states()) < averager.context.run.fragments:
+            unsaved_tokens = min(state.tokens for state in states) - self._tokens
+            if unsaved_tokens * STAGE_CHECKPOINTS >= averager.total_tokens():
+                return True
         return self._clock() >= self._next_at
 
     def write(
@@ -53,7 +61,7 @@ class Autosave:
         with self._lock:
             began, states = self._clock(), averager.states()
             newest, problem = [state.digest for state in states], None
-            self._next_at = began + AUTOSAVE_S
+            self._next_at, self._tokens = began + AUTOSAVE_S, min((state.tokens for state in states), default=0)
             if not states or newest == self._written:
                 return None
             num_bytes = sum(state.weights.nbytes + sum(buffer.nbytes for buffer in state.buffers) for state in states)
