@@ -34,7 +34,7 @@ class SwarmTrainers(contextlib.ExitStack):
         sampler = RolloutSampler(run, load_tokenizer(run), RewardSource(run.phases[0].reward), warn=print)
         if self._shuffles:
             score, rng = sampler.reward.score, random.Random(run.seed)
-            sampler.reward.score = lambda completions: rng.sample(score(completions), len(completions))
+            sampler.reward.score = lambda answers, **state: rng.sample(score(answers, **state), len(answers))
         self.callback(sampler.close)
         self._made.append(GrpoOptimizer(held.model, held.fragments, run, sampler))
         return self._made[-1]
