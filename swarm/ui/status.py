@@ -90,6 +90,8 @@ def headline(status: UiState) -> str:
     """The peer's state and progress, such as `training  34 % done  about 12 min left`."""
     if status.left is not None:
         return f"left: {printable(status.left)}"
+    if status.complete is not None:  # the last progress may be from before an early stop
+        return activity_line(status.activity)
     return "  ".join([activity_line(status.activity), *outlook_fields(status)])
 
 

@@ -5,7 +5,7 @@ import functools
 
 import pytest
 
-from swarm.events import Event, Validation, Warning
+from swarm.events import Complete, Event, Validation, Warning
 from swarm.ui.status import (
     KEPT_ROUNDS,
     KEPT_WARNINGS,
@@ -113,6 +113,11 @@ def test_the_share_that_counted_is_a_mean_over_recent_own_contributions(run):
     assert status_line(after(1.0, None, 0.5)) == f"{run.LINE}  counted 75 %"
     assert detail_lines(after(*[0.0] * 50, *[1.0] * 20))[1].endswith("mine 300k  counted 100 %")
     assert after(1.5, float("nan")).counted_share == 1.0
+
+
+def test_a_complete_run_has_no_time_left(run):
+    early = dataclasses.replace(run.progress(), trained_tokens=25, total_tokens=100, seconds_left=720.0)
+    assert headline(reduced(early, Complete([], {}))) == "complete"
 
 
 def test_progress_never_passes_100_percent(run):
