@@ -62,19 +62,25 @@ def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, c
     tell(story)
 
 
-def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell) -> None:
+@pytest.mark.parametrize("is_last_survivor", [False, True])
+def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell, is_last_survivor: bool) -> None:
     """Those of four rounds of a large model fill what a peer has for them, and its commits go back much further."""
     async def story(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=3)
         for peer in others:
             peer.averager.context.results = ResultStore()
+        if is_last_survivor:  # errors from the dead must not hide its refusal
+            for peer in (others[0], others[2]):
+                await peer.kill()
+            away.averager.context.trusted = {others[1].id}
+            away.heard.clear()
         for _ in range(2):  # once may be a bad moment
             assert away.tip[0] == 0
-            meet(peers)
+            meet([peer for peer in peers if not peer.dead])
             hear(away, others[1])
             await asyncio.sleep(FOLLOW_AFTER_S + 5)
-        assert away.tip == others[0].tip
+        assert away.tip == others[1].tip
         assert away.averager.pending() == [400] and not is_busy(away)
 
     tell(story)
