@@ -141,8 +141,8 @@ class RunEnding:
             return [f"The finished model is in the mailbox, where {self._name(handover.owner)} gets it."]
         lacks = f"The finished model has not reached {self._name(handover.owner)} yet."
         if waits or self._config.stay:
-            return [f"{lacks} This peer serves it until then; Ctrl+C quits."]
-        return [f"{lacks} To hand it over, run `{self._command()}` while their peer is running."]
+            return [lacks, "This peer serves it until then; Ctrl+C quits."]
+        return [lacks, f"To hand it over, run `{self._command()}` while their peer is running."]
 
     def _summary(self, notes: list[str], card: Scorecard | None = None) -> Complete:
         peer, network = self._peer, self._peer.network
