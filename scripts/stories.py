@@ -6,7 +6,7 @@
 
 People type README's commands, and stop, kill, suspend or disconnect their peers. A story passes if all exports are
 equal, and the owner's scores within 3 % of the loss (or 3 points) of an undisturbed run of the same people,
-on rows that no peer has seen.
+on rows that no peer has seen. The same must hold for the final weights, if the export is an earlier checkpoint.
 """
 
 from __future__ import annotations
@@ -37,12 +37,16 @@ def tiny_setting(folder: Path) -> Setting:
     return Setting(write_tiny_model(folder / "tiny"), tiny_task(), step_s=TINY_STEP_S)
 
 
-def faults_of(outcome: Outcome, reference: Score, *, by_loss: bool) -> list[str]:
-    is_worse = (
-        outcome.score.loss > MAX_LOSS_RATIO * reference.loss if by_loss
-        else outcome.score.right < reference.right - MAX_LOST_POINTS
-    )
-    return ["the model is worse"] * is_worse + ["the exports differ"] * (not outcome.exports_are_equal)
+def faults_of(outcome: Outcome, reference: Outcome, *, by_loss: bool) -> list[str]:
+    def is_worse(score: Score, usual: Score) -> bool:
+        return score.loss > MAX_LOSS_RATIO * usual.loss if by_loss else score.right < usual.right - MAX_LOST_POINTS
+
+    faults = {
+        "the export is worse": is_worse(outcome.score, reference.score),
+        "the final weights are worse": is_worse(outcome.newest_score, reference.newest_score),
+        "the exports differ": not outcome.exports_are_equal,
+    }
+    return [fault for fault, applies in faults.items() if applies]
 
 
 def run(options: argparse.Namespace, folder: Path) -> int:
@@ -62,9 +66,9 @@ def run(options: argparse.Namespace, folder: Path) -> int:
         except StoryFailed as error:
             print(f"FAILED {name} ({stories[name]}): {error}", flush=True)
             return False
-        reference = references[stories[name].undisturbed()].result().score
+        reference = references[stories[name].undisturbed()].result()
         faults = faults_of(outcome, reference, by_loss=setting.task.by_loss)
-        change = f"{outcome.score.loss / reference.loss - 1:+.1%}"
+        change = f"{outcome.score.loss / reference.score.loss - 1:+.1%}"
         verdict = f"FAILED, {' and '.join(faults)}:" if faults else "passed"
         print(f"{verdict} {name} ({stories[name]}): {_describe(outcome)}, loss {change}", flush=True)
         return not faults

@@ -43,6 +43,8 @@ class Setting:
 class Outcome:
     score: Score
     """Of the owner's export, on rows that no peer has seen"""
+    newest_score: Score
+    """Of the owner's final weights. A best checkpoint in the export would hide damage to them"""
     exports_are_equal: bool
     trained_tokens: int
     """By all peers together, including discarded work"""
@@ -63,17 +65,22 @@ def play(story: Story, setting: Setting, folder: Path) -> Outcome:
             person.thaw()
             person.stop(signal.SIGKILL)
     exports = [_export(person, folder / f"{person.name}-model") for person in people]
-    with _LOADING:
-        model = AutoModelForCausalLM.from_pretrained(folder / "owner-model").float()
-        score = setting.task.score(model, AutoTokenizer.from_pretrained(folder / "owner-model"))
-    return Outcome(score, len(set(exports)) == 1, sum(person.trained_tokens for person in people))
+    score = newest_score = _score(setting.task, folder / "owner-model")
+    if _export(people[0], folder / "newest-model", "--newest") != exports[0]:
+        newest_score = _score(setting.task, folder / "newest-model")
+    return Outcome(score, newest_score, len(set(exports)) == 1, sum(person.trained_tokens for person in people))
 
 
-def _export(person: Person, out: Path) -> str:
+def _export(person: Person, out: Path, *options: str) -> str:
     """Returns the hash of the exported weights."""
-    if not json.loads(person.type("export", str(out), "--json"))["is_complete"]:
+    if not json.loads(person.type("export", str(out), "--json", *options))["is_complete"]:
         raise StoryFailed(f"the export of {person.name} is incomplete")
     return hashlib.sha256((out / "model.safetensors").read_bytes()).hexdigest()
+
+
+def _score(task: Task, export: Path) -> Score:
+    with _LOADING:
+        return task.score(AutoModelForCausalLM.from_pretrained(export).float(), AutoTokenizer.from_pretrained(export))
 
 
 class _Play:

@@ -16,7 +16,7 @@ def setting(tmp_path_factory):
 @pytest.fixture(scope="module")
 def faults(setting, tmp_path_factory):
     """Plays a story of two people, and returns what is wrong with its outcome."""
-    reference = play(Story(people=2), setting, tmp_path_factory.mktemp("undisturbed") / "story").score
+    reference = play(Story(people=2), setting, tmp_path_factory.mktemp("undisturbed") / "story")
 
     def faults_of(story, **changes):
         outcome = play(story, dataclasses.replace(setting, **changes), tmp_path_factory.mktemp("disturbed") / "story")
@@ -42,4 +42,4 @@ def test_the_owner_exports_a_good_model(faults):
 
 @pytest.mark.slow
 def test_a_long_split_ruins_the_model_if_stale_work_is_added_again(faults):
-    assert "the model is worse" in faults(NAMED_STORIES["long-split"], adds_stale_work=True)
+    assert "the final weights are worse" in faults(NAMED_STORIES["long-split"], adds_stale_work=True)
