@@ -218,7 +218,8 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--dtype", choices=("auto", *DTYPES), default="auto",
-        help="dtype of the weights; auto is that of the original model, or fp16 for GGUF and Ollama (auto)",
+        help="dtype of the weights; auto is fp32 up to a billion parameters, that of the original model above, and"
+        " fp16 for GGUF and Ollama (auto)",
     )
     add_join_timeout(parser)
     parser.add_argument(

@@ -17,6 +17,7 @@ from transformers import AutoModelForImageTextToText, PreTrainedTokenizerBase
 from swarm.host.device import choose_device
 from swarm.inference import global_weights, run_export
 from swarm.inference.global_weights import Which
+from swarm.inference.merged_weights import original_dtype
 from swarm.inference.model_placement import explained_memory_errors
 from swarm.inference.opened_model import load_export
 from swarm.model.architecture import architecture
@@ -37,7 +38,7 @@ def load_current_model(
     found = global_weights.from_folder(home, run_id=run_id, base=base, with_base=not as_peft, say=say, which=which)
     with tempfile.TemporaryDirectory(prefix="swarm-") as temporary:
         folder, adapters = Path(temporary, "model"), Path(temporary, "adapters")
-        run_export.export_run(found, folder, dtype=dtype, with_adapters=not as_peft, say=say)
+        run_export.export_run(found, folder, dtype=dtype or original_dtype(found), with_adapters=not as_peft, say=say)
         model: Any
         model, tokenizer = load_export(folder)
         if as_peft and composite_prefixes(architecture(found.run)):  # the adapters are named for the multimodal model

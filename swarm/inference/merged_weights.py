@@ -22,6 +22,9 @@ from swarm.model.received_base import is_received
 from swarm.model.skeleton import named_tensors, skeleton_from_config
 from swarm.train.holding.held_model import load_states
 
+MAX_EXACT_PARAMETERS = 1_000_000_000
+"""the largest model that is exported in fp32 by default, where it takes 4 GB"""
+
 
 def plain_weights(found: GlobalWeights, *, with_adapters: bool = True) -> PlainWeights:
     """The weights of a run. Without adapters they are those of its base, as it is in training. Raises ConfigError, also
@@ -55,6 +58,12 @@ def plain_weights(found: GlobalWeights, *, with_adapters: bool = True) -> PlainW
 
     order = [*ends, *range(1, last)]
     return PlainWeights(skeleton, itertools.chain.from_iterable(map(of_fragment, order)), is_tied)
+
+
+def default_dtype(found: GlobalWeights, num_parameters: int) -> torch.dtype:
+    """The dtype of an export. Training changes many weights by less than the resolution of bfloat16, so rounding
+    changes some answers. It is accepted only where it saves gigabytes."""
+    return torch.float32 if num_parameters <= MAX_EXACT_PARAMETERS else original_dtype(found)
 
 
 def original_dtype(found: GlobalWeights) -> torch.dtype:

@@ -15,7 +15,7 @@ from swarm.config import RunConfig, canonical_json
 from swarm.data.text.tokenizer import BYTES, load_tokenizer
 from swarm.inference import exported_tokenizer
 from swarm.inference.global_weights import GlobalWeights, Say
-from swarm.inference.merged_weights import original_dtype, plain_weights
+from swarm.inference.merged_weights import default_dtype, plain_weights
 from swarm.inference.prompt_format import prompt_format_of_run
 from swarm.inference.system_prompt import system_prompt_of, with_default_system
 from swarm.model.architecture import architecture
@@ -35,10 +35,11 @@ def export_run(
     found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, dtype: torch.dtype | None = None,
     with_adapters: bool = True, say: Say = lambda text: None,
 ) -> None:
-    """Write the run to the folder `out`, by default in the `dtype` of the model that it started from. Without adapters
-    it is the run's base. Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the
-    run's, HomeError if it cannot be written."""
-    run, weights, dtype = found.run, plain_weights(found, with_adapters=with_adapters), dtype or original_dtype(found)
+    """Write the run to the folder `out`, by default in its `default_dtype`. Without adapters it is the run's base.
+    Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the run's, HomeError if
+    it cannot be written."""
+    run, weights = found.run, plain_weights(found, with_adapters=with_adapters)
+    dtype = dtype or default_dtype(found, weights.num_parameters)
     model, tokenizer, extras = weights.model, load_tokenizer(run, base=found.base), open_extras(run, found.base)
     limits = limits_elsewhere(run, model, is_tied=weights.is_tied)
     if extras.warning:

@@ -1,4 +1,4 @@
-"""An export of adapters is merged a fragment at a time, in the type of its base. So is the model for Python."""
+"""An export of adapters is merged a fragment at a time. So is the model for Python."""
 
 import gc
 import json
@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 from swarm import export
 from swarm.data.text.tokenizer import byte_tokenizer
 from swarm.errors import ConfigError
-from swarm.inference import global_weights, model_placement
+from swarm.inference import global_weights, merged_weights, model_placement
 from swarm.inference.current_model import load_current_model
 from swarm.inference.merged_weights import plain_weights
 from swarm.inference.opened_model import open_model
@@ -42,8 +42,13 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
-@pytest.mark.parametrize(("options", "dtype"), [([], "bfloat16"), (["--dtype=fp32"], "float32")])
-def test_an_export_has_the_type_of_its_base_unless_another_is_given(folder, logits, tmp_path, options, dtype):
+@pytest.mark.parametrize(("is_large", "options", "dtype"), [
+    (False, [], "float32"), (False, ["--dtype=bf16"], "bfloat16"), (True, [], "bfloat16"),
+    (True, ["--dtype=fp32"], "float32"),
+])
+def test_only_a_large_export_is_rounded_by_default(folder, logits, tmp_path, monkeypatch, is_large, options, dtype):
+    if is_large:
+        monkeypatch.setattr(merged_weights, "MAX_EXACT_PARAMETERS", 100)
     assert export.main([str(tmp_path / "out"), "--home", str(folder / "home"), *options]) == 0
     stored = load_file(tmp_path / "out/model.safetensors")
     config = json.loads((tmp_path / "out/config.json").read_text())
@@ -55,7 +60,8 @@ def test_an_export_has_the_type_of_its_base_unless_another_is_given(folder, logi
     exact = load_file(tmp_path / "exact/model.safetensors")
     torch.testing.assert_close(stored, {name: exact[name].to(getattr(torch, dtype)) for name in exact}, rtol=0, atol=0)
     card = (tmp_path / "out/README.md").read_text()
-    assert f"of {model.num_parameters():,} parameters" in card and ("rounded to bfloat16." in card) == (not options)
+    assert f"of {model.num_parameters():,} parameters" in card
+    assert ("rounded to bfloat16." in card) == (dtype == "bfloat16")
 
 
 def test_adapters_take_no_dtype(folder, logits, tmp_path, capsys):
