@@ -28,6 +28,9 @@ from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import host_and_port, host_scope
 
 PROBE_S = 5.0
+CONNECT_S = 2.0
+"""time for TCP's first attempt and its repetition after a second. Routers drop both silently, so every peer behind one
+waits this long at its start"""
 GREETING = b"/multistream/1.0.0"
 PROBES = CallRate(0.5, burst=20)
 MAX_ASKED = 3
@@ -106,10 +109,10 @@ def serve(endpoint: Endpoint) -> None:
 
 
 async def dial(host: str, port: int) -> bool:
-    """Whether libp2p answers at host:port within `PROBE_S`."""
+    """Whether libp2p answers at host:port in time."""
     writer = None
     try:
-        reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port), PROBE_S)
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port), CONNECT_S)
         return GREETING in await asyncio.wait_for(reader.read(64), PROBE_S)
     except (OSError, asyncio.TimeoutError):
         return False
