@@ -28,8 +28,11 @@ from swarm.units import format_count
 MAX_CHANGES_SHOWN = 3
 
 
-def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Check | Warning]:
+def start_notes(
+    config: PeerConfig, run: RunConfig, home: Home, *, has_group: bool = False
+) -> Iterator[Check | Warning]:
     """Events for a peer that has started `run` with `config`, which is the config that the user gave."""
+    reinvite = f"friends{' outside your group' if has_group else ''} need a new line"
     yield Check("access", describe_access(run), 0.0)
     if trained_tokens(home, run):
         return
@@ -39,11 +42,11 @@ def start_notes(config: PeerConfig, run: RunConfig, home: Home) -> Iterator[Chec
         is_displaced = earlier is others[0] and _is_unfinished(home, earlier, tokens)
         if tokens and (is_displaced or _is_related(earlier, run)):
             if config.new_data:  # the user has asked for a new run, and needs no advice
-                yield Check("new run", f"friends need a new line; {earlier.run_id} is kept", 0.0)
+                yield Check("new run", f"{reinvite}; {earlier.run_id} is kept", 0.0)
                 return
             config = _with_edited_file(config, home)
             if not _is_superseded(earlier, config, home):
-                yield from _restart_notes(config, run, earlier, tokens, home)
+                yield from _restart_notes(config, run, earlier, tokens, home, reinvite)
             return
 
 
@@ -94,7 +97,7 @@ def _is_superseded(earlier: RunConfig, config: PeerConfig, home: Home) -> bool:
 
 
 def _restart_notes(
-    config: PeerConfig, run: RunConfig, earlier: RunConfig, tokens: int, home: Home
+    config: PeerConfig, run: RunConfig, earlier: RunConfig, tokens: int, home: Home, reinvite: str
 ) -> Iterator[Warning]:
     is_default = home.path == default_home().expanduser().absolute()
     where = f"--run-id {earlier.run_id}" + ("" if is_default else f" --home {shlex.quote(str(home.path))}")
@@ -106,7 +109,7 @@ def _restart_notes(
         then = f"set model.source to {folder} in the run file, and start that with --new-swarm --run {file}"
     yield Warning(
         f"this is a new run: it does not use the {format_count(tokens)} tokens that {earlier.run_id} has trained, and "
-        f"friends need a new line. Changed: {_changes(earlier, run)}"
+        f"{reinvite}. Changed: {_changes(earlier, run)}"
     )
     yield Warning(f"to resume the earlier run, stop this one and run `{start_words('peer')} {where}`")
     yield Warning(f"to continue from its weights, run `{start_words('export')} {folder} {where}`, then {then}")

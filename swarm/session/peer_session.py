@@ -185,9 +185,11 @@ class PeerSession:
         from swarm.evaluation.score_keeper import ScoreKeeper
         from swarm.evaluation.validator import Validator
         from swarm.new_run.start_notes import start_notes
+        from swarm.session.group.owned_group import OwnedGroup
 
         if self._config.new_swarm:
-            for note in start_notes(self._config, peer.run, self._home):
+            has_group = OwnedGroup(self._home.path).exists()
+            for note in start_notes(self._config, peer.run, self._home, has_group=has_group):
                 self._bus.emit(note)
         ending, scores = RunEnding(peer, self._config, self._bus, self._stop), ScoreKeeper(peer)
         if peer.is_complete():

@@ -60,6 +60,12 @@ def test_a_changed_run_says_what_is_not_used_and_gives_commands_that_parse(home)
     assert "set model.source to ./notes-" in warnings(home, CHANGED, PeerConfig(new_swarm=True, run="notes.yaml"))[2]
 
 
+def test_members_of_a_group_need_no_new_invitation(home):
+    store(home, FIRST, 73_000)
+    assert "and friends need a new line" in warnings(home, CHANGED)[0]
+    assert "friends outside your group need" in list(start_notes(ONE_LINE, CHANGED, home, has_group=True))[1].text
+
+
 def test_changed_shared_text_and_a_changed_name_count_as_changes(home):
     shared = replace(FIRST, share_text=True, text_digest="a" * 64)
     store(home, shared, 1)
