@@ -140,8 +140,11 @@ class Round(Event):
     contributors: int
     """Peers whose work is in the commit"""
     tokens: int
+    """Tokens of all contributions in the commit"""
     bytes_sent: int
+    """Bytes that this peer has sent since its previous `round` event, for any purpose except the DHT"""
     bytes_received: int
+    """Bytes that it has received, counted in the same way"""
     seconds: float
     """Duration of the round"""
     counted: float | None = None
@@ -154,6 +157,7 @@ class Warning(Event):  # users' scripts know it by this name
 
     kind: ClassVar[str] = "warning"
     text: str
+    """The message for the user"""
     topic: str = ""
     """If set, the warning stays active until the next one with the same topic"""
     is_over: bool = False
@@ -166,6 +170,7 @@ class Contributors(Event):
 
     kind: ClassVar[str] = "contributors"
     names: list[str]
+    """The names that have not been reported yet"""
 
 
 @dataclass(frozen=True)
@@ -211,6 +216,7 @@ class Complete(Event):
 
     kind: ClassVar[str] = "complete"
     summary: list[str]
+    """Lines that describe the result to the user"""
     next_steps: dict[str, str]
     """Maps each suggested next step to its command"""
     result: dict[str, Any] | None = None
@@ -223,6 +229,7 @@ class Left(Event):
 
     kind: ClassVar[str] = "left"
     reason: str
+    """Why the peer leaves, such as `told to stop`"""
 
 
 @dataclass(frozen=True)

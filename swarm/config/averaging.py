@@ -86,7 +86,7 @@ class AveragingConfig:
     """Compare contributions with each other, so that a few bad ones cannot spoil the average. `false`: a plain mean,
     for people who trust each other's computers"""
     error_feedback: float = 1.0
-    """Share of a contribution's quantisation error that is added to the next one. With 1 bit from random weights, 0.5
+    """Share of a contribution's quantization error that is added to the next one. With 1 bit from random weights, 0.5
     learns more, since the error is soon out of date"""
     whiten: bool = False
     """Even out the singular values of each matrix in a contribution. With a lower `train.learning_rate` and a higher
