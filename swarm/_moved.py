@@ -1,15 +1,17 @@
-"""Keeps the module names of earlier releases working, for `import` and for `python -m`.
+"""Keeps the names of earlier releases working: modules, for `import` and for `python -m`, and the names in them.
 
-An old name gives the same module object as the new one, so classes and module state exist only once.
+An old name gives the same object as the new one, so classes and module state exist only once.
 """
 
 from __future__ import annotations
 
+import functools
 import importlib
 import importlib.util
 import sys
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import CodeType, ModuleType
+from typing import Any
 
 _MOVED = {  # (old package, new package): modules
     ("", "cli"): (
@@ -79,6 +81,7 @@ _RENAMED = {
     "data.token_file": "data.stream.concatenated_stream",
     "network.places": "network.transport.connection_limits",
     "pipeline.finished": "pipeline.admission",
+    "plan_report": "forecast.report",
     "train.life.address_book": "participant.arrive",
     "train.life.lazy_text": "participant.text.training_text",
     "train.life.text": "participant.text.training_text",
@@ -88,13 +91,60 @@ NEW_NAMES = {
     for (old, new), modules in _MOVED.items() for module in modules.split()
 } | {f"swarm.{old}": f"swarm.{new}" for old, new in _RENAMED.items()}
 _REMOVED_PACKAGES = ("swarm.control", "swarm.train.life")
+_ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that is another one}
+    "cli": {
+        "EXAMPLE_PEER": "session.option_checks.EXAMPLE_PEER",
+        "MIN_MEMORY_BYTES": "session.option_checks.MIN_MEMORY_BYTES",
+        "MIN_UPLOAD_BYTES": "session.option_checks.MIN_UPLOAD_BYTES_PER_S",
+        "RUN_ID_PATTERN": "session.option_checks.RUN_ID_PATTERN",
+        "make_parser": "session.peer_options.make_parser",
+        "parse": "session.peer_options.parse_peer_config",
+    },
+    "cli.chat": {
+        "HELP": "CHAT_HELP", "MAX_TOKENS": "DEFAULT_ANSWER_TOKENS", "Screen": "AnswerPrinter",
+        "answered": "print_answer", "lines": "input_lines", "say": "print_stderr",
+    },
+    "cli.evaluate": {"SEQUENCES": "DEFAULT_SEQUENCES", "progress": "progress_printer", "say": "print_stderr"},
+    "cli.finish": {"FINISH_S": "cli.stop.FINISH_S", "run": "cli.stop.run"},
+    "cli.plan": {
+        "KNOWN": "KNOWN_SHAPES", "MAIN_BESIDE": "MAIN_MEMORY_BY_GPU", "USUAL": "DEFAULT_MEMORY",
+        "check": "check_plan_options", "compared": "compare_traffic", "described": "describe_machine",
+        "described_lines": "describe_topology", "foretold": "describe_forecast", "known": "with_known_shape",
+        "lines_of": "topology_of", "machine_of": "parse_machine",
+    },
+    "config.hours": {"DAY": "DAY_MINUTES", "spelled": "format_minute", "this_minute": "minute_of_day"},
+    "config.reader": {"build": "dataclass_from_dict", "shown": "short_repr"},
+    "forecast.report": {"lines": "format_plan"},
+    "host.installation": {"NEED_EXTRAS": "_retired.NEED_EXTRAS"},
+    "session.peer_options": {
+        "MIN_MEMORY_BYTES": "session.option_checks.MIN_MEMORY_BYTES",
+        "MIN_UPLOAD_BYTES_PER_S": "session.option_checks.MIN_UPLOAD_BYTES_PER_S",
+        "RUN_ID_PATTERN": "session.option_checks.RUN_ID_PATTERN",
+    },
+    "session.restart": {
+        "ALIVE_S": "SUPERVISOR_POLL_S", "LIBRARIES": "PRELOADED_MODULES", "Live": "PeerMain", "SOUND_S": "EARLY_S",
+        "how": "describe_exit", "pause_before_next": "restart_delay_s", "resuming": "resume_config",
+        "wait_for": "_retired.wait_for", "watch": "_retired.watch",
+    },
+}
+
+
+def moved_attribute(module: str, name: str) -> Any:
+    """What `name` of `module` is called today, for the module's `__getattr__`. Raises AttributeError."""
+    new = _ATTRIBUTES.get(module.removeprefix("swarm."), {}).get(name)
+    if new is None:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    home, _, new_name = new.rpartition(".")
+    return getattr(importlib.import_module(f"swarm.{home}" if home else module), new_name)
 
 
 class _AliasLoader(SourceFileLoader):
     """Loads the module of another name. `name` and `path` are those of the new module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        sys.modules[module.__name__] = importlib.import_module(self.name)
+        new = sys.modules[module.__name__] = importlib.import_module(self.name)
+        if self.name.removeprefix("swarm.") in _ATTRIBUTES:
+            vars(new)["__getattr__"] = functools.partial(moved_attribute, self.name)
 
     def get_code(self, fullname: str) -> CodeType | None:  # for `python -m`
         return SourceFileLoader(self.name, self.path).get_code(self.name)

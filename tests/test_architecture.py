@@ -18,7 +18,7 @@ LAYERS = [
     ["averaging", "pipeline"],
     ["train", "participant"],
     ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],
-    ["session", "peer", "testing", "cli", "api", "__main__"],
+    ["session", "peer", "testing", "cli", "api", "_retired", "__main__"],
 ]
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {

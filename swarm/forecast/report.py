@@ -16,7 +16,7 @@ def format_plan(result: dict[str, Any], *, tables: bool = False) -> list[str]:
         f"fragments, {format_count(result['tokens'])} tokens, {result['rounds']} rounds of each fragment", "",
         "Enough to hold every fragment once:",
         *(line for machine in result["machines"] for line in _machine(machine, tables=tables)), "",
-        *_useful_peers(result),
+        *(_useful_peers(result) if "peers" in result else []),  # the JSON of earlier releases lacks it
         *(_outlooks(result) if result["lines"] else []),
         *_traffic(result),
         *([] if result["lines"] else ["", "--line 20/100/30ms or --topology home-100 adds speed, duration and cost"]),

@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat.released import ROOT
 
-FIRST_RELEASE, SECOND_RELEASE = "025c8e6", "866728e"
+FIRST_RELEASE, SECOND_RELEASE, THIRD_RELEASE = "025c8e6", "866728e", "39046dd"
 
 
 @pytest.fixture(scope="session")
@@ -21,6 +21,12 @@ def released(tmp_path_factory):
 def second_release(tmp_path_factory):
     """The same for the second release, which has format 2."""
     return checkout(SECOND_RELEASE, tmp_path_factory.mktemp("second-release"))
+
+
+@pytest.fixture(scope="session")
+def third_release(tmp_path_factory):
+    """The same for the third release, which has format 3 and the Python API."""
+    return checkout(THIRD_RELEASE, tmp_path_factory.mktemp("third-release"))
 
 
 def checkout(commit, folder):

@@ -1,4 +1,4 @@
-"""What scripts import from the released program's public modules is there, and takes the arguments that it took."""
+"""What scripts import from the public modules of each release is there, and takes the arguments that it took."""
 
 import ast
 import importlib
@@ -6,18 +6,37 @@ import inspect
 
 import pytest
 
-PUBLIC_MODULES = ("config", "peer", "observer", "errors", "events")
+from swarm._moved import NEW_NAMES
+
+RELEASES = ("released", "second_release", "third_release")
+
+
+def public_modules(folder):
+    """Name -> source file: the modules directly in swarm/, also those that have moved, and the Python API."""
+    patterns = ("[!_]*.py", "__init__.py", "cli/__init__.py", "config/*.py", "api/*.py")
+    files = {module_name(folder, path): path for pattern in patterns for path in (folder / "swarm").glob(pattern)}
+    moved = {old: folder / f"{new.replace('.', '/')}.py" for old, new in NEW_NAMES.items() if old.count(".") == 1}
+    if (folder / "swarm" / "_moved.py").exists():
+        files |= {old: path for old, path in moved.items() if path.exists()}
+    return files
+
+
+def module_name(folder, path):
+    return ".".join(path.relative_to(folder).with_suffix("").parts).removesuffix(".__init__")
 
 
 def public(nodes):
-    """Name -> where it is defined, or None for what is imported to be passed on (`import X as X`)."""
+    """Name -> where it is defined, or None for what is imported to be passed on (`import X as X`, `__all__`)."""
     found = {}
     for node in nodes:
-        if isinstance(node, (ast.ClassDef, ast.FunctionDef)):
+        if isinstance(node, (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)):
             found[node.name] = node
         elif isinstance(node, (ast.Assign, ast.AnnAssign)):
             targets = node.targets if isinstance(node, ast.Assign) else [node.target]
-            found |= {target.id: node for target in targets if isinstance(target, ast.Name)}
+            names = [name.id for target in targets for name in ast.walk(target) if isinstance(name, ast.Name)]
+            found |= dict.fromkeys(names, node)
+            if names == ["__all__"]:
+                found = dict.fromkeys(ast.literal_eval(node.value)) | found
         elif isinstance(node, ast.ImportFrom):
             found |= {alias.name: None for alias in node.names if alias.name == alias.asname}
     return {name: node for name, node in found.items() if not name.startswith("_")}
@@ -25,7 +44,7 @@ def public(nodes):
 
 def problems(where, node, now):
     """What of `node`, a definition in the released source, cannot be used with `now`, the object of that name."""
-    if isinstance(node, ast.FunctionDef) and callable(now):
+    if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and callable(now):
         return call_problems(where, node, now)
     if not isinstance(node, ast.ClassDef):
         return []
@@ -68,20 +87,22 @@ def call_problems(where, node, now):
     return found
 
 
-@pytest.mark.parametrize("module", PUBLIC_MODULES)
-def test_released_names_are_there_and_take_the_same_arguments(released, module):
-    names = public(ast.parse((released / "swarm" / f"{module}.py").read_text()).body)
-    now = importlib.import_module(f"swarm.{module}")
-    found = []
-    for name, node in names.items():
-        if hasattr(now, name):
-            found += problems(name, node, getattr(now, name))
-        else:
-            found.append(f"{name} is gone")
-    assert names and not found, f"swarm.{module}: " + "; ".join(found)
+@pytest.mark.parametrize("release", RELEASES)
+def test_released_names_are_there_and_take_the_same_arguments(request, release):
+    found, count = [], 0
+    for module, path in public_modules(request.getfixturevalue(release)).items():
+        now = importlib.import_module(module)
+        for name, node in public(ast.parse(path.read_text()).body).items():
+            count += 1
+            if hasattr(now, name):
+                found += problems(f"{module}.{name}", node, getattr(now, name))
+            else:
+                found.append(f"{module}.{name} is gone")
+    assert count > 100 and not found, "\n".join(found)
 
 
-def test_every_module_of_the_second_release_can_be_imported(second_release):
-    paths = [path.relative_to(second_release).with_suffix("") for path in (second_release / "swarm").rglob("*.py")]
-    modules = [importlib.import_module(".".join(path.parts).removesuffix(".__init__")) for path in paths]
+@pytest.mark.parametrize("release", RELEASES[1:])
+def test_every_module_of_a_later_release_can_be_imported(request, release):
+    folder = request.getfixturevalue(release)
+    modules = [importlib.import_module(module_name(folder, path)) for path in (folder / "swarm").rglob("*.py")]
     assert len(modules) > 300
