@@ -79,7 +79,8 @@ def test_there_are_commands_to_check():
 def leads_somewhere(link, page):
     file, _, heading = link.partition("#")
     target = (page.parent / file).resolve() if file else page
-    titles = re.findall(r"^#+ (.+)$", BLOCK.sub("", target.read_text()), re.MULTILINE) if target.is_file() else []
+    text = target.read_text() if heading and target.is_file() else ""
+    titles = re.findall(r"^#+ (.+)$", BLOCK.sub("", text), re.MULTILINE)
     anchors = [re.sub(r"[^a-z0-9_ -]", "", title.lower()).replace(" ", "-") for title in titles]
     return target.exists() and target.is_relative_to(ROOT) and (not heading or heading in anchors)
 

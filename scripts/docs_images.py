@@ -1,0 +1,159 @@
+#!/usr/bin/env python3
+"""Makes the pictures of the manual in docs/images/. Needs matplotlib, and Chromium and playwright for the page.
+
+    scripts/docs_images.py round                the messages of one round
+    scripts/docs_images.py speed-up             score against time, from the table in docs/benchmarks.md
+    scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import math
+import shutil
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+IMAGES = Path(__file__).resolve().parents[1] / "docs" / "images"
+BENCHMARKS = IMAGES.parent / "benchmarks.md"
+TEST_ROWS = 1000
+"""behind each score of the speed-up"""
+MODEL = "EleutherAI/pythia-14m"
+PAGE_ROWS, PAGE_AT_SHARE, PAGE_TIMEOUT_S = 1000, 0.6, 600.0
+BLUE, ORANGE, GRAY = "#1f6fb2", "#c8580a", "#555555"
+
+PEERS = ("Peer A\nopener, reducer of part 1", "Peer B\nreducer of part 2", "Peer C\nreducer of part 3")
+FROM_OPENER = ((0, 1), (0, 2))
+ALL_TO_ALL = ((0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1))
+ROUND = (
+    ("1. Proposal", "The opener names the members\nand the reducer of each part", FROM_OPENER, GRAY),
+    ("2. Contributions", "Each member quantizes its drift,\nand sends each part to its reducer", ALL_TO_ALL, BLUE),
+    ("3. Results", "Each reducer checks and averages\nits part, and sends it to all", ALL_TO_ALL, ORANGE),
+    ("4. Commit", "The opener signs the results' hashes,\nand all apply the same outer step", FROM_OPENER, GRAY),
+)
+"""Title, explanation, (sender, receiver) pairs and color of each step in swarm/averaging/round/protocol.py"""
+
+
+def draw_round() -> bytes:
+    axes = _axes(height=4.0)
+    for column, peer in enumerate(PEERS):
+        axes.plot([column, column], [-0.1, len(ROUND)], color="#cccccc", linewidth=4, zorder=0)
+        axes.text(column, -0.2, peer, ha="center", va="bottom", fontsize=9)
+    for row, (title, explanation, messages, color) in enumerate(ROUND):
+        axes.text(-1.75, row + 0.25, title, weight="bold", color=color)
+        axes.text(-1.75, row + 0.35, explanation, va="top", fontsize=9)
+        for sender, receiver in messages:
+            arrow = {"arrowstyle": "-|>", "color": color}
+            axes.annotate("", (receiver, row + 0.85), (sender, row + 0.1), arrowprops=arrow)
+    axes.text(1, len(ROUND) + 0.15, "All peers keep training during the round", ha="center", va="top", style="italic")
+    axes.set(xlim=(-1.8, 2.45), ylim=(len(ROUND) + 0.4, -0.7))
+    axes.axis("off")
+    return _png(axes)
+
+
+def speed_up_rows() -> list[dict[str, str]]:
+    """The rows of the first table in the section on the speed-up, by column title."""
+    section = BENCHMARKS.read_text().split("## Speed-up with friends")[1]
+    table = next(block for block in section.split("\n\n") if block.startswith("|"))
+    titles, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
+    return [dict(zip(titles, row, strict=True)) for row in rows]
+
+
+def draw_speed_up() -> bytes:
+    axes = _axes(height=3.2)
+    for row in speed_up_rows():
+        peers, right, time = row["peers"], float(row["% right"]), 100 / float(row["at the end"])
+        error = math.sqrt(right * (100 - right) / TEST_ROWS)
+        color = BLUE if peers.isdigit() else GRAY
+        axes.errorbar(time, right, error, marker="o", color=color, elinewidth=0.8)
+        if peers.isdigit():
+            label = "1 peer" if peers == "1" else f"{peers} peers"
+            axes.text(time, right + error + 0.3, label, color=color, ha="center", fontsize=9)
+        else:
+            axes.text(time, right - error - 0.3, peers, color=color, ha="center", va="top", fontsize=9)
+            axes.axhline(right, color=GRAY, linestyle="--", linewidth=0.8)
+    axes.set(xlabel="Time to the end of the run, in % of one process (simulated clock)", xlim=(0, 110))
+    axes.set(ylabel="Final % right, with standard error", ylim=(68, 80))
+    axes.spines[["top", "right"]].set_visible(False)
+    return _png(axes)
+
+
+def photograph_page(data: Path) -> bytes:
+    """Trains with two real peers on this machine, and returns a screenshot of the first one's page."""
+    from benches.public_tasks import Task, banking77, task_folder
+    from playwright.sync_api import sync_playwright
+
+    from swarm.testing.local_swarm import LocalPeer, LocalSwarm
+
+    links: list[str] = []
+
+    def on_event(peer: LocalPeer, event: dict[str, Any]) -> None:
+        if event["event"] == "check" and event["name"] == "page":
+            links.append(event["text"].split()[0])
+
+    def is_far_enough() -> bool:
+        return owner.last("validation", "swarm_tokens") >= PAGE_AT_SHARE * owner.last("progress", "total_tokens", 1)
+
+    task = banking77(task_folder(data, "banking77"))
+    with tempfile.TemporaryDirectory() as name, LocalSwarm(Path(name), folder=Path(name), on_event=on_event) as swarm:
+        Task(task.train[:PAGE_ROWS], task.test).write(Path(name) / "banking77.jsonl")
+        owner = swarm.start_peer(
+            "--new-swarm", "--model", MODEL, "--data", "banking77.jsonl", "--lora", "--share-text",
+            "--name", "desktop", "--page", "on", "--mdns", "off",
+        )
+        swarm.wait_for(lambda: "ready" in owner.newest, timeout_s=PAGE_TIMEOUT_S, what="the first peer to start")
+        swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"), "--name", "laptop", "--mdns", "off")
+        swarm.wait_for(is_far_enough, timeout_s=PAGE_TIMEOUT_S, what="a validation late in the run")
+        with sync_playwright() as playwright:
+            only_here = "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"
+            browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=[only_here])
+            tab = browser.new_page(viewport={"width": 1100, "height": 528})  # ends above the rows of the data set
+            tab.goto(links[0])
+            tab.locator("#held").wait_for()
+            return tab.screenshot()
+
+
+def _axes(*, height: float) -> Any:
+    from matplotlib.figure import Figure
+
+    return Figure(figsize=(8, height), dpi=110, layout="constrained").subplots()
+
+
+def _png(axes: Any) -> bytes:
+    file = io.BytesIO()
+    axes.figure.savefig(file, format="png")
+    return file.getvalue()
+
+
+def save(name: str, png: bytes) -> None:
+    """A palette makes the file about a third as large."""
+    from PIL import Image
+
+    path = IMAGES / f"{name}.png"
+    Image.open(io.BytesIO(png)).convert("RGB").quantize(256).save(path, optimize=True)
+    print(f"wrote {path} ({path.stat().st_size // 1000} kB)")
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    pictures = parser.add_subparsers(dest="picture", required=True)
+    pictures.add_parser("round").set_defaults(make=lambda options: draw_round())
+    pictures.add_parser("speed-up").set_defaults(make=lambda options: draw_speed_up())
+    page = pictures.add_parser("page")
+    page.add_argument("--data", type=Path, required=True, help="folder with the public data sets (docs/benchmarks.md)")
+    page.set_defaults(make=lambda options: photograph_page(options.data))
+    return parser
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    options = make_parser().parse_args(argv)
+    save(options.picture, options.make(options))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
