@@ -2,7 +2,7 @@
 """A swarm of N real peers on this machine."""
 
 from swarm.host.program import start
-from swarm.testing.local_swarm import main, make_parser
+from swarm.session.local_swarm import main, make_parser
 
 __all__ = ["main", "make_parser"]
 

@@ -55,6 +55,7 @@ _MOVED = {  # (old package, new package): modules
     ),
     ("network", "network.wire"): "background_tasks call_rates frames interfaces keys maddr records",
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
+    ("testing", "session"): "local_swarm",
     ("train.life", "participant"): (
         "access_file amendment_keeper arrive assemble contributor_book first_part join_line leave mover "
         "own_status participant peer_text recovery report restore run_choice"

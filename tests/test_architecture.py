@@ -18,7 +18,8 @@ LAYERS = [
     ["averaging", "pipeline"],
     ["train", "participant"],
     ["ui", "forecast", "observer", "new_run", "inference", "evaluation"],
-    ["session", "peer", "testing", "cli", "api", "_retired", "__main__"],
+    ["session", "peer", "api", "cli", "_retired", "__main__"],
+    ["testing"],
 ]
 # The same inside the packages that have subfolders. Files beside these may import from all of them.
 ROOMS = {
@@ -116,6 +117,27 @@ def test_heavy_libraries_stay_where_they_belong():
         if part_of(path) not in ONLY_IN.get(module.split(".")[0], {part_of(path)})
     ]
     assert wrong == []
+
+
+def test_averaging_imports_no_transformers_even_indirectly():
+    """So that it can average any PyTorch model."""
+    def files_of(module):
+        """Importing a name runs its module and each package above it, except for the lazy swarm/__init__.py."""
+        words = module.split(".")
+        stems = [ROOT.joinpath(*words[:length]) for length in range(2, len(words) + 1)]
+        return [path for stem in stems for path in (stem.with_suffix(".py"), stem / "__init__.py") if path in PACKAGE]
+
+    chains = {path: name_of(path) for path in PACKAGE if part_of(path) == "averaging"}
+    waiting, wrong = list(chains), set()
+    for path in waiting:
+        for module in imports()[path]:
+            if module.split(".")[0] in ("transformers", "peft"):
+                wrong.add(chains[path])
+            for target in files_of(module):
+                if target not in chains:
+                    chains[target] = f"{chains[path]} -> {name_of(target)}"
+                    waiting.append(target)
+    assert ROOT / "swarm/model/specs.py" in chains and wrong == set()
 
 
 def test_the_lowest_layer_uses_the_standard_library_and_yaml_only():

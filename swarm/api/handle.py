@@ -16,6 +16,7 @@ from swarm.errors import SwarmError
 from swarm.events import Activity, Complete, Event, Ready
 from swarm.host.home import Home
 from swarm.host.installation import as_invitation
+from swarm.host.program import print_stderr
 from swarm.host.saved_run import saved_run
 from swarm.session.control_socket import NotRunning, ask_peer, pause_peer
 from swarm.ui.stored_run import stored_status
@@ -125,12 +126,13 @@ class PeerHandle:
 
         `checkpoint` is "newest", "best" (on held-out text), or "auto": the best one if the run is complete and has
         overfitted."""
-        from swarm.cli.export import write
         from swarm.inference.global_weights import from_home
+        from swarm.inference.run_export import export_adapter, export_run
 
         self._write_checkpoint()
         weights = from_home(self.home, run_id=self.run_id, with_base=not adapter, say=self._say, which=checkpoint)
-        return Path(write(weights, Path(folder), adapter=adapter)["folder"])
+        (export_adapter if adapter else export_run)(weights, Path(folder), say=print_stderr)
+        return Path(folder).expanduser().resolve()
 
     def model(self, *, adapter: bool = False, checkpoint: Which = "auto", device: str = "cpu") -> Any:
         """A copy of the swarm's current model: a transformers model, or a `peft.PeftModel` if `adapter` is set."""

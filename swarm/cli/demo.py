@@ -20,7 +20,7 @@ from typing import Any
 from swarm.cli import export
 from swarm.host.installation import as_invitation
 from swarm.host.program import CommandParser, default_home, guarded, start, start_words
-from swarm.testing.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, progress_of, summary
+from swarm.session.local_swarm import ALL_FILES, LocalPeer, LocalSwarm, progress_of, summary
 
 PEER_START_S = 180.0
 SILENCE_S = 120.0

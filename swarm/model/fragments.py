@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import accumulate
 
 import torch
@@ -18,32 +17,11 @@ from transformers import PreTrainedModel
 
 from swarm.config import RunConfig
 from swarm.errors import ConfigError
+from swarm.model.specs import FragmentSpec as FragmentSpec
+from swarm.model.specs import TensorSpec as TensorSpec
 
 AFTER_BLOCKS = ("final", "out")
 """Words in the names of modules that are created before the blocks but run after them (OPT: final_layer_norm)."""
-
-
-@dataclass(frozen=True)
-class TensorSpec:
-    name: str
-    """The name in `model.named_parameters()`."""
-    shape: tuple[int, ...]
-    needs_more_bits: bool
-    """Whether it is sent with more bits: true for norms and biases (fewer than 2 dimensions), and for embeddings unless
-    the run turns that off, but not for the LM head."""
-    is_hidden_matrix: bool = False
-    """Whether it is a matrix in a block, which Muon can train."""
-    is_by_token: bool = False
-    """Whether it has a row or a value for each token: the embedding, the LM head and its bias."""
-
-
-@dataclass(frozen=True)
-class FragmentSpec:
-    index: int
-    blocks: tuple[int, int]
-    """The half-open range of its blocks."""
-    tensors: tuple[TensorSpec, ...]
-    """Sorted by name."""
 
 
 def fragments_of(run: RunConfig, model: PreTrainedModel) -> tuple[FragmentSpec, ...]:

@@ -1,1 +1,1 @@
-"""Swarms to test with: simulated ones on a clock of their own, and real peers on this machine."""
+"""Tools for tests, which the product does not import: simulated swarms, faults and a stand-in GPU."""

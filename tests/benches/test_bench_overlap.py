@@ -14,7 +14,7 @@ from benches.systems.timed_peer import SLEEPS, Steps
 
 from swarm.data.base.batch import Batch
 from swarm.errors import ConfigError
-from swarm.testing.local_swarm import ALL_FILES
+from swarm.session.local_swarm import ALL_FILES
 
 
 def told(*steps: tuple[float, int, int]) -> list[dict[str, Any]]:

@@ -9,8 +9,8 @@ import os
 import subprocess
 import time
 
+from swarm.session.local_swarm import ALL_FILES, LocalSwarm
 from swarm.testing.forked import Forked, peer
-from swarm.testing.local_swarm import ALL_FILES, LocalSwarm
 from tests.swarm.support import write_run
 
 HOSTS = ("home", "router", "friend")

@@ -12,8 +12,8 @@ import pytest
 
 from swarm.cli import invite
 from swarm.cli import run as run_command
+from swarm.session.local_swarm import LocalSwarm, environment
 from swarm.testing.forked import Forked, peer
-from swarm.testing.local_swarm import LocalSwarm, environment
 from tests.lab import lab_support
 from tests.lab.homes import enter
 from tests.lab.lab_support import Lab, parse

@@ -6,8 +6,8 @@ import time
 import pytest
 
 from swarm.cli import run as run_command
+from swarm.session.local_swarm import ALL_FILES, LocalSwarm, agree
 from swarm.testing.forked import Forked, peer
-from swarm.testing.local_swarm import ALL_FILES, LocalSwarm, agree
 from tests.lab import lab_support as support
 from tests.lab.homes import enter
 from tests.lab.test_nat import established

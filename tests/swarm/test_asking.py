@@ -14,7 +14,7 @@ from swarm.evaluation.held_out_evaluation import held_out_report
 from swarm.inference.local_model import LocalModel
 from swarm.model.loss import sample_text
 from swarm.pipeline import inference_client
-from swarm.testing.local_swarm import ALL_FILES
+from swarm.session.local_swarm import ALL_FILES
 from tests.swarm.support import GPTJ, InProcessPeer, peers_in_process, wait_until, write_run
 
 pytestmark = pytest.mark.ci

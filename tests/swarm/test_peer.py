@@ -23,7 +23,7 @@ import pytest
 from swarm.host.home import Home
 from swarm.network.wire.keys import Keypair
 from swarm.session import peer_options
-from swarm.testing.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
+from swarm.session.local_swarm import LocalPeer, LocalSwarm, finish_with_parent
 from tests.swarm.support import QUICK, RunPeer, Swarm, own_ports, write_run
 
 START_S = 60.0

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 from swarm.cli import export
-from swarm.testing.local_swarm import LocalSwarm
+from swarm.session.local_swarm import LocalSwarm
 from tests.unit.post_training.support import LLAMA, write_rows
 
 WAIT_S = 200

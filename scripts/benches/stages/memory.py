@@ -28,7 +28,7 @@ from swarm.errors import ConfigError, SwarmError
 from swarm.forecast.measured import measure_hardware
 from swarm.forecast.needs import costs_of
 from swarm.host.device import choose_device
-from swarm.testing.local_swarm import LocalPeer, LocalSwarm
+from swarm.session.local_swarm import LocalPeer, LocalSwarm
 from swarm.train.holding.planner import plan_holding
 from swarm.units import format_bytes, parse_bytes
 

@@ -28,7 +28,7 @@ from benches.tuning.first_tune import LIMIT_S, MODEL, Chat, Example, example_of,
 from benches.tuning.recipe import outcome, output_of, say
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.config import RunConfig, load_run
-from swarm.testing.local_swarm import LocalSwarm
+from swarm.session.local_swarm import LocalSwarm
 
 NAME = "finetune"
 HELP = "right answers after a chat fine-tune with adapters, by three peers and by PEFT in one process"

@@ -30,7 +30,7 @@ from swarm.averaging.sync.download import StateShape
 from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.averaging.sync.tips import attested_tokens
 from swarm.events import Warning
-from swarm.model.fragments import FragmentSpec
+from swarm.model.specs import FragmentSpec
 
 LOST_AFTER_S = 20.0
 """a fragment is given up after this time, since a peer that has it may only be restarting"""

@@ -15,7 +15,7 @@ import torch
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.codec.transfer import reading_stream, to_host
 from swarm.model.compute import split_bf16
-from swarm.model.fragments import FragmentSpec
+from swarm.model.specs import FragmentSpec
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import torch
 
 from swarm.averaging.state.global_state import GlobalState, initial_state
 from swarm.averaging.state.layout import FragmentLayout, fragment_layout
-from swarm.model.fragments import FragmentSpec, TensorSpec
+from swarm.model.specs import FragmentSpec, TensorSpec
 
 
 def layouts_with(rows: tuple[int, ...]) -> tuple[FragmentLayout, ...]:
