@@ -32,6 +32,7 @@ from swarm.session.verbs import split_operands, verb_parser
 _SHOWN = (
     "check", "new_data", "epochs", "learning_rate", "rank", "sequence_length", "batch_size", "seed", "set",
     "eval_data", "text_field", "prompt_field", "column", "system_prompt", "reward", "home", "share_text",
+    "share_model",
 )
 _OPPOSITES = {
     "--no-share-text": ("--share-text", "keep the text on this machine, without asking; friends bring their own"),

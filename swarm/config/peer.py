@@ -9,6 +9,7 @@ MAX_FRAGMENTS = 256
 MODEL_OPTIONS = (
     "lora", "chat", "learning_rate", "epochs", "text_field", "prompt_field", "expected_peers", "expected_upload",
     "rank", "sequence_length", "batch_size", "seed", "set", "new_data", "eval_data", "column", "system_prompt",
+    "share_model",
 )
 """Options that only have a meaning together with `model`."""
 SHARING_OPTIONS = ("private", "share_text", "all_files")
@@ -159,6 +160,8 @@ class PeerConfig:
     """Do not announce this run to the owner's group; the run's folder remembers it"""
     mdns: str = "auto"
     """Find peers in the local network by multicast DNS: `on`, `off` or `auto`"""
+    share_model: bool = False
+    """Send the hub model of the new run to all invited peers; only with `model` and `private`"""
 
     def without_model(self) -> PeerConfig:
         """Without the options that a new run file is made from."""

@@ -1,7 +1,7 @@
 """Models on the hub that not everybody may download: finds out which these are, and uses a local copy in their place.
 
-A peer without access gets its config and tokenizer only from a folder that its user names. Peers do not send them,
-since passing them on is subject to the model's licence.
+A peer without access gets its config and tokenizer only from a folder that its user names. Passing them on is subject
+to the model's licence, so peers do that only if the owner has asked for it (new_run/shared_model.py).
 """
 
 from __future__ import annotations
@@ -32,7 +32,10 @@ def access_note(run: RunConfig) -> str:
     if source is None or is_path(source) or not _needs_token(source):
         return ""
     copy = ", or a copy of the model with --base FOLDER" if run.model.lora is not None else ""
-    return f"{source} is gated or private. Each friend needs access to it on huggingface.co and `hf auth login`{copy}."
+    return (
+        f"{source} is gated or private. Each friend needs access to it on huggingface.co and `hf auth login`{copy}. "
+        "A run that you start with --share-model sends them the model instead."
+    )
 
 
 @functools.cache

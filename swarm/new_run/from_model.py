@@ -109,13 +109,16 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
     """Return the new run that `config` describes, and the size of its text. Raises ConfigError."""
     from swarm.new_run.fitting_base import with_fitting_base  # not at the top, since they import torch
     from swarm.new_run.settings import USUAL_SWARM, choose_settings
+    from swarm.new_run.shared_model import shared_model_folder
 
     assert config.data is not None, "parse_peer_config asks for it"
     text = choose_text(config.data, all_files=config.all_files)
     upload = config.expected_upload or USUAL_SWARM.upload_bytes_per_s
-    merged = merged_model_folder(str(config.model), Path(config.home), say)
+    model = merged_model_folder(str(config.model), Path(config.home), say) or options_of(config, text).model
+    if config.share_model and not config.check:  # a preview does not need the weights
+        model = shared_model_folder(model, given_settings(config).get("model.revision"), Path(config.home), say)
     run, size = choose_settings(
-        text, merged or options_of(config, text).model, lora=config.lora, chat=config.chat,
+        text, model, lora=config.lora, chat=config.chat,
         expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
         epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
         memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config), eval_data=config.eval_data,

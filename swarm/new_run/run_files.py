@@ -60,6 +60,7 @@ class RunOptions:
     eval_data: str | None = None
     column: list[str] = dataclasses.field(default_factory=list, hash=False)
     system_prompt: str | None = None
+    share_model: bool = False
 
     def differences(self, other: RunOptions) -> list[str]:
         """The flags whose values differ."""
@@ -189,7 +190,7 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
         _normalised(run.model.source or "") == options.model and files == [options.data]
         and (run.model.lora is not None) == options.lora and ("chats" in sources) == options.chat
         and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
-        and all(source.all_files == options.all_files for source in sources.values())
+        and all(source.all_files == options.all_files for source in sources.values()) and not options.share_model
         and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
         and options.reward is None and not (options.set or options.eval_data or options.column or options.system_prompt)
         and (options.rank, options.sequence_length, options.batch_size, options.seed) == (None,) * 4

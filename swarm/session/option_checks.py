@@ -83,6 +83,11 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
             config.new_swarm or not getattr(config, key), key, "is only for --new-swarm",
             why="it is decided once, by the person who starts the run", do="leave it out",
         )
+    need(
+        config.private or not config.share_model, "share_model", "is only for private runs",
+        why="anyone with the address of a peer would receive the model",
+        do="use swarm start without --open, or swarm peer with --private",
+    )
     need(config.learning_rate is None or 0 < config.learning_rate <= 1, "learning_rate", "must be over 0 and at most 1")
     need(config.epochs is None or 0 < config.epochs <= 1000, "epochs", "must be over 0 and at most 1000")
     for key in ("text_field", "prompt_field"):

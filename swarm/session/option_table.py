@@ -42,6 +42,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "lora": ("", "train LoRA adapters instead of all weights: less memory and traffic"),
         "private": ("", "only people that you invite can join (default: anyone who has a peer's address)"),
         "share_text": ("", "send the text to everyone who joins, so that they need none of their own"),
+        "share_model": ("", "send a gated model to the friends you invite, if its licence allows that"),
         "learning_rate": ("RATE", "peak learning rate, such as 2e-4 (default: chosen for the model)"),
         "epochs": ("N", "passes over the text by all peers together, such as 3 or 0.5 (default: chosen for the text)"),
         "rank": ("N", "rank of the LoRA adapters; their alpha is twice that (default: 16)"),
