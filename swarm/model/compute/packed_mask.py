@@ -1,62 +1,128 @@
 """Per-text attention for long packed rows. With a mask, all pairs of tokens are computed and flash attention cannot be
 used. A single text needs no mask: it is causal, except that its prefix is bidirectional.
 
-`PackedMask` switches to per-text attention when it is passed to `scaled_dot_product_attention`. No model is modified,
-and one that uses its mask in another way gets the same result from the mask's values.
+`PackedMask` has the shape of a square mask, but stores no values. It switches to per-text attention when it is passed
+to `scaled_dot_product_attention`. No model is modified: for one that uses its mask in another way, the values are built
+on first use.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+import itertools
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch.nn.functional import scaled_dot_product_attention
+from torch.utils._pytree import tree_map
 
 LONG_ROW = 512
 MEAN_TEXT, GPU_MEAN_TEXT = 32, 512
 """minimum mean text length in tokens; with shorter texts the extra calls cost more than they save"""
+GROUP_TOKENS, FEWEST_GROUPS = 512, 4
+"""in rows of at least this many groups, shorter texts and forks are attended in groups, each under a mask of its own"""
+_METADATA = {
+    *(getattr(torch.Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device", "requires_grad")),
+    torch.Tensor.size, torch.Tensor.dim, torch.Tensor.get_device,
+}
 
+Row = Sequence[tuple[int, int]]
+"""the segments (prefix, length) of a row, as in segment_attention.py"""
 Attend = Callable[[Sequence[torch.Tensor], dict[str, Any]], torch.Tensor]
 """(queries, keys and values; the other options of `scaled_dot_product_attention`) -> its result"""
 
 
-def with_texts(mask: torch.Tensor, segments: Sequence[Sequence[tuple[int, int]]]) -> torch.Tensor:
-    """The mask of these segments (segment_attention.py) as a `PackedMask`, if that is faster."""
-    texts: list[tuple[int, int]] = []
-    for prefix, length in (segment for row in segments for segment in row):
-        if prefix < 0:
-            prefix, before = texts.pop()
-            length += before
-        texts.append((prefix, length))
-    rows, _, _, length = mask.shape
-    if length < LONG_ROW or rows * length < len(texts) * (MEAN_TEXT if mask.is_cpu else GPU_MEAN_TEXT):
-        return mask
-    return with_attention(mask, functools.partial(_attend, texts))
+def packed_mask(
+    segments: Sequence[Row], mask_of: Callable[[Sequence[Row]], torch.Tensor], dtype: torch.dtype, device: torch.device
+) -> torch.Tensor:
+    """`mask_of(segments)`, which has this dtype and device, as a `PackedMask` if that is faster."""
+    rows, length = len(segments), _tokens(segments[0])
+    texts = [text for row in segments for text in _split_texts(row)]
+    is_long = rows * length >= len(texts) * (MEAN_TEXT if device.type == "cpu" else GPU_MEAN_TEXT)
+    if length >= LONG_ROW and is_long and all(count for row in segments for _, count in row):
+        attend = functools.partial(_attend, [(text[0][0], _tokens(text)) for text in texts])
+    elif length >= FEWEST_GROUPS * GROUP_TOKENS:
+        groups = [group for row in segments for group in _group_texts(row)]
+        masks = [None if _is_causal(group) else mask_of([group]) for group in groups]
+        attend = functools.partial(_attend_in_groups, list(map(_tokens, groups)), masks)
+    else:
+        return mask_of(segments)
+    return lazy_mask((rows, length), dtype, device, functools.partial(mask_of, segments), attend)
 
 
-def with_attention(mask: torch.Tensor, attend: Attend) -> torch.Tensor:
-    """`mask` as a `PackedMask`. `attend` must give the same result as attention under the mask."""
-    packed = mask.as_subclass(PackedMask)
-    packed.attend = attend
+def lazy_mask(
+    shape: Sequence[int], dtype: torch.dtype, device: torch.device, build: Callable[[], torch.Tensor], attend: Attend
+) -> torch.Tensor:
+    """A `PackedMask` for tokens of this shape (rows, length). `build` returns its values [rows, 1, length, length], and
+    `attend` must give the same result as attention under them."""
+    rows, length = shape
+    # NaN, so that code which bypasses `__torch_function__` cannot let texts see each other unnoticed
+    placeholder = torch.full((), torch.nan, dtype=dtype, device=device)
+    packed = placeholder.expand(rows, 1, length, length).as_subclass(PackedMask)
+    packed.build, packed.attend = functools.cache(build), attend
     return packed
 
 
 def without_texts(value: Any) -> Any:
-    return value.as_subclass(torch.Tensor) if isinstance(value, PackedMask) else value
+    return value.build() if isinstance(value, PackedMask) else value
 
 
 class PackedMask(torch.Tensor):
+    build: Callable[[], torch.Tensor]
     attend: Attend
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         options = dict(kwargs or {})
-        with torch._C.DisableTorchFunctionSubclass():  # results derived from the mask are plain tensors
+        with torch._C.DisableTorchFunctionSubclass():
+            if func in _METADATA:
+                return func(*args, **options)
             if func is scaled_dot_product_attention and len(args) == 3 and not options.pop("is_causal", False):
                 return options.pop("attn_mask").attend(args, options)
-            return func(*args, **(kwargs or {}))
+            plain_args, plain_options = tree_map(without_texts, (args, kwargs or {}))
+            result = func(*plain_args, **plain_options)
+        is_unchanged = func is torch.Tensor.to and result is plain_args[0]
+        return args[0] if is_unchanged else result
+
+
+def _tokens(row: Row) -> int:
+    return sum(length for _, length in row)
+
+
+def _is_causal(group: Row) -> bool:
+    return group[0][0] <= 1 and all(prefix < 0 for prefix, _ in group[1:])
+
+
+def _split_texts(row: Row) -> list[Row]:
+    """The segments of each text, with its continuations and forks."""
+    starts = [index for index, (prefix, length) in enumerate(row) if prefix >= 0 and length]
+    return [row[start:end] for start, end in itertools.pairwise([*starts, len(row)])]
+
+
+def _group_texts(row: Row) -> Iterator[Row]:
+    """Joins consecutive texts up to `GROUP_TOKENS`. A longer text is a group by itself."""
+    group: list[tuple[int, int]] = []
+    tokens = 0
+    for text in _split_texts(row):
+        if group and tokens + _tokens(text) > GROUP_TOKENS:
+            yield group
+            group, tokens = [], 0
+        group += text
+        tokens += _tokens(text)
+    yield group
+
+
+def _attend_in_groups(
+    lengths: list[int], masks: list[torch.Tensor | None], tensors: Sequence[torch.Tensor], options: dict[str, Any]
+) -> torch.Tensor:
+    """`masks`: None for a causal group. `tensors`: queries, keys and values [rows, heads, length, size]."""
+    by_group = (torch.split(one.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2), lengths, dim=2) for one in tensors)
+    found = [
+        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options)
+        .transpose(1, 2) for mask, query, key, value in zip(masks, *by_group, strict=True)
+    ]
+    return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)
 
 
 def _attend(texts: list[tuple[int, int]], tensors: Sequence[torch.Tensor], options: dict[str, Any]) -> torch.Tensor:

@@ -10,6 +10,7 @@ made: models do that by themselves, and faster. families.json lists the models t
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -17,7 +18,7 @@ from typing import Any, Protocol
 import torch
 
 from swarm.model.base.tables import activation_dtype
-from swarm.model.compute.packed_mask import with_texts
+from swarm.model.compute.packed_mask import packed_mask
 
 IGNORED = -100
 """marks a target that is not predicted, as in transformers and torch"""
@@ -51,9 +52,9 @@ def attention_inputs(
     """`attention_mask` and `position_ids` for a forward pass in this dtype; empty if all rows are causal."""
     if segments is None or are_causal(segments):
         return {}
-    mask = segment_mask(segments, dtype=dtype, device=device)
+    mask_of = functools.partial(segment_mask, dtype=dtype, device=device)
     return {
-        "attention_mask": mask if has_forks(segments) else with_texts(mask, segments),
+        "attention_mask": packed_mask(segments, mask_of, dtype, torch.device(device)),
         "position_ids": _TokenPositions(segments, device).offsets,
     }
 

@@ -1,7 +1,7 @@
 """Attention over token trees (token_tree.py): each node sees itself and its ancestors.
 
 Most of such a mask is empty. If it is faster, attention is computed in blocks of consecutive nodes, each against its
-own keys and those of its ancestors only.
+own keys and those of its ancestors only, and the square mask is not built.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.nn.functional import scaled_dot_product_attention
 
-from swarm.model.compute.packed_mask import GPU_MEAN_TEXT, MEAN_TEXT, with_attention
+from swarm.model.compute.packed_mask import GPU_MEAN_TEXT, MEAN_TEXT, lazy_mask
 from swarm.model.compute.token_tree import TokenTree
 
 MAX_PAIRS_SHARE = 0.6
@@ -37,21 +37,31 @@ def tree_mask(trees: Sequence[TokenTree], ends: torch.Tensor, dtype: torch.dtype
     of the model."""
     length = ends.shape[1]
     order = torch.arange(length, device=ends.device)
-    hides = (order[None, :] > order[:, None]) | (ends[:, None, :] <= order[:, None])
-    mask = torch.zeros(hides.shape, dtype=dtype, device=ends.device).masked_fill_(hides, torch.finfo(dtype).min)
+
+    def square_mask() -> torch.Tensor:
+        return _additive_mask(order, order, ends, dtype)[:, None]
+
     fewest = MEAN_TEXT if ends.is_cpu else GPU_MEAN_TEXT
     blocks = [block for row, tree in enumerate(trees) for block in _blocks(tree, row * length, fewest)]
     keys = [sum(map(len, block.keys)) for block in blocks]
     pairs = sum(len(block.queries) * count for block, count in zip(blocks, keys, strict=True))
-    if pairs > MAX_PAIRS_SHARE * mask.numel() or sum(keys) > MAX_KEY_COPIES * ends.numel():
-        return mask[:, None]
+    if pairs > MAX_PAIRS_SHARE * length * ends.numel() or sum(keys) > MAX_KEY_COPIES * ends.numel():
+        return square_mask()
 
     def mask_of(block: _Block) -> torch.Tensor:
-        own, first = mask.flatten(0, 1)[block.queries.start:block.queries.stop], block.queries.start // length * length
-        return torch.cat([own[:, span.start - first:span.stop - first] for span in block.keys], dim=1)
+        row = block.queries.start // length
+        spans = [order[span.start - row * length:span.stop - row * length] for span in block.keys]
+        seen = torch.cat(spans)
+        return _additive_mask(spans[-1], seen, ends[row].index_select(0, seen), dtype)
 
     masks = [None if block.is_chain else mask_of(block) for block in blocks]
-    return with_attention(mask[:, None], functools.partial(_attend_in_blocks, blocks, masks))
+    return lazy_mask(ends.shape, dtype, ends.device, square_mask, functools.partial(_attend_in_blocks, blocks, masks))
+
+
+def _additive_mask(queries: torch.Tensor, keys: torch.Tensor, ends: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """[..., queries, keys] for nodes with these indices in their row. `ends`: those of the keys [..., keys]."""
+    hides = (keys > queries[:, None]) | (ends[..., None, :] <= queries[:, None])
+    return torch.zeros(hides.shape, dtype=dtype, device=ends.device).masked_fill_(hides, torch.finfo(dtype).min)
 
 
 def _blocks(tree: TokenTree, first: int, fewest: int) -> Iterator[_Block]:

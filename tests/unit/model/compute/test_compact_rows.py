@@ -153,3 +153,11 @@ def test_a_tree_has_each_needed_prefix_once(texts, dice):
     wanted = {prefixes[token][:end + 1] for token in needed for end in range(len(prefixes[token]))}
     assert sorted(paths) == sorted(wanted)
     assert tree.depths == [len(path) - 1 for path in paths]
+
+
+@pytest.mark.parametrize("family", ["gpt_neox", "llama", "qwen3"])
+def test_attention_in_blocks_builds_no_square_mask(family, in_blocks, monkeypatch):
+    masks, lazy_mask = [], tree_attention.lazy_mask
+    monkeypatch.setattr(tree_attention, "lazy_mask", lambda *args: masks.append(lazy_mask(*args)) or masks[-1])
+    check_against_full_rows(small(family), *CHATS)
+    assert in_blocks and [mask.build.cache_info().currsize for mask in masks] == [0]
