@@ -52,8 +52,8 @@ class Averager:
         self._fragments: dict[int, FragmentAverager] = {}
         self._token_counter = SwarmTokenCounter(context.run.fragments)
         self._trained_tokens = 0
-        """committed and pending tokens of all holders of this peer's fragments, as reported at `_looked_at`"""
-        self._looked_at = float("-inf")
+        """committed and pending tokens of all holders of this peer's fragments, as reported at `_refreshed_at`"""
+        self._refreshed_at = float("-inf")
         self._tick_task: asyncio.Task[None] | None = None
         self.synchroniser = Synchroniser(
             context, lambda: [fragment.applier for fragment in self._fragments.values()], self._load_spare
@@ -99,7 +99,7 @@ class Averager:
         self.context.directory.subscribe(on_status=self._on_status)
         for fragment in self._fragments.values():
             self._scheduler.begin(fragment)
-        self._look()
+        self._refresh_counts()
         self._tick_task = asyncio.create_task(self._scheduler.tick_forever())
         self._renew_spares()
 
@@ -282,7 +282,7 @@ class Averager:
         if self.spares is not None and not self._tips_elsewhere(index):  # no other peer has it
             await self.spares.write(fragment.ledger.state, fragment.applier.history)
         self._token_counter.on_released(index, fragment.ledger.state.tokens)
-        self._look()
+        self._refresh_counts()
         self._tell_all()
         return fragment.ledger.pending_tokens
 
@@ -324,11 +324,11 @@ class Averager:
         if status.caught and any(fragment.applier.knows(peer_id) for fragment in self._fragments.values()):
             self.context.reputation.on_accused(peer_id, status.caught)  # strangers could cost all peers many checks
         self._scheduler.on_status(peer_id, status)
-        if asyncio.get_running_loop().time() - self._looked_at >= TOKENS_REFRESH_S:
-            self._look()
+        if asyncio.get_running_loop().time() - self._refreshed_at >= TOKENS_REFRESH_S:
+            self._refresh_counts()
 
-    def _look(self) -> None:
-        self._looked_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
+    def _refresh_counts(self) -> None:
+        self._refreshed_at, statuses = asyncio.get_running_loop().time(), self.context.directory.alive()
         self.amendment_exchange.poll()
         self._trained_tokens = min((self._scheduler.trained_tokens(one, statuses) for one in self._ready()), default=0)
         if len(self._fragments) < self.context.run.fragments:

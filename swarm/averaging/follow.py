@@ -40,7 +40,7 @@ class _Exclusion:
 
 
 @dataclass
-class _Pursuit:
+class _CatchUpState:
     """What the follower keeps of one fragment. Times are those of the event loop."""
 
     following: set[bool] = field(default_factory=set)
@@ -58,13 +58,13 @@ class _Pursuit:
 class Follower:
     def __init__(self, context: Context, synchroniser: Synchroniser) -> None:
         self._context, self._synchroniser = context, synchroniser
-        self._pursuits: WeakKeyDictionary[FragmentAverager, _Pursuit] = WeakKeyDictionary()
+        self._catch_up_states: WeakKeyDictionary[FragmentAverager, _CatchUpState] = WeakKeyDictionary()
 
     def on_tip(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
         """Handle the tip in another peer's status."""
         if not fragment.lifecycle.takes_part or not self._is_news(fragment, peer_id, tip):
             return
-        following, is_known = self._pursuit(fragment).following, fragment.applier.knows(peer_id)
+        following, is_known = self._catch_up_state(fragment).following, fragment.applier.knows(peer_id)
         if is_known not in following:
             following.add(is_known)
             task = self._context.spawn(self._follow(fragment, peer_id, tip))
@@ -74,7 +74,7 @@ class Follower:
         """A peer answered that it is not at the base of a round. Follow it, or do not invite it for a while."""
         state = fragment.ledger.state
         try:
-            moved = await self._catch_up(fragment, peer_id) or await self._jump(fragment, peer_id)
+            moved = await self._catch_up(fragment, peer_id) or await self._download_state(fragment, peer_id)
         except (NetworkError, StateError):
             moved = False
         if not moved and fragment.ledger.state is state and not self.is_switching_history(fragment):
@@ -82,16 +82,20 @@ class Follower:
 
     def is_busy(self, fragment: FragmentAverager) -> bool:
         """Whether this peer is catching up with another one."""
-        pursuit = self._pursuit(fragment)
+        pursuit = self._catch_up_state(fragment)
         return bool(pursuit.following or pursuit.downloading)
 
     def is_excluded(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Whether that peer recently claimed another version and could not provide it."""
-        exclusion = self._pursuit(fragment).excluded.get(peer_id)
+        exclusion = self._catch_up_state(fragment).excluded.get(peer_id)
         return exclusion is not None and asyncio.get_running_loop().time() <= exclusion.until
 
     def _exclude(self, fragment: FragmentAverager, peer_id: str) -> None:
-        pursuit, here, now = self._pursuit(fragment), fragment.ledger.state.digest, asyncio.get_running_loop().time()
+        pursuit, here, now = (
+            self._catch_up_state(fragment),
+            fragment.ledger.state.digest,
+            asyncio.get_running_loop().time(),
+        )
         pursuit.excluded = {key: old for key, old in pursuit.excluded.items() if now < old.until + MAX_DISTRUST_S}
         last = pursuit.excluded.get(peer_id)
         times = min(last.times + 1, 16) if last is not None and last.digest == here else 0
@@ -102,15 +106,15 @@ class Follower:
         extend a history that it is about to leave."""
         return self._synchroniser.is_switching_history(fragment.index)
 
-    def _pursuit(self, fragment: FragmentAverager) -> _Pursuit:
-        return self._pursuits.get(fragment) or self._pursuits.setdefault(fragment, _Pursuit())
+    def _catch_up_state(self, fragment: FragmentAverager) -> _CatchUpState:
+        return self._catch_up_states.get(fragment) or self._catch_up_states.setdefault(fragment, _CatchUpState())
 
     def _is_news(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> bool:
         """Whether this peer may have to move to this tip, and has not refused it just now."""
         state, voters, history = fragment.ledger.state, fragment.applier.voters, fragment.applier.history
         if voters.decides_by_tokens():
             return tip.digest != state.digest and tip.tokens >= state.tokens
-        is_refused = asyncio.get_running_loop().time() < self._pursuit(fragment).refused_until.get(
+        is_refused = asyncio.get_running_loop().time() < self._catch_up_state(fragment).refused_until.get(
             (peer_id, tip.digest), 0.0
         )
         is_own = history.includes(tip.version, tip.digest)
@@ -125,20 +129,22 @@ class Follower:
                 tip.version - fragment.ledger.state.version > STATE_ROUNDS
             )
             needs_state = is_far or fragment.applier.history.includes(tip.version, tip.digest)
-            if (needs_state or not await self._catch_up(fragment, peer_id)) and not await self._jump(fragment, peer_id):
+            if (needs_state or not await self._catch_up(fragment, peer_id)) and not await self._download_state(
+                fragment, peer_id
+            ):
                 self._refuse(fragment, peer_id, tip)
         except (NetworkError, StateError) as error:
             log.info("fragment %d: cannot follow %s yet: %s", fragment.index, peer_id[-6:], error)
 
     def _refuse(self, fragment: FragmentAverager, peer_id: str, tip: Tip) -> None:
-        pursuit, now = self._pursuit(fragment), asyncio.get_running_loop().time()
+        pursuit, now = self._catch_up_state(fragment), asyncio.get_running_loop().time()
         pursuit.refused_until = {key: until for key, until in pursuit.refused_until.items() if until > now}
         pursuit.refused_until[peer_id, tip.digest] = now + REFUSED_S
 
     async def _catch_up(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Follow a peer by its commits. Returns False if a download is needed. Peers keep many more commits than
         results: for a large model, only the results of a few rounds."""
-        clock, pursuit = asyncio.get_running_loop().time, self._pursuit(fragment)
+        clock, pursuit = asyncio.get_running_loop().time, self._catch_up_state(fragment)
         began = clock()
         try:
             return await fragment.applier.catch_up(peer_id)
@@ -149,9 +155,9 @@ class Follower:
             pursuit.catch_up_refused = here, clock()  # it may work the next time
             raise
 
-    async def _jump(self, fragment: FragmentAverager, peer_id: str) -> bool:
+    async def _download_state(self, fragment: FragmentAverager, peer_id: str) -> bool:
         """Download a peer's state if its history is preferred to this one."""
-        before, downloading = fragment.ledger.state, self._pursuit(fragment).downloading
+        before, downloading = fragment.ledger.state, self._catch_up_state(fragment).downloading
         is_known = fragment.applier.knows(peer_id)
         if is_known not in downloading:
             downloading.add(is_known)

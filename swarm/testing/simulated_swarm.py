@@ -32,11 +32,11 @@ class World(Network):
         self, run: RunConfig, *layouts: FragmentLayout, seed: int, loss: float = 0.0, delay_s: float = 0.1
     ) -> None:
         """Create it within `play`. `layouts`: of each fragment of the run. `loss`: of one-way messages."""
-        clock, dice = asyncio.get_running_loop(), random.Random(seed)
+        clock, rng = asyncio.get_running_loop(), random.Random(seed)
         assert isinstance(clock, loop.StepLoop)
-        super().__init__(clock, dice, loss=loss, twice=0.0, delay_s=delay_s)
+        super().__init__(clock, rng, loss=loss, twice=0.0, delay_s=delay_s)
         self.run, self.layouts = dataclasses.replace(run, fragments=len(layouts)), layouts
-        self.around = peer.Environment(clock, self, self.run, layouts, starts_of(layouts), dice, lambda one: None)
+        self.around = peer.Environment(clock, self, self.run, layouts, starts_of(layouts), rng, lambda one: None)
         self.peers: dict[str, Peer] = {}
         self.addresses: set[str] = set()
         self.parted: set[frozenset[str]] = set()
@@ -106,15 +106,15 @@ class Peer(peer.Peer):
         self.trained_in[fragment] += tokens
         self.averager.trained_fragment(fragment, tokens)
 
-    def _step(self, dice: random.Random) -> None:
+    def _step(self, rng: random.Random) -> None:
         if held := [index for index in self.averager.held() if index not in self.untrained]:
-            self.learn(self._tokens * len(held), dice.choice(held))
+            self.learn(self._tokens * len(held), rng.choice(held))
 
     async def at_boundary(self, function: Callable[[], T]) -> T:
         return function()
 
     async def notify(self, *arguments: Any, **options: Any) -> None:
-        if self.around.dice.random() >= self.world.loss:
+        if self.around.rng.random() >= self.world.loss:
             await super().notify(*arguments, **options)
 
     def is_responsive(self, peer_id: str) -> bool:

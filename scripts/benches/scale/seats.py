@@ -111,9 +111,9 @@ class Measurement:
         period_s, committees, lying = swarm.run.averaging.min_round_s, [], []
         while swarm.state().version < first + options.rounds:
             round_began = loop.time()
-            dying = swarm.dice.sample(range(self._count), round(self._count * options.dying / 100))
+            dying = swarm.rng.sample(range(self._count), round(self._count * options.dying / 100))
             for row in dying:
-                loop.call_later(period_s * swarm.dice.random() if row in swarm.peers else 0.0, swarm.kill, row)
+                loop.call_later(period_s * swarm.rng.random() if row in swarm.peers else 0.0, swarm.kill, row)
             await swarm.advance(1, limit_s=600)
             period_s = min(loop.time() - round_began, 2 * swarm.run.averaging.min_round_s)
             roster = swarm.roster()

@@ -68,7 +68,7 @@ class _Current:
 
 
 class Member:
-    """Of one fragment at one peer."""
+    """Contributes this peer's drift of one fragment to the rounds that it joins."""
 
     def __init__(
         self, context: Context, applier: Applier, *, on_joined: Callable[[str], None],

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 
 
 class Opener:
-    """Of one fragment at one peer. `member` takes this peer's own part in the rounds that it opens."""
+    """Opens and commits rounds of one fragment. `member` takes this peer's own part in them."""
 
     def __init__(self, context: Context, applier: Applier, member: Member) -> None:
         self._context, self._applier, self._member = context, applier, member

@@ -71,7 +71,7 @@ class _Before:
 
 
 class PartChecker:
-    """Of one fragment at one peer."""
+    """Recomputes randomly chosen results of one fragment's rounds."""
 
     def __init__(self, context: Context, applier: Applier, trust: Trust) -> None:
         self._context, self._applier, self._trust = context, applier, trust

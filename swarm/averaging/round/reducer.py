@@ -92,7 +92,7 @@ class _Gathered:
 
 
 class PartReducer:
-    """Of one fragment at one peer, for all parts that it reduces in any proposal."""
+    """Reduces the parts of one fragment that are assigned to this peer, in any proposal."""
 
     def __init__(
         self, context: Context, applier: Applier, *, is_current: Callable[[str], bool],

@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 
 class ResultCollector:
-    """Of one fragment at one peer, for one proposal at a time. `reducer` reduces the parts assigned to this peer."""
+    """Collects one fragment's results, for one proposal at a time. `reducer` reduces this peer's own parts."""
 
     def __init__(self, context: Context, reducer: PartReducer) -> None:
         self._context, self._reducer, self._me = context, reducer, context.keypair.peer_id

@@ -62,7 +62,7 @@ class SubgroupContribution:
 
 
 class SubgroupLeader:
-    """Of one fragment at one peer, in the crowded rounds that it is a member of."""
+    """Averages one fragment within this peer's subgroup, in rounds that have more holders than places."""
 
     def __init__(self, context: Context, applier: Applier, reducer: PartReducer) -> None:
         self._context, self._fragment, self._me = context, applier.fragment, context.keypair.peer_id

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 
 class RosterWatch:
-    """Of one fragment at one peer, on the network's event loop."""
+    """Follows one fragment's commits through its neighbours' notices. Runs on the network's event loop."""
 
     def __init__(self, context: Context, applier: Applier) -> None:
         self._context, self.applier, self.fragment = context, applier, applier.fragment

@@ -117,7 +117,7 @@ class AppliedChanges(Strict):
     """of that version"""
 
 
-class Course(Strict):
+class ControlState(Strict):
     result_size: Annotated[float, Field(ge=0)] = 0.0
     """the usual size of recent results (result_size.py)"""
     amendments: Annotated[list[AppliedChanges], Field(max_length=MAX_LISTED_AMENDMENTS)] = []
@@ -139,7 +139,7 @@ class Course(Strict):
     def is_rolled_back_by(self, amendment: Amendment | None) -> bool:
         return amendment is not None and amendment.changes.rollback_number > self.changes.rollback_number
 
-    def with_changes(self, changes: Changes, *, version: int, tokens: int) -> Course:
+    def with_changes(self, changes: Changes, *, version: int, tokens: int) -> ControlState:
         listed = [*self.amendments, AppliedChanges(changes=changes, version=version, tokens=tokens)]
         return self.model_copy(update={"amendments": listed[-MAX_LISTED_AMENDMENTS:]})
 
@@ -157,4 +157,4 @@ class Course(Strict):
         return json.dumps(document, sort_keys=True, separators=(",", ":")).encode() if document else b""
 
 
-NO_CHANGES, NO_COURSE = Changes(), Course()
+NO_CHANGES, NO_COURSE = Changes(), ControlState()

@@ -18,7 +18,7 @@ from typing import Protocol
 import torch
 
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
-from swarm.averaging.state.course import NO_COURSE, Course
+from swarm.averaging.state.course import NO_COURSE, ControlState
 from swarm.averaging.state.credit import Credit
 from swarm.network.wire.records import Tip
 
@@ -40,7 +40,7 @@ class GlobalState:
     """recent contributors; empty in `sync` runs, which do not need them"""
     credit: Credit = field(default_factory=dict, repr=False)
     """who has trained how much of it; not part of the digest"""
-    course: Course = field(default=NO_COURSE, repr=False)
+    course: ControlState = field(default=NO_COURSE, repr=False)
 
     @cached_property
     def chunk_hashes(self) -> bytes:
@@ -83,7 +83,7 @@ class Manifest:
     tokens: int
     digest: str
     contributor_history: ContributorHistory = ()
-    course: Course = NO_COURSE
+    course: ControlState = NO_COURSE
 
     @classmethod
     def of(cls, state: GlobalState) -> Manifest:
@@ -107,7 +107,7 @@ def initial_state(fragment: int, weights: torch.Tensor, num_buffers: int) -> Glo
 
 def digest_of(
     fragment: int, version: int, tokens: int, chunk_hashes: bytes, history: ContributorHistory = (),
-    course: Course = NO_COURSE,
+    course: ControlState = NO_COURSE,
 ) -> str:
     tip = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)
     contributors = canonical_history(history) if history else b""

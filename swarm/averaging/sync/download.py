@@ -20,7 +20,7 @@ import torch
 
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.course import NO_COURSE, Course
+from swarm.averaging.state.course import NO_COURSE, ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
 from swarm.averaging.sync.ask_credit import ask_credit
@@ -79,7 +79,8 @@ class Donor:
         newest state."""
         state = self.find(next(iter(self._states())).digest if digest is None else digest)
         header: dict[str, Any] = {
-            "version": state.version, "tokens": state.tokens,
+            "version": state.version,
+            "tokens": state.tokens,
             "roll": contributor_history.to_json(state.contributor_history),
         }
         if state.course != NO_COURSE:
@@ -133,11 +134,14 @@ class _Transfer:
     done: int = 0
     in_flight: int = 0
     contributor_history: ContributorHistory = ()
-    course: Course = NO_COURSE
+    course: ControlState = NO_COURSE
 
 
 async def download(
-    endpoint: Endpoint, wanted: DownloadTarget, donors: list[str], *,
+    endpoint: Endpoint,
+    wanted: DownloadTarget,
+    donors: list[str],
+    *,
     maddrs: Callable[[str], list[str]] = lambda peer_id: [],
     on_progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> GlobalState:
@@ -146,22 +150,32 @@ async def download(
     transfer, witnesses = await _manifest(endpoint, wanted, donors, maddrs)
     credit, _ = await asyncio.gather(
         ask_credit(endpoint, wanted.fragment, witnesses, maddrs, digest=wanted.digest, deadlines_s=CREDIT_S),
-        asyncio.gather(*(
-            _fetch_from(endpoint, transfer, donor, maddrs, on_progress)
-            for donor in donors for _ in range(CHUNKS_IN_FLIGHT)
-        )),
+        asyncio.gather(
+            *(
+                _fetch_from(endpoint, transfer, donor, maddrs, on_progress)
+                for donor in donors
+                for _ in range(CHUNKS_IN_FLIGHT)
+            )
+        ),
     )
     total = num_chunks(wanted.numel, wanted.num_buffers)
     if transfer.done < total:
         raise StateError(
             f"fragment {wanted.fragment}: {total - transfer.done} of {total} chunks are missing",
-            why="every peer that had this version has left or replaced it", do="retrying with a newer version",
+            why="every peer that had this version has left or replaced it",
+            do="retrying with a newer version",
         )
     weights, *buffers = transfer.tensors
     history = transfer.contributor_history
     state = GlobalState(
-        wanted.fragment, transfer.version, transfer.tokens, weights, tuple(buffers), history,
-        agreed_credit(credit, history, transfer.tokens), transfer.course,
+        wanted.fragment,
+        transfer.version,
+        transfer.tokens,
+        weights,
+        tuple(buffers),
+        history,
+        agreed_credit(credit, history, transfer.tokens),
+        transfer.course,
     )
     if await asyncio.to_thread(lambda: state.digest) != wanted.digest:
         raise StateError(f"fragment {wanted.fragment}: the downloaded state does not match its digest")
@@ -169,7 +183,12 @@ async def download(
 
 
 async def newest_manifest(
-    endpoint: Endpoint, fragment: int, donor: str, *, numel: int, num_buffers: int,
+    endpoint: Endpoint,
+    fragment: int,
+    donor: str,
+    *,
+    numel: int,
+    num_buffers: int,
     maddrs: Callable[[str], list[str]] = lambda peer_id: [],
 ) -> Manifest:
     """The state that a donor has now, and keeps for this peer. In a fast swarm, the tip in its last status may be
@@ -193,15 +212,25 @@ async def _manifest(
     for number, donor in enumerate(donors):
         try:
             header, hashes = await endpoint.call(
-                donor, "state", {"fragment": wanted.fragment, "digest": wanted.digest}, deadline_s=CHUNK_S,
-                max_answer=total * HASH_BYTES, maddrs=maddrs(donor),
+                donor,
+                "state",
+                {"fragment": wanted.fragment, "digest": wanted.digest},
+                deadline_s=CHUNK_S,
+                max_answer=total * HASH_BYTES,
+                maddrs=maddrs(donor),
             )
             version, tokens, contributors, course = _check_manifest(header, hashes, total)
             if digest_of(wanted.fragment, version, tokens, hashes, contributors, course) != wanted.digest:
                 raise BadMessage("a manifest that does not match the digest")
             tensors = [torch.empty(wanted.numel) for _ in range(1 + wanted.num_buffers)]
             return _Transfer(
-                wanted, version, tokens, hashes, tensors, list(range(total))[::-1], contributor_history=contributors,
+                wanted,
+                version,
+                tokens,
+                hashes,
+                tensors,
+                list(range(total))[::-1],
+                contributor_history=contributors,
                 course=course,
             ), donors[number:]
         except NetworkError as error:
@@ -210,19 +239,24 @@ async def _manifest(
     raise StateError(f"fragment {wanted.fragment}: no peer sent the manifest of {wanted.digest[:12]}", why=str(problem))
 
 
-def _check_manifest(header: dict[str, Any], hashes: bytes, total: int) -> tuple[int, int, ContributorHistory, Course]:
+def _check_manifest(
+    header: dict[str, Any], hashes: bytes, total: int
+) -> tuple[int, int, ContributorHistory, ControlState]:
     """(version, tokens, contributor history, course). Raises BadMessage."""
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
     if len(hashes) != total * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:
         raise BadMessage("a manifest that does not fit the run config")
-    course = records.parse(Course, header.get("course", {}))
+    course = records.parse(ControlState, header.get("course", {}))
     return version, tokens, contributor_history.from_json(header.get("roll", [])), course
 
 
 async def _fetch_from(
-    endpoint: Endpoint, transfer: _Transfer, donor: str, maddrs: Callable[[str], list[str]],
+    endpoint: Endpoint,
+    transfer: _Transfer,
+    donor: str,
+    maddrs: Callable[[str], list[str]],
     on_progress: Callable[[int, int], None],
 ) -> None:
     """Fetch chunks from the list until it is empty or this donor fails. A chunk that failed goes back to the list."""
@@ -236,8 +270,12 @@ async def _fetch_from(
         transfer.in_flight += 1
         try:
             _, data = await endpoint.call(
-                donor, "chunk", {"fragment": wanted.fragment, "digest": wanted.digest, "index": index},
-                deadline_s=CHUNK_S, max_answer=chunk_length(wanted.numel, index), maddrs=maddrs(donor),
+                donor,
+                "chunk",
+                {"fragment": wanted.fragment, "digest": wanted.digest, "index": index},
+                deadline_s=CHUNK_S,
+                max_answer=chunk_length(wanted.numel, index),
+                maddrs=maddrs(donor),
             )
             _store(transfer, index, data)
             on_progress(transfer.done, total)
@@ -250,7 +288,7 @@ async def _fetch_from(
 
 
 def _store(transfer: _Transfer, index: int, data: bytes) -> None:
-    expected = transfer.hashes[index * HASH_BYTES:(index + 1) * HASH_BYTES]
+    expected = transfer.hashes[index * HASH_BYTES : (index + 1) * HASH_BYTES]
     if len(data) != chunk_length(transfer.wanted.numel, index) or hashlib.sha256(data).digest() != expected:
         raise BadMessage(f"chunk {index} does not match its hash, or the run config's shape")
     state = GlobalState(0, 0, 0, transfer.tensors[0], tuple(transfer.tensors[1:]))

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from swarm.averaging.state.course import Course
+from swarm.averaging.state.course import ControlState
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write, sync_folder
@@ -56,7 +56,7 @@ def summarise_checkpoint(path: Path, run: RunConfig) -> CheckpointSummary | None
         with open(min(path.glob("fragment-*.safetensors")), "rb") as file:
             length = min(int.from_bytes(file.read(8), "little"), state_file.MAX_HEADER_BYTES)
             metadata = json.loads(file.read(length))["__metadata__"]
-        rollback = records.parse(Course, json.loads(metadata.get("course", "{}"))).changes.rollback_number
+        rollback = records.parse(ControlState, json.loads(metadata.get("course", "{}"))).changes.rollback_number
         credit = {peer_id: int(count) for peer_id, count in json.loads(metadata.get("credit", "{}")).items()}
         progress = StateProgress(rollback=rollback, tokens=sum(tokens) // len(tokens))
         return CheckpointSummary(path, progress, min(tokens), len(tokens) == run.fragments, credit, dict(manifest))

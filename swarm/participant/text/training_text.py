@@ -38,12 +38,12 @@ def open_text(
         stream = open_data(
             run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn
         )
-        _go_on(stream, saved)
+        _restore_position(stream, saved)
         return stream
     mixture = open_mixture(
         run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
     )
-    _go_on(mixture, saved)
+    _restore_position(mixture, saved)
     mixture.start()
     return mixture
 
@@ -65,7 +65,7 @@ def open_shared_stream(
         swarm_tokens=swarm_tokens, unshared=unshared,
         own=TextRows(run, own, tokenizer, vocabulary=rows, warn=warn) if own is not None else None,
     )
-    _go_on(stream, saved)
+    _restore_position(stream, saved)
     unshared.start()
     stream.start()
     return stream
@@ -77,7 +77,7 @@ def vocabulary_of(run: RunConfig) -> int:
     return int(architecture(run).get_text_config().vocab_size)
 
 
-def _go_on(stream: TextStream, saved: dict[str, Any]) -> None:
+def _restore_position(stream: TextStream, saved: dict[str, Any]) -> None:
     if saved:
         with contextlib.suppress(StateError):
             stream.load_state(saved)

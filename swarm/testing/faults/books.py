@@ -84,7 +84,7 @@ class Step:
 
 
 @dataclass
-class Books:
+class InvariantChecker:
     peers: list[Peer] = field(default_factory=list)
     """All processes, dead ones included"""
     offers: dict[tuple[str, str], Offer] = field(default_factory=dict)

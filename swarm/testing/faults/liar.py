@@ -46,10 +46,10 @@ COMES_S = 5.0
 
 
 class Liar(Endpoint):
-    def __init__(self, around: Environment, victims: Iterable[str], dice: random.Random) -> None:
+    def __init__(self, around: Environment, victims: Iterable[str], rng: random.Random) -> None:
         """`victims`: ids of the peers that it tries to mislead."""
         super().__init__(around.loop, around.network, KEY.peer_id, around.loop.process("liar"))
-        self._around, self._dice = around, dice
+        self._around, self._rng = around, rng
         self._heard: dict[str, Status | None] = dict.fromkeys(victims)
         self._results: dict[str, bytes] = {}
         self._made_up = {
@@ -86,14 +86,14 @@ class Liar(Endpoint):
     async def _lie_forever(self) -> None:
         await asyncio.sleep(COMES_S)
         while True:
-            await asyncio.sleep(HEARTBEAT_S * self._dice.uniform(0.3, 1.2))
+            await asyncio.sleep(HEARTBEAT_S * self._rng.uniform(0.3, 1.2))
             known = [status for status in self._heard.values() if status is not None and status.held()]
             for peer_id in list(self._heard):
-                self._beat(peer_id, known[-1] if known and self._dice.random() < 0.7 else None)
+                self._beat(peer_id, known[-1] if known and self._rng.random() < 0.7 else None)
             if known:
-                status = self._dice.choice(known)
-                index, tip = self._dice.choice(sorted(status.held().items()))
-                lie = self._dice.choice((self._sign_alone, self._open_and_fall_silent))
+                status = self._rng.choice(known)
+                index, tip = self._rng.choice(sorted(status.held().items()))
+                lie = self._rng.choice((self._sign_alone, self._open_and_fall_silent))
                 try:
                     await asyncio.wait_for(lie(index, tip), 5.0)
                 except (NetworkError, asyncio.TimeoutError):
@@ -123,7 +123,7 @@ class Liar(Endpoint):
         return RoundProposal(
             fragment=index, version=tip.version + 1, base=tip.digest, members=members,
             parts=[Part(start=0, end=self._around.layouts[index].num_blocks, owner=0)],
-            nonce=f"{self._dice.getrandbits(64):016x}", push_s=push_s, bits=policy.round_bits(run, tip.tokens),
+            nonce=f"{self._rng.getrandbits(64):016x}", push_s=push_s, bits=policy.round_bits(run, tip.tokens),
             format=run.newest_format,
         )
 

@@ -101,10 +101,10 @@ class Process:
 
 
 class StepLoop(asyncio.BaseEventLoop):
-    def __init__(self, dice: random.Random) -> None:
+    def __init__(self, rng: random.Random) -> None:
         super().__init__()
         self._now = START_S
-        self._dice = dice
+        self._rng = rng
         self._due: deque[Step] = deque()
         self._timers: list[tuple[float, Step]] = []
         self.processes: list[Process] = []
@@ -161,7 +161,7 @@ class StepLoop(asyncio.BaseEventLoop):
         except Exception as error:
             future.set_exception(error)
             return future
-        delay_s = COMPUTE_S * self._dice.random()
+        delay_s = COMPUTE_S * self._rng.random()
 
         def finish() -> None:
             if not future.done():
@@ -206,9 +206,9 @@ def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     loop.problems.append(f"{context.get('message')} {where}: {context.get('exception')!r}")
 
 
-def play(story: Callable[[StepLoop], Coroutine[Any, Any, None]], dice: random.Random) -> StepLoop:
+def play(story: Callable[[StepLoop], Coroutine[Any, Any, None]], rng: random.Random) -> StepLoop:
     """Run a story to its end, and cancel the tasks that it leaves behind."""
-    loop = StepLoop(dice)
+    loop = StepLoop(rng)
     try:
         loop.run_until_complete(story(loop))
     finally:

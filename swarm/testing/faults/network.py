@@ -40,8 +40,8 @@ class Link:
 
 
 class Network:
-    def __init__(self, loop: StepLoop, dice: random.Random, *, loss: float, twice: float, delay_s: float) -> None:
-        self._loop, self._dice = loop, dice
+    def __init__(self, loop: StepLoop, rng: random.Random, *, loss: float, twice: float, delay_s: float) -> None:
+        self._loop, self._rng = loop, rng
         self.loss, self.twice, self.delay_s = loss, twice, delay_s
         self.parties: dict[str, Party] = {}
         """by peer id: the process that has that identity now"""
@@ -58,7 +58,7 @@ class Network:
         """Close its links, each after its own delay."""
         for link in list(self._links.values()):
             if party in link.ends:
-                self._later(self._dice.uniform(0.0, NOTICE_S), self.close, link)
+                self._later(self._rng.uniform(0.0, NOTICE_S), self.close, link)
 
     def cut(self, side: set[str]) -> None:
         """Partition the network between these peers and all others."""
@@ -75,7 +75,7 @@ class Network:
         now = self._loop.time()
         for link, sender, deliver in under_way:
             if link.stuck_since is not None and self.can_talk(*(party.id for party in link.ends)):
-                link.goes_on_at = now + self._dice.uniform(0.0, now - link.stuck_since)
+                link.goes_on_at = now + self._rng.uniform(0.0, now - link.stuck_since)
                 link.stuck_since = None
             self._travel(link, sender, deliver)
 
@@ -116,9 +116,9 @@ class Network:
         """`deliver` is called when the message is there, in no process's context."""
         if sender.process.dead or link.closed:
             return
-        if self._dice.random() >= self.loss:
+        if self._rng.random() >= self.loss:
             self._travel(link, sender, deliver)
-        if self._dice.random() < self.twice:
+        if self._rng.random() < self.twice:
             self._travel(link, sender, deliver)
 
     def _travel(self, link: Link, sender: Party, deliver: Callable[[], None]) -> None:
@@ -150,7 +150,7 @@ class Network:
         self._under_way = [item for item in self._under_way if not item[0].closed]
 
     def _delay_s(self) -> float:
-        return self.delay_s * self._dice.uniform(0.5, 1.5) * (6 if self._dice.random() < 0.05 else 1)
+        return self.delay_s * self._rng.uniform(0.5, 1.5) * (6 if self._rng.random() < 0.05 else 1)
 
     def _later(self, delay_s: float, function: Callable[..., None], *arguments: object) -> None:
         self._loop.call_later(delay_s, function, *arguments, context=OUTSIDE.copy())

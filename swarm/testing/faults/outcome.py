@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import dataclass, field
 
-from swarm.testing.faults.books import Books
+from swarm.testing.faults.books import InvariantChecker
 from swarm.testing.faults.loop import running
 from swarm.testing.faults.schedule import Schedule
 
@@ -37,7 +37,7 @@ class Outcome:
 class Notes(logging.Handler):
     """Copies the product's log messages to the story's log."""
 
-    def __init__(self, books: Books) -> None:
+    def __init__(self, books: InvariantChecker) -> None:
         super().__init__()
         self._books = books
 

@@ -13,8 +13,8 @@ from swarm.testing.faults.peer import Disk
 
 
 class Owner:
-    def __init__(self, run: RunConfig, key: Keypair, disk: Disk, dice: random.Random) -> None:
-        self._run, self._key, self._disk, self._dice = run, key, disk, dice
+    def __init__(self, run: RunConfig, key: Keypair, disk: Disk, rng: random.Random) -> None:
+        self._run, self._key, self._disk, self._rng = run, key, disk, rng
         self.signed: dict[int, Changes] = {}
         """by their numbers"""
         self._targets: dict[int, dict[int, GlobalState]] = {}
@@ -32,11 +32,11 @@ class Owner:
         if kind == "rollback":
             if not disk.checkpoints:
                 return
-            disk.earlier_states = self._targets[number] = self._dice.choice(disk.checkpoints)
+            disk.earlier_states = self._targets[number] = self._rng.choice(disk.checkpoints)
             digests = [state.digest for _, state in sorted(disk.earlier_states.items())]
             update |= {"rollback_number": number, "rollback_version": disk.earlier_states[0].version}
         elif kind == "set":
-            update |= {"learning_rate": self._dice.uniform(1, 10), "total_tokens": 10**12 + number, "is_stopped": False}
+            update |= {"learning_rate": self._rng.uniform(1, 10), "total_tokens": 10**12 + number, "is_stopped": False}
         else:
             update |= {"is_stopped": True}
         self.signed[number] = self.changes.model_copy(update=update)

@@ -86,7 +86,7 @@ class Environment:
     run: RunConfig
     layouts: tuple[FragmentLayout, ...]
     starts: tuple[GlobalState, ...]
-    dice: random.Random
+    rng: random.Random
     watch: Callable[[Peer], None]
     """Called with each new process before its first step"""
 
@@ -130,7 +130,7 @@ class Peer(Endpoint):
     def _learns(self, fragment: int) -> torch.Tensor:
         """What this process subtracts from the weights in each inner step, fp32 [numel]. It is constant and unique to
         the process, so the books know exactly what was learnt."""
-        generator = torch.Generator().manual_seed(self.around.dice.getrandbits(62))
+        generator = torch.Generator().manual_seed(self.around.rng.getrandbits(62))
         layout = self.around.layouts[fragment]
         return layout.flatten({
             slot.name: (torch.rand(slot.shape, generator=generator) + 0.5) * STEP for slot in layout.slots
@@ -149,7 +149,7 @@ class Peer(Endpoint):
         }
         context = Context(
             around.run, self.key, self, self, self.at_boundary, self.events.append, retention=keep,  # type: ignore[arg-type]
-            nonce=lambda: f"{around.dice.getrandbits(64):016x}",
+            nonce=lambda: f"{around.rng.getrandbits(64):016x}",
             trusted=self.disk.trusted, chance=random.Random(self.id),
         )
         self.averager = Averager(context, layouts, states, self.parameters)
@@ -193,14 +193,14 @@ class Peer(Endpoint):
         await self._train_forever()
 
     async def _train_forever(self) -> None:
-        dice = random.Random(f"{self.id}/{self.process.name}")
+        rng = random.Random(f"{self.id}/{self.process.name}")
         while True:
-            await asyncio.sleep(self._every_s * dice.uniform(0.5, 1.5))
+            await asyncio.sleep(self._every_s * rng.uniform(0.5, 1.5))
             if self.training and not self.averager.changes().is_stopped and not self.averager.is_complete():
-                self._step(dice)
+                self._step(rng)
 
-    def _step(self, dice: random.Random) -> None:
-        self._train(dice.choice(self.holds))
+    def _step(self, rng: random.Random) -> None:
+        self._train(rng.choice(self.holds))
 
     def is_unanswered(self) -> bool:
         """Whether it is joining, and has not heard from any peer yet."""
@@ -258,7 +258,7 @@ class Peer(Endpoint):
                 except Exception as error:
                     done.set_exception(error)
 
-        self.around.loop.call_later(BOUNDARY_S * self.around.dice.random(), pass_by)
+        self.around.loop.call_later(BOUNDARY_S * self.around.rng.random(), pass_by)
         return await done
 
     def kill(self) -> None:
@@ -313,12 +313,12 @@ class Peer(Endpoint):
             for peer_id in sorted(self.heard.keys() - self.alive().keys()):
                 self.mark_silent(peer_id)
             status, known = self.status(), sorted(self.disk.known)
-            told = self.around.dice.sample(known, min(GOSSIP, len(known)))
+            told = self.around.rng.sample(known, min(GOSSIP, len(known)))
             for peer_id in known:
                 link = network.try_link(self, peer_id)
                 if link is not None:
                     network.send(link, self, partial(self._post_beat, link, status, told))
-            await asyncio.sleep(HEARTBEAT_S * self.around.dice.uniform(0.8, 1.2))
+            await asyncio.sleep(HEARTBEAT_S * self.around.rng.uniform(0.8, 1.2))
 
     def _post_beat(self, link: Link, status: Status, told: list[str]) -> None:
         other: Any = link.other(self)  # another peer, or a liar

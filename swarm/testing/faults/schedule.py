@@ -208,29 +208,29 @@ def _touches(fault: Fault, peer: int) -> bool:
 
 def draw(seed: int, *, places: int = MAX_MEMBERS, protected: bool = False, liar: bool = False) -> Schedule:
     """The same seed gives the same schedule, on every machine."""
-    dice = random.Random(f"schedule {seed}")
-    count = dice.choices((1, 2, 3, 4, 5), (1, 8, 8, 2, 1))[0]
-    late = dice.random() < 0.25
+    rng = random.Random(f"schedule {seed}")
+    count = rng.choices((1, 2, 3, 4, 5), (1, 8, 8, 2, 1))[0]
+    late = rng.random() < 0.25
     holds: list[tuple[int, ...]] = [(0,)] * (count + late)
-    if dice.random() < 0.15:
-        holds = [(0, 1), *(dice.choice(((0, 1), (0,), (1,))) for _ in holds[1:])]
-    start_s = dice.uniform(1.0, 4.0)
-    span_s = dice.uniform(3.0, 8.0)
-    faults: list[Fault] = [Join(dice.uniform(2.0, start_s + span_s), count)] if late else []
-    for _ in range(dice.choices((0, 1, 2, 3, 4), (1, 5, 5, 3, 1))[0]):
-        at_s = start_s + span_s * dice.random()
-        peer, steps = dice.randrange(count), dice.choice((dice.randrange(8), dice.randrange(80)))
-        kind = dice.random()
+    if rng.random() < 0.15:
+        holds = [(0, 1), *(rng.choice(((0, 1), (0,), (1,))) for _ in holds[1:])]
+    start_s = rng.uniform(1.0, 4.0)
+    span_s = rng.uniform(3.0, 8.0)
+    faults: list[Fault] = [Join(rng.uniform(2.0, start_s + span_s), count)] if late else []
+    for _ in range(rng.choices((0, 1, 2, 3, 4), (1, 5, 5, 3, 1))[0]):
+        at_s = start_s + span_s * rng.random()
+        peer, steps = rng.randrange(count), rng.choice((rng.randrange(8), rng.randrange(80)))
+        kind = rng.random()
         if kind < 0.4:
-            faults.append(Crash(at_s, peer, steps, dice.uniform(0.3, 12.0) if dice.random() < 0.6 else None))
+            faults.append(Crash(at_s, peer, steps, rng.uniform(0.3, 12.0) if rng.random() < 0.6 else None))
         elif kind < 0.6:
-            faults.append(Freeze(at_s, peer, steps, dice.choice((dice.uniform(0.5, 5.0), dice.uniform(5.0, 18.0)))))
+            faults.append(Freeze(at_s, peer, steps, rng.choice((rng.uniform(0.5, 5.0), rng.uniform(5.0, 18.0)))))
         elif kind < 0.85 and count > 1:
-            side = tuple(sorted(dice.sample(range(count), dice.randint(1, count - 1))))
-            for_s = dice.choice((dice.uniform(1.0, 8.0), dice.uniform(8.0, 35.0)))
-            faults.append(Cut(at_s, side, for_s if dice.random() < 0.85 else None))
+            side = tuple(sorted(rng.sample(range(count), rng.randint(1, count - 1))))
+            for_s = rng.choice((rng.uniform(1.0, 8.0), rng.uniform(8.0, 35.0)))
+            faults.append(Cut(at_s, side, for_s if rng.random() < 0.85 else None))
         else:
-            faults.append(Storm(at_s, dice.uniform(0.1, 0.5), dice.uniform(2.0, 8.0)))
+            faults.append(Storm(at_s, rng.uniform(0.1, 0.5), rng.uniform(2.0, 8.0)))
     if liar and holds[0] == (0, 1):  # where the liar alone claims a fragment, a newcomer has to believe it
         faults = [fault for fault in faults if not _touches(fault, 0)]
     # one peer must survive, so the last one does not crash permanently
@@ -239,10 +239,10 @@ def draw(seed: int, *, places: int = MAX_MEMBERS, protected: bool = False, liar:
         faults.remove(ends[0])
         faults = [f for f in faults if not (isinstance(f, Crash) and f.peer == ends[0].peer and f.back_s is None)]
     return Schedule(
-        seed=seed, holds=tuple(holds), little=tuple(dice.random() < 0.15 for _ in holds),
-        every_s=tuple(dice.choice((0.5, 0.7, 1.0, 2.0)) for _ in holds), bits=dice.choice((4, 4, 8, 32)),
-        loss=dice.choice((0.0, 0.0, 0.02, 0.1)), twice=dice.choice((0.0, 0.02, 0.1)),
-        delay_s=dice.choice((0.01, 0.05, 0.2, 0.5)), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
+        seed=seed, holds=tuple(holds), little=tuple(rng.random() < 0.15 for _ in holds),
+        every_s=tuple(rng.choice((0.5, 0.7, 1.0, 2.0)) for _ in holds), bits=rng.choice((4, 4, 8, 32)),
+        loss=rng.choice((0.0, 0.0, 0.02, 0.1)), twice=rng.choice((0.0, 0.02, 0.1)),
+        delay_s=rng.choice((0.01, 0.05, 0.2, 0.5)), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
         places=places, protected=protected or liar, liar=liar,
-        large=random.Random(f"results {seed}").random() < 0.25,  # the other dice are as they were
+        large=random.Random(f"results {seed}").random() < 0.25,  # keeps the other random draws unchanged
     )

@@ -28,7 +28,7 @@ from swarm.events import Warning
 from swarm.host import retention
 from swarm.host.retention import FULL_RETENTION, MINIMAL_RETENTION, Retention
 from swarm.network.wire.keys import Keypair
-from swarm.testing.faults.books import Books
+from swarm.testing.faults.books import InvariantChecker
 from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.harm import BROKEN, Broken
 from swarm.testing.faults.insiders import Insider, check_guards, wrong_reducers
@@ -53,13 +53,13 @@ STARTS = starts_of(LAYOUTS)
 KEYS = [Keypair(bytes([number]) * 32) for number in range(1, MAX_PEERS + 1)]
 
 
-class Story:
+class Scenario:
     def __init__(self, loop: StepLoop, schedule: Schedule, outcome: Outcome) -> None:
         self.loop, self.schedule, self.outcome = loop, schedule, outcome
-        self.dice = random.Random(f"story {schedule.seed}")
-        self.books = Books(log=outcome.log, is_exact=schedule.is_exact)
+        self.rng = random.Random(f"story {schedule.seed}")
+        self.books = InvariantChecker(log=outcome.log, is_exact=schedule.is_exact)
         self.network = Network(
-            loop, self.dice, loss=schedule.loss, twice=schedule.twice, delay_s=schedule.delay_s
+            loop, self.rng, loss=schedule.loss, twice=schedule.twice, delay_s=schedule.delay_s
         )
         fragments = 1 + max(index for holds in schedule.holds for index in holds)
         is_exact, speeds = schedule.is_exact, [schedule.step_tokens / step_s for step_s in schedule.every_s]
@@ -81,26 +81,26 @@ class Story:
         )
         layouts = layouts_with(schedule.rows[:fragments])
         starts = starts_of(layouts, outer_step.num_buffers(run))
-        self.around = Environment(loop, self.network, run, layouts, starts, self.dice, self.books.watch)
+        self.around = Environment(loop, self.network, run, layouts, starts, self.rng, self.books.watch)
         self.peers: dict[int, Peer] = {}
         """the newest process of each peer"""
         self.coming_back = 0
         """The number of crashed peers that will restart"""
         self.disks = [Disk() for _ in schedule.holds]
         self.insiders: list[Insider] = []
-        self.owner = Owner(run, KEYS[0], self.disks[0], self.dice)
+        self.owner = Owner(run, KEYS[0], self.disks[0], self.rng)
         self.books.on_step = self.on_step
         self.next_cuts: list[tuple[Cut, set[str]]] = []
         """partitions that begin with the next commit, and their sides"""
 
     # -- a swarm and its faults -------------------------------------------------------------------------------------
 
-    async def tell(self) -> None:
+    async def run_scenario(self) -> None:
         first = [number for number in range(len(self.schedule.holds)) if number not in self.schedule.late]
         for number in first:
             self.disks[number].known = {KEYS[other].peer_id for other in first if other != number}
             self.begin(number)
-        liar = Liar(self.around, [KEYS[number].peer_id for number in first], self.dice) if self.schedule.liar else None
+        liar = Liar(self.around, [KEYS[number].peer_id for number in first], self.rng) if self.schedule.liar else None
         for fault in self.schedule.faults:
             self.loop.call_later(fault.at_s, self.happens, fault)
         began = self.loop.time()
@@ -148,12 +148,12 @@ class Story:
             if not living:
                 self.loop.call_later(1.0, self.happens, fault)
                 return
-            through, disk = self.dice.choice(living), self.disks[fault.peer]
+            through, disk = self.rng.choice(living), self.disks[fault.peer]
             disk.known, disk.trusted = {through.id}, through.disk.trusted | {through.id}
             self.begin(fault.peer)
         elif isinstance(fault, Infiltrate):
             self.insiders.append(Insider(
-                self.around, len(self.insiders), fault.lie, through=self.dice.choice(self.alive()),
+                self.around, len(self.insiders), fault.lie, through=self.rng.choice(self.alive()),
                 tokens=self.schedule.step_tokens, honest_s=fault.honest_s,
             ))
         elif isinstance(fault, Amend):
@@ -370,10 +370,10 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
     `notes`: include the product's log messages."""
     outcome = Outcome(schedule)
     BROKEN.clear()
-    stories: list[Story] = []
+    stories: list[Scenario] = []
 
     async def told(loop: StepLoop) -> None:
-        story = Story(loop, schedule, outcome)
+        story = Scenario(loop, schedule, outcome)
         stories.append(story)
         handler, log = Notes(story.books), logging.getLogger("swarm")
         level, handlers = log.level, log.handlers
@@ -381,7 +381,7 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
             log.handlers = [handler]
             log.setLevel(logging.INFO)
         try:
-            await story.tell()
+            await story.run_scenario()
         except Broken as broken:
             outcome.problem = str(broken)
             outcome.log += [f"nobody asked for {problem}" for problem in loop.problems]

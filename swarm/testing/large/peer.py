@@ -72,7 +72,7 @@ class SeatPeer(Peer):
         self.averager.start()
         self._spawn(self._beat_forever())
         while True:
-            await asyncio.sleep(self._every_s * self.around.dice.uniform(0.5, 1.5))
+            await asyncio.sleep(self._every_s * self.around.rng.uniform(0.5, 1.5))
             if self.training and self.averager.may_train():
                 for fragment in self.holds:
                     self._train(fragment)
@@ -125,7 +125,7 @@ class SeatPeer(Peer):
             for peer_id in sorted(needed.union(self._swarm.neighbours(self))):
                 if peer_id not in self.heard or now - self.heard[peer_id][1] >= BEAT_S:
                     self._beat(peer_id, status, wants_answer=True)
-            await asyncio.sleep(HEARTBEAT_S * self.around.dice.uniform(0.8, 1.2))
+            await asyncio.sleep(HEARTBEAT_S * self.around.rng.uniform(0.8, 1.2))
 
     def _beat(self, peer_id: str, status: Status, *, wants_answer: bool) -> None:
         network = self.around.network

@@ -17,7 +17,7 @@ from swarm.config import SPOKEN_FORMATS, AccessConfig, AveragingConfig, DataConf
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
-from swarm.testing.faults.books import Books
+from swarm.testing.faults.books import InvariantChecker
 from swarm.testing.faults.endpoint import Answer
 from swarm.testing.faults.fragments import layouts_with, starts_of
 from swarm.testing.faults.harm import BROKEN, Broken
@@ -41,7 +41,7 @@ class LargeSwarm:
         """`size` peers, of which the first `founders` begin the run. The very first one is its owner. `values`: of each
         fragment; rows of the table need a run with one fragment. `lying`: the share of liars. `stages`: the
         fragments that the peers hold, in turn; by default each holds all."""
-        self.loop, self.size, self.dice, self.books = loop, size, random.Random(seed), Books()
+        self.loop, self.size, self.rng, self.books = loop, size, random.Random(seed), InvariantChecker()
         self._seed, self._num_keys, self._uplink_bytes_per_s = seed, 0, uplink_bytes_per_s
         self._stages = stages or (tuple(range(len(values))),)
         self.keys = [self._new_key() for _ in range(size)]
@@ -58,8 +58,8 @@ class LargeSwarm:
         )
         layouts = layouts_with(tuple(count // LAYOUT_COLUMNS for count in values))
         starts = tuple(replace(start, buffers=()) for start in starts_of(layouts))
-        self.network = Network(loop, self.dice, loss=0.0, twice=0.0, delay_s=0.04)
-        self._around = Environment(loop, self.network, self.run, layouts, starts, self.dice, self.books.watch)
+        self.network = Network(loop, self.rng, loss=0.0, twice=0.0, delay_s=0.04)
+        self._around = Environment(loop, self.network, self.run, layouts, starts, self.rng, self.books.watch)
         lies = [row > 0 and int((row + 1) * lying) > int(row * lying) for row in range(size)]
         self._lies = lies
         self.liars = {key.peer_id for key, is_liar in zip(self.keys, lies, strict=True) if is_liar}
@@ -93,7 +93,7 @@ class LargeSwarm:
         )
         self.surplus.is_real[row] = True
         if self._lies[row]:
-            LIES[self.dice.randrange(len(LIES))](peer, self.liars)
+            LIES[self.rng.randrange(len(LIES))](peer, self.liars)
         for fragment in peer.averager._fragments.values():
             self._count_proposals(peer, fragment.rounds.opener)
         return peer

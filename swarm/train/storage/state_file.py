@@ -21,7 +21,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state import contributor_history, credit
-from swarm.averaging.state.course import Course
+from swarm.averaging.state.course import ControlState
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write
@@ -88,7 +88,7 @@ def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: 
                     state = GlobalState(
                         fragment, tip.version, tip.tokens, weights, tuple(buffers), listed,
                         credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, tip.tokens),
-                        records.parse(Course, json.loads(said.get("course", "{}"))),
+                        records.parse(ControlState, json.loads(said.get("course", "{}"))),
                     )
                     if state.digest == tip.digest:
                         return state
@@ -119,10 +119,10 @@ def read_tip(path: Path) -> tuple[int, Tip]:
         return int(said["fragment"]), records.parse(Tip, tip)
 
 
-def read_course(path: Path) -> Course:
+def read_course(path: Path) -> ControlState:
     """The course that a file says its state has. Raises like `read_tip`."""
     with _metadata(path) as said:
-        return records.parse(Course, json.loads(said.get("course", "{}")))
+        return records.parse(ControlState, json.loads(said.get("course", "{}")))
 
 
 @contextlib.contextmanager

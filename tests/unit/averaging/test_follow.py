@@ -197,7 +197,7 @@ def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
         for number in range(50):
             follower._exclude(held(peers[0]), f"peer {number}")
             await asyncio.sleep(DISTRUST_S + MAX_DISTRUST_S + 1)
-        assert list(follower._pursuit(held(peers[0])).excluded) == ["peer 49"]
+        assert list(follower._catch_up_state(held(peers[0])).excluded) == ["peer 49"]
 
     tell(story)
 

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from swarm.averaging.state import roster as rules
-from swarm.averaging.state.course import Course
+from swarm.averaging.state.course import ControlState
 from swarm.averaging.state.roster import Roster, RoundOutcome, Seat, next_roster
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, canonical_json, load_run
 from swarm.errors import ConfigError
@@ -76,8 +76,8 @@ def test_all_take_turns_and_the_roster_stays_within_one_round(seats: int) -> Non
         assert len(roster.seats) <= 62 and len(roster.committee) == seats and IDS[0] in roster.committee
         trained.update(roster.committee)
     assert trained == set(IDS[:seats + 30])
-    stored = Course(roster=roster).canonical()
-    assert records.parse(Course, json.loads(stored)).roster.hash == roster.hash and len(stored) < 8000
+    stored = ControlState(roster=roster).canonical()
+    assert records.parse(ControlState, json.loads(stored)).roster.hash == roster.hash and len(stored) < 8000
 
 
 def test_keys_that_never_work_displace_nobody_and_get_no_vote() -> None:
