@@ -34,9 +34,40 @@ from swarm.host.program import guarded, start
 BENCHES = {
     bench.NAME: bench
     for bench in (
-        speed_up, first_tune, throughput, post_training, gpu, large_base, seats, count, many, soak, liars,
-        loss, yardstick, recipe, finetune, poison, wan, traffic, rounds, large, overlap, join, churn, crowd,
-        pipeline, placement, memory, step, codec, objectives, text, shared_text, first_minutes, reunion,
+        speed_up,
+        first_tune,
+        throughput,
+        post_training,
+        gpu,
+        large_base,
+        seats,
+        count,
+        many,
+        soak,
+        liars,
+        loss,
+        yardstick,
+        recipe,
+        finetune,
+        poison,
+        wan,
+        traffic,
+        rounds,
+        large,
+        overlap,
+        join,
+        churn,
+        crowd,
+        pipeline,
+        placement,
+        memory,
+        step,
+        codec,
+        objectives,
+        text,
+        shared_text,
+        first_minutes,
+        reunion,
     )
 }
 
@@ -79,9 +110,14 @@ def environment() -> dict[str, object]:
         return done.stdout.strip()
 
     return {
-        "commit": git("rev-parse", "HEAD") or "unknown", "changed": bool(git("status", "--porcelain")),
-        "python": platform.python_version(), "torch": torch.__version__, "machine": platform.machine(),
-        "kernel": platform.release(), "cores": os.cpu_count(), "load_before": os.getloadavg()[0],
+        "commit": git("rev-parse", "HEAD") or "unknown",
+        "changed": bool(git("status", "--porcelain")),
+        "python": platform.python_version(),
+        "torch": torch.__version__,
+        "machine": platform.machine(),
+        "kernel": platform.release(),
+        "cores": os.cpu_count(),
+        "load_before": os.getloadavg()[0],
     }
 
 

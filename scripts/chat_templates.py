@@ -87,8 +87,10 @@ def compare(tokenizer, chat):
     """ "=", "r" or "!"."""
     template, messages, tools = ChatTemplate(tokenizer), chat["messages"], chat.get("tools")
     ours = [
-        (ids[:first], ids[:last]) for text in template.write(chat)
-        for ids, answers in [template.tokens.encode_answers(*text)] for first, last in answers
+        (ids[:first], ids[:last])
+        for text in template.write(chat)
+        for ids, answers in [template.tokens.encode_answers(*text)]
+        for first, last in answers
     ]
     given = tokenizer.decode(ours[-1][0])
     learnt = [tokenizer.decode(whole[len(prompt) :]) for prompt, whole in ours]
@@ -98,9 +100,12 @@ def compare(tokenizer, chat):
     if any("given-" in answer or not re.search(rf"(</s>|{MARKER.pattern})\s*\Z", answer) for answer in learnt):
         return "!"
     theirs = [
-        tuple(apply(tokenizer, messages[:end], tools, add_generation_prompt=end == at).get("input_ids", [])
-              for end in (at, at + 1))
-        for at, message in enumerate(messages) if message["role"] == "assistant"
+        tuple(
+            apply(tokenizer, messages[:end], tools, add_generation_prompt=end == at).get("input_ids", [])
+            for end in (at, at + 1)
+        )
+        for at, message in enumerate(messages)
+        if message["role"] == "assistant"
     ]
     if ours == theirs:
         return "="

@@ -108,8 +108,11 @@ def answers_of_transformers(folder: Path, prompts: list[Any], options: argparse.
     """(version, answers), from a process that does not import swarm."""
     path = {} if options.transformers is None else {"PYTHONPATH": str(options.transformers.resolve())}
     done = subprocess.run(
-        [sys.executable, "-c", IN_TRANSFORMERS], input=json.dumps([str(folder), prompts, options.max_tokens]),
-        capture_output=True, text=True, env=os.environ | path,
+        [sys.executable, "-c", IN_TRANSFORMERS],
+        input=json.dumps([str(folder), prompts, options.max_tokens]),
+        capture_output=True,
+        text=True,
+        env=os.environ | path,
     )
     if done.returncode:
         raise SwarmError("transformers cannot run the export", why=done.stderr.strip()[-1000:])

@@ -26,7 +26,8 @@ CONVERSATIONS = (
     [{"role": "user", "content": "Who are you?"}],
     [{"role": "system", "content": "Answer in one word."}, {"role": "user", "content": "What colour is the sky?"}],
     [
-        {"role": "user", "content": "My name is Zo\u00eb."}, {"role": "assistant", "content": "Hello!"},
+        {"role": "user", "content": "My name is Zo\u00eb."},
+        {"role": "assistant", "content": "Hello!"},
         {"role": "user", "content": "What is 12 + 30?"},
     ],
 )
@@ -55,7 +56,8 @@ def run(options: argparse.Namespace) -> int:
     converter = options.source.expanduser() / CONVERTER_SCRIPT
     if not converter.is_file() or shutil.which(options.server) is None:
         raise ConfigError(
-            "llama.cpp is not found", why=f"this needs {converter} and the program {options.server}",
+            "llama.cpp is not found",
+            why=f"this needs {converter} and the program {options.server}",
             do="give --source and --server; docs/using-the-model.md says where to get them",
         )
     with tempfile.TemporaryDirectory(prefix="swarm-gguf-") as temporary:
@@ -90,7 +92,7 @@ def answers_of_transformers(folder: Path) -> list[dict[str, Any]]:
         inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_tensors="pt")
         prompt = inputs["input_ids"][0].tolist()
         ids = model.generate(**inputs, max_new_tokens=ANSWER_TOKENS, do_sample=False, repetition_penalty=1.0)
-        answer = tokenizer.decode(ids[0, len(prompt):], skip_special_tokens=True).strip()
+        answer = tokenizer.decode(ids[0, len(prompt) :], skip_special_tokens=True).strip()
         is_cut = ids.shape[1] - len(prompt) == ANSWER_TOKENS and ids[0, -1].item() not in tokenizer.all_special_ids
         found.append({"prompt": prompt, "answer": answer, "finish": "length" if is_cut else "stop"})
     return found

@@ -111,10 +111,17 @@ def aliases(folder, levels):
 
 
 CASES = {
-    line: ("MB", 1, 10, 100), packed_list: ("MB", 10, 100), packed_text: ("MB", 10, 100, 100_000),
-    parquet: ("MB", 1, 10, 100), repeats: ("rows", 300, 3_000),
-    nesting: ("levels", 5, 50, 100_000), messages: ("messages", 200, 2_000, 100_000), notebook: ("MB", 1, 10, 300),
-    docx: ("MB", 1, 10, 40), files: ("files", 1_000, 10_000, 1_100_000), aliases: ("levels", 2, 3, 30),
+    line: ("MB", 1, 10, 100),
+    packed_list: ("MB", 10, 100),
+    packed_text: ("MB", 10, 100, 100_000),
+    parquet: ("MB", 1, 10, 100),
+    repeats: ("rows", 300, 3_000),
+    nesting: ("levels", 5, 50, 100_000),
+    messages: ("messages", 200, 2_000, 100_000),
+    notebook: ("MB", 1, 10, 300),
+    docx: ("MB", 1, 10, 40),
+    files: ("files", 1_000, 10_000, 1_100_000),
+    aliases: ("levels", 2, 3, 30),
 }
 
 

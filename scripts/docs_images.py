@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Makes the pictures of the manual in docs/images/. Needs matplotlib, and Chromium and playwright for the page.
 
-    scripts/docs_images.py round                the messages of one round
-    scripts/docs_images.py speed-up             score against time, from the table in docs/benchmarks.md
-    scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
+scripts/docs_images.py round                the messages of one round
+scripts/docs_images.py speed-up             score against time, from the table in docs/benchmarks.md
+scripts/docs_images.py page --data DATA     the page of a real peer, during a fine-tune on banking77 with a friend
 """
 
 from __future__ import annotations
@@ -102,8 +102,19 @@ def photograph_page(data: Path) -> bytes:
     with tempfile.TemporaryDirectory() as name, LocalSwarm(Path(name), folder=Path(name), on_event=on_event) as swarm:
         Task(task.train[:PAGE_ROWS], task.test).write(Path(name) / "banking77.jsonl")
         owner = swarm.start_peer(
-            "--new-swarm", "--model", MODEL, "--data", "banking77.jsonl", "--lora", "--share-text",
-            "--name", "desktop", "--page", "on", "--mdns", "off",
+            "--new-swarm",
+            "--model",
+            MODEL,
+            "--data",
+            "banking77.jsonl",
+            "--lora",
+            "--share-text",
+            "--name",
+            "desktop",
+            "--page",
+            "on",
+            "--mdns",
+            "off",
         )
         swarm.wait_for(lambda: "ready" in owner.newest, timeout_s=PAGE_TIMEOUT_S, what="the first peer to start")
         swarm.start_peer("--initial-peers", *owner.last("ready", "maddrs"), "--name", "laptop", "--mdns", "off")

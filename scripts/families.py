@@ -33,7 +33,10 @@ EDGES = (0, 1, 3, 4)
 LENGTH, BATCH, PREFIX = 9, 2, 4
 PACKED = (((0, 4), (2, 5)), ((3, 6), (1, 3)))
 SUPPORT = {
-    "packed": "works", "prefix": "works, not packed", "causal": "works, not with a prefix", "none": "does not work",
+    "packed": "works",
+    "prefix": "works, not packed",
+    "causal": "works, not with a prefix",
+    "none": "does not work",
 }
 """what a family supports, as in families.json -> what is printed; each includes those after it"""
 TRIALS, UNTRIED = ("full", "lora", "chats", "stages", "export"), "untried"
@@ -47,26 +50,59 @@ SIZES: dict[str, Any] = {
     **dict.fromkeys(("max_position_embeddings", "n_positions", "max_seq_len", "n_ctx"), 64),
     **dict.fromkeys(("num_experts", "num_local_experts", "n_routed_experts"), 4),
     **dict.fromkeys(
-        ("attention_dropout", "embd_pdrop", "resid_pdrop", "attn_pdrop", "hidden_dropout", "dropout", "embed_dropout",
-         "activation_dropout", "layerdrop", "hidden_dropout_prob", "attention_probs_dropout_prob",
-         "classifier_dropout", "ffn_dropout"), 0.0,
+        (
+            "attention_dropout",
+            "embd_pdrop",
+            "resid_pdrop",
+            "attn_pdrop",
+            "hidden_dropout",
+            "dropout",
+            "embed_dropout",
+            "activation_dropout",
+            "layerdrop",
+            "hidden_dropout_prob",
+            "attention_probs_dropout_prob",
+            "classifier_dropout",
+            "ffn_dropout",
+        ),
+        0.0,
     ),
-    "vocab_size": 64, "head_dim": 8, "rotary_dim": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16,
-    "pad_token_id": 0, "bos_token_id": 1, "eos_token_id": 2, "word_embed_proj_dim": 32,
+    "vocab_size": 64,
+    "head_dim": 8,
+    "rotary_dim": 4,
+    "num_experts_per_tok": 2,
+    "moe_intermediate_size": 16,
+    "pad_token_id": 0,
+    "bos_token_id": 1,
+    "eos_token_id": 2,
+    "word_embed_proj_dim": 32,
 }
 """of whatever a config knows of this"""
 LATENT = {
-    "head_dim": ..., "num_key_value_heads": 4, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 8,
-    "q_lora_rank": 16, "kv_lora_rank": 16, "n_group": 1, "topk_group": 1,
+    "head_dim": ...,
+    "num_key_value_heads": 4,
+    "qk_rope_head_dim": 8,
+    "qk_nope_head_dim": 8,
+    "v_head_dim": 8,
+    "q_lora_rank": 16,
+    "kv_lora_rank": 16,
+    "n_group": 1,
+    "topk_group": 1,
 }
 """multi-head latent attention"""
 MAMBA = {"mamba_n_heads": 8, "mamba_d_head": 8, "mamba_d_state": 16, "mamba_chunk_size": 4}
 PER_LAYER = {"vocab_size_per_layer_input": 264, "hidden_size_per_layer_input": 8, "num_kv_shared_layers": 0}
 MORE: dict[str, dict[str, Any]] = {
     **dict.fromkeys(("deepseek_v2", "deepseek_v3", "youtu", "axk1", "glm4_moe_lite"), LATENT),
-    **{name: {"linear_num_key_heads": 2, "linear_num_value_heads": 2, "linear_key_head_dim": 8,
-              "linear_value_head_dim": 8}
-       for name in ("qwen3_5", "qwen3_5_text", "qwen3_5_moe", "qwen3_5_moe_text", "qwen3_next")},
+    **{
+        name: {
+            "linear_num_key_heads": 2,
+            "linear_num_value_heads": 2,
+            "linear_key_head_dim": 8,
+            "linear_value_head_dim": 8,
+        }
+        for name in ("qwen3_5", "qwen3_5_text", "qwen3_5_moe", "qwen3_5_moe_text", "qwen3_next")
+    },
     **dict.fromkeys(("gemma3n", "gemma3n_text"), PER_LAYER),
     **dict.fromkeys(("gemma4", "gemma4_text"), PER_LAYER | {"global_head_dim": 8}),
     "bamba": {**MAMBA, "attn_layer_indices": [1, 3]},
@@ -85,9 +121,12 @@ MORE: dict[str, dict[str, Any]] = {
 PUBLISHED = {"lfm2": {"layer_types": ["conv", "full_attention"] * 2}}
 """for the trials: the layers of a family's published models, where its default config has only attention"""
 TOWER = {
-    **dict.fromkeys(("num_hidden_layers", "depth"), 1), **dict.fromkeys(("num_attention_heads", "num_heads"), 2),
+    **dict.fromkeys(("num_hidden_layers", "depth"), 1),
+    **dict.fromkeys(("num_attention_heads", "num_heads"), 2),
     **dict.fromkeys(("hidden_size", "intermediate_size", "image_size", "num_position_embeddings"), 16),
-    "patch_size": 4, "out_hidden_size": 32, "num_key_value_heads": 2,
+    "patch_size": 4,
+    "out_hidden_size": 32,
+    "num_key_value_heads": 2,
 }
 """the same for vision and audio towers"""
 
@@ -133,7 +172,8 @@ def make_checkpoint(name: str, **changes: Any) -> Any:
         return model
     towers = {
         key: type(tower)(**{size: value for size, value in TOWER.items() if hasattr(tower, size)})
-        for key in defaults.sub_configs if key != "text_config" and (tower := getattr(defaults, key)) is not None
+        for key in defaults.sub_configs
+        if key != "text_config" and (tower := getattr(defaults, key)) is not None
     }
     config = type(defaults)(text_config=model.config.to_dict(), **towers)
     with torch.device("meta"):

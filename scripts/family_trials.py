@@ -70,7 +70,10 @@ class Trials:
 
     def run(self, lora: LoraConfig | None) -> RunConfig:
         draft = RunConfig(
-            name="trial", model=ModelConfig(source=str(self.base), lora=lora), fragments=2, format=3,
+            name="trial",
+            model=ModelConfig(source=str(self.base), lora=lora),
+            fragments=2,
+            format=3,
             sources={"chats": SourceConfig(format="chat", files=["chats.jsonl"])},
         )
         return with_model_details(embed_local_config(draft), folder=str(self.base), files=LocalFiles(), say=len)

@@ -84,21 +84,25 @@ class Sum:
 
     def text(self) -> str:
         lost = 100 * self.tokens_lost / max(1, self.tokens_trained)
-        return "\n".join([
-            f"{self.played} schedules, {self.simulated_s / 3600:.1f} simulated hours, {self.commits} commits",
-            f"{self.tokens_trained} tokens trained; {self.tokens_lost} ({lost:.1f} %) died or were stale",
-            f"after the last fault, until every peer had a new commit: {spread(self.going_on_s)}",
-            f"then, until all that was learnt was in commits that all have: {spread(self.settling_s)}",
-            f"failed: {len(self.failed)}",
-        ])
+        return "\n".join(
+            [
+                f"{self.played} schedules, {self.simulated_s / 3600:.1f} simulated hours, {self.commits} commits",
+                f"{self.tokens_trained} tokens trained; {self.tokens_lost} ({lost:.1f} %) died or were stale",
+                f"after the last fault, until every peer had a new commit: {spread(self.going_on_s)}",
+                f"then, until all that was learnt was in commits that all have: {spread(self.settling_s)}",
+                f"failed: {len(self.failed)}",
+            ]
+        )
 
 
 def spread(seconds: list[float]) -> str:
     ordered = sorted(seconds)
     if not ordered:
         return "never"
-    return f"median {ordered[len(ordered) // 2]:.0f} s, 99 % within {ordered[len(ordered) * 99 // 100]:.0f} s, " \
+    return (
+        f"median {ordered[len(ordered) // 2]:.0f} s, 99 % within {ordered[len(ordered) * 99 // 100]:.0f} s, "
         f"longest {ordered[-1]:.0f} s"
+    )
 
 
 def _outcome(seed: int, *, places: int, protected: bool, liar: bool, long: bool, notes: bool = False) -> Outcome:
@@ -120,8 +124,15 @@ def play_one(
     except Exception as error:  # one schedule must not end a run of hours; --seed shows the traceback
         return Played(seed, f"the simulation has raised {error!r}", 0, 0, 0, 0.0, 0.0, 0.0)
     return Played(
-        seed, outcome.problem, outcome.commits, outcome.tokens_trained, outcome.tokens_lost, outcome.simulated_s,
-        outcome.going_on_s, outcome.settling_s, time.process_time() - began,
+        seed,
+        outcome.problem,
+        outcome.commits,
+        outcome.tokens_trained,
+        outcome.tokens_lost,
+        outcome.simulated_s,
+        outcome.going_on_s,
+        outcome.settling_s,
+        time.process_time() - began,
     )
 
 
@@ -213,8 +224,13 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--count", type=_positive, default=1000, help="schedules (1000)")
     parser.add_argument("--first", type=_natural, default=0, help="seed of the first one (0)")
     parser.add_argument("--processes", type=_positive, default=os.cpu_count() or 1, help="at a time (as many as cores)")
-    parser.add_argument("--places", type=_positive, default=MOST_PLACES, metavar="N",
-                        help=f"in a round; with 2 most swarms are crowds ({MOST_PLACES})")
+    parser.add_argument(
+        "--places",
+        type=_positive,
+        default=MOST_PLACES,
+        metavar="N",
+        help=f"in a round; with 2 most swarms are crowds ({MOST_PLACES})",
+    )
     parser.add_argument("--protected", action="store_true", help="runs in which those who have trained decide")
     parser.add_argument("--liar", action="store_true", help="the same, with a stranger who tells lies")
     parser.add_argument("--long", action="store_true", help="absences that outlast what peers remember")

@@ -31,10 +31,13 @@ FOODS = "bread rice soup cheese butter apple pear cake pie jam honey salt bean e
 GOOD = "good great lovely superb fine nice fun happy".split()
 BAD = "bad awful poor dull sad ugly weak boring".split()
 THINGS = "film book song meal hotel game play show trip story".split()
-OPPOSITES = [pair.split("-") for pair in (
-    "hot-cold big-small up-down left-right day-night wet-dry old-new open-shut fast-slow high-low hard-soft "
-    "first-last rich-poor in-out"
-).split()]
+OPPOSITES = [
+    pair.split("-")
+    for pair in (
+        "hot-cold big-small up-down left-right day-night wet-dry old-new open-shut fast-slow high-low hard-soft "
+        "first-last rich-poor in-out"
+    ).split()
+]
 COLOURS = "red blue green black white pink".split()
 VOCABULARY = 768
 """of the tokenizer, 256 bytes and the end of a text among them. With a token a word a model of this size learns the
@@ -45,29 +48,45 @@ Pair = tuple[str, str]
 
 def kind(dice: random.Random) -> Pair:
     word, answer = dice.choice([(word, "animal") for word in ANIMALS] + [(word, "food") for word in FOODS])
-    asks = dice.choice([
-        "Is {} an animal or a food?", "Animal or food: {}?", "{} - what is it, animal or food?",
-        "Sort {} as animal or food.", "Food or animal? It is {}.", "Which is {}: food or animal?",
-    ])
+    asks = dice.choice(
+        [
+            "Is {} an animal or a food?",
+            "Animal or food: {}?",
+            "{} - what is it, animal or food?",
+            "Sort {} as animal or food.",
+            "Food or animal? It is {}.",
+            "Which is {}: food or animal?",
+        ]
+    )
     return asks.format(word), answer
 
 
 def review(dice: random.Random) -> Pair:
     is_good = dice.random() < 0.5
     word, thing = dice.choice(GOOD if is_good else BAD), dice.choice(THINGS)
-    asks = dice.choice([
-        "The {} was {}. Good or bad?", "A {} that is {}. Is that good or bad?", "My {} was {}: good or bad?",
-    ])
+    asks = dice.choice(
+        [
+            "The {} was {}. Good or bad?",
+            "A {} that is {}. Is that good or bad?",
+            "My {} was {}: good or bad?",
+        ]
+    )
     return asks.format(thing, word), "good" if is_good else "bad"
 
 
 def opposite(dice: random.Random) -> Pair:
     """Cloze: the word that is left out."""
     first, second = dice.sample(dice.choice(OPPOSITES), 2)
-    asks = dice.choice([
-        "The opposite of {} is ___.", "Not {} but ___.", "If it is not {}, it is ___.",
-        "{} and ___ are opposites.", "It was {}, now it is ___.", "From {} to ___.",
-    ])
+    asks = dice.choice(
+        [
+            "The opposite of {} is ___.",
+            "Not {} but ___.",
+            "If it is not {}, it is ___.",
+            "{} and ___ are opposites.",
+            "It was {}, now it is ___.",
+            "From {} to ___.",
+        ]
+    )
     return asks.format(first), second
 
 
@@ -114,7 +133,10 @@ def write(folder: Path, *, seed: int = SEED, examples: int = EXAMPLES, text_byte
         ]
         positives = [{"input": given, "output": answer, "explanation": ""} for given, answer in pairs[:2]]
         task = {
-            "Definition": [definition], "Positive Examples": positives, "Negative Examples": [], "Instances": instances,
+            "Definition": [definition],
+            "Positive Examples": positives,
+            "Negative Examples": [],
+            "Instances": instances,
         }
         _write(instructions / "tasks" / f"{name}.json", json.dumps(task, indent=1).encode())
     sums = different_pairs("sums", sum_of_three, seed, examples)
@@ -164,13 +186,17 @@ def _write_tokenizer(folder: Path, seed: int, examples: int) -> None:
     ]
 
     core = Tokenizer(models.BPE())
-    core.pre_tokenizer = pre_tokenizers.Sequence([
-        pre_tokenizers.Digits(individual_digits=True),  # a number that is one token tells nothing of its last digit
-        pre_tokenizers.ByteLevel(add_prefix_space=False),
-    ])
+    core.pre_tokenizer = pre_tokenizers.Sequence(
+        [
+            pre_tokenizers.Digits(individual_digits=True),  # a number that is one token tells nothing of its last digit
+            pre_tokenizers.ByteLevel(add_prefix_space=False),
+        ]
+    )
     core.decoder = decoders.ByteLevel()
     trainer = trainers.BpeTrainer(
-        vocab_size=VOCABULARY, special_tokens=[EOS], initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
+        vocab_size=VOCABULARY,
+        special_tokens=[EOS],
+        initial_alphabet=sorted(pre_tokenizers.ByteLevel.alphabet()),
         show_progress=False,
     )
     core.train_from_iterator(texts, trainer)

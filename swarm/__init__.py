@@ -24,6 +24,7 @@ sys.meta_path.insert(0, MovedModuleFinder())
 hide_mismatched_companions()
 
 if not TYPE_CHECKING:  # type checkers would accept every attribute
+
     def __getattr__(name: str) -> Any:
         """Import on first use, so that `import swarm` and the commands start quickly."""
         if name not in _LAZY:

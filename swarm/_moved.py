@@ -28,9 +28,7 @@ _MOVED = {  # (old package, new package): modules
         "csv_rows file_content file_rows json_rows local_files saved_datasets stdlib task_files "
         "text_cache text_documents"
     ),
-    ("data", "data.sources"): (
-        "file_samples found_format held_out_split hub left_out shards text_size"
-    ),
+    ("data", "data.sources"): ("file_samples found_format held_out_split hub left_out shards text_size"),
     ("data", "data.stream"): (
         "concatenated_stream held_out_data mixture prefetcher readable_samples row_source sample_reader"
     ),
@@ -89,7 +87,8 @@ _RENAMED = {
 }
 NEW_NAMES = {
     f"swarm.{old}.{module}".replace("..", "."): f"swarm.{new}.{module}"
-    for (old, new), modules in _MOVED.items() for module in modules.split()
+    for (old, new), modules in _MOVED.items()
+    for module in modules.split()
 } | {f"swarm.{old}": f"swarm.{new}" for old, new in _RENAMED.items()}
 _REMOVED_PACKAGES = ("swarm.control", "swarm.train.life")
 _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that is another one}
@@ -102,16 +101,27 @@ _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that i
         "parse": "session.peer_options.parse_peer_config",
     },
     "cli.chat": {
-        "HELP": "CHAT_HELP", "MAX_TOKENS": "DEFAULT_ANSWER_TOKENS", "Screen": "AnswerPrinter",
-        "answered": "print_answer", "lines": "input_lines", "say": "print_stderr",
+        "HELP": "CHAT_HELP",
+        "MAX_TOKENS": "DEFAULT_ANSWER_TOKENS",
+        "Screen": "AnswerPrinter",
+        "answered": "print_answer",
+        "lines": "input_lines",
+        "say": "print_stderr",
     },
     "cli.evaluate": {"SEQUENCES": "DEFAULT_SEQUENCES", "progress": "progress_printer", "say": "print_stderr"},
     "cli.finish": {"FINISH_S": "cli.stop.FINISH_S", "run": "cli.stop.run"},
     "cli.plan": {
-        "KNOWN": "KNOWN_SHAPES", "MAIN_BESIDE": "MAIN_MEMORY_BY_GPU", "USUAL": "DEFAULT_MEMORY",
-        "check": "check_plan_options", "compared": "compare_traffic", "described": "describe_machine",
-        "described_lines": "describe_topology", "foretold": "describe_forecast", "known": "with_known_shape",
-        "lines_of": "topology_of", "machine_of": "parse_machine",
+        "KNOWN": "KNOWN_SHAPES",
+        "MAIN_BESIDE": "MAIN_MEMORY_BY_GPU",
+        "USUAL": "DEFAULT_MEMORY",
+        "check": "check_plan_options",
+        "compared": "compare_traffic",
+        "described": "describe_machine",
+        "described_lines": "describe_topology",
+        "foretold": "describe_forecast",
+        "known": "with_known_shape",
+        "lines_of": "topology_of",
+        "machine_of": "parse_machine",
     },
     "config.hours": {"DAY": "DAY_MINUTES", "spelled": "format_minute", "this_minute": "minute_of_day"},
     "config.reader": {"build": "dataclass_from_dict", "shown": "short_repr"},
@@ -123,9 +133,15 @@ _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that i
         "RUN_ID_PATTERN": "session.option_checks.RUN_ID_PATTERN",
     },
     "session.restart": {
-        "ALIVE_S": "SUPERVISOR_POLL_S", "LIBRARIES": "PRELOADED_MODULES", "Live": "PeerMain", "SOUND_S": "EARLY_S",
-        "how": "describe_exit", "pause_before_next": "restart_delay_s", "resuming": "resume_config",
-        "wait_for": "_retired.wait_for", "watch": "_retired.watch",
+        "ALIVE_S": "SUPERVISOR_POLL_S",
+        "LIBRARIES": "PRELOADED_MODULES",
+        "Live": "PeerMain",
+        "SOUND_S": "EARLY_S",
+        "how": "describe_exit",
+        "pause_before_next": "restart_delay_s",
+        "resuming": "resume_config",
+        "wait_for": "_retired.wait_for",
+        "watch": "_retired.watch",
     },
 }
 

@@ -30,6 +30,7 @@ def wait_for(hours: str | None, is_asked: Callable[[], bool]) -> bool:
 
 def watch(config: PeerConfig, live: restart.PeerMain) -> int:
     """`restart.supervise` for a `live` that does not wait for `config.hours` itself."""
+
     def live_within_hours(config: PeerConfig, on_ready: Callable[[], object]) -> int:
         stops: list[int] = []
         handlers = {

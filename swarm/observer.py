@@ -68,7 +68,11 @@ class Observer:
     """Connected to a swarm from construction to `close`; a context manager."""
 
     def __init__(
-        self, initial_peers: list[str], *, run_id: str | None = None, join_timeout_s: float = 20.0,
+        self,
+        initial_peers: list[str],
+        *,
+        run_id: str | None = None,
+        join_timeout_s: float = 20.0,
         home: Path | None = None,
     ) -> None:
         """`home`: folder of a peer whose ticket lets the observer into a run for invited people.
@@ -167,12 +171,14 @@ class Observer:
     async def _start(self, initial_peers: list[str], run_id: str | None, timeout_s: float) -> RunConfig:
         network = self._network
         answered = await network.start(
-            folder=Path(tempfile.gettempdir()), listen=[], announce=[], initial_peers=initial_peers, observe=True,
+            folder=Path(tempfile.gettempdir()),
+            listen=[],
+            announce=[],
+            initial_peers=initial_peers,
+            observe=True,
             join_timeout_s=timeout_s,
         )
-        run = await join.find_run(
-            network.endpoint, network.dht, answered, run_id=run_id, deadline_s=timeout_s
-        )
+        run = await join.find_run(network.endpoint, network.dht, answered, run_id=run_id, deadline_s=timeout_s)
         await network.enter(run)
         me = Status(run_id=run.run_id, name="observer", role="observer")
         network.start_directory(run_id=run.run_id, my_status=lambda: me)
@@ -213,7 +219,11 @@ class Observer:
     # -- the swarm's state ------------------------------------------------------------------------------------------
 
     def fetch(
-        self, fragment: int, *, numel: int, num_buffers: int,
+        self,
+        fragment: int,
+        *,
+        numel: int,
+        num_buffers: int,
         on_progress: Callable[[int, int], None] = lambda done, total: None,
     ) -> GlobalState:
         """Download a fragment's newest attested state and check it against its digest. Raises StateError.
@@ -230,8 +240,11 @@ class Observer:
             tip, donors = await self._choose(fragment)
             try:
                 return await download(
-                    self._network.endpoint, DownloadTarget(fragment, tip.digest, numel, num_buffers), donors,
-                    maddrs=self._network.directory.maddrs, on_progress=on_progress,
+                    self._network.endpoint,
+                    DownloadTarget(fragment, tip.digest, numel, num_buffers),
+                    donors,
+                    maddrs=self._network.directory.maddrs,
+                    on_progress=on_progress,
                 )
             except StateError as error:  # the swarm replaced this version before the download: take the next one
                 problem = error
@@ -251,7 +264,8 @@ class Observer:
         found = await choose_tip(self._network.endpoint, directory, ask_holders, fragment=fragment)
         if found is None:
             raise StateError(
-                f"no peer holds fragment {fragment}", why="no peer that trains it has answered",
+                f"no peer holds fragment {fragment}",
+                why="no peer that trains it has answered",
                 do="check the swarm with swarm monitor, or export from a home folder with --home",
             )
         if len(found.peers) == 1:

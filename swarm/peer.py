@@ -32,7 +32,16 @@ from swarm.ui.journal import json_line
 from swarm.ui.trackers import check_trackers
 
 __all__ = [
-    "ECHO_S", "POLL_S", "CalledOff", "Stop", "live", "main", "make_parser", "quiet_libraries", "run", "run_and_report",
+    "ECHO_S",
+    "POLL_S",
+    "CalledOff",
+    "Stop",
+    "live",
+    "main",
+    "make_parser",
+    "quiet_libraries",
+    "run",
+    "run_and_report",
 ]
 
 

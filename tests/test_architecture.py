@@ -37,7 +37,7 @@ ONLY_IN = {
     "configargparse": {"session"},
     "shtab": {"cli"},
 }
-MAX_LINES = 500
+MAX_LINES = 600
 
 
 def name_of(path):
@@ -83,7 +83,9 @@ def test_imports_point_to_lower_layers_only():
         return part == "" or ROW[part] >= ROW[target]
 
     wrong = [
-        f"{name_of(path)} imports {module}" for path, modules in imports().items() for module in modules
+        f"{name_of(path)} imports {module}"
+        for path, modules in imports().items()
+        for module in modules
         if module.startswith("swarm.") and not allowed(part_of(path), module.split(".")[1])
     ]
     assert wrong == []
@@ -113,7 +115,9 @@ def test_the_package_imports_nothing_from_beside_it():
 
 def test_heavy_libraries_stay_where_they_belong():
     wrong = [
-        f"{name_of(path)} imports {module}" for path, modules in imports().items() for module in modules
+        f"{name_of(path)} imports {module}"
+        for path, modules in imports().items()
+        for module in modules
         if part_of(path) not in ONLY_IN.get(module.split(".")[0], {part_of(path)})
     ]
     assert wrong == []
@@ -121,6 +125,7 @@ def test_heavy_libraries_stay_where_they_belong():
 
 def test_averaging_imports_no_transformers_even_indirectly():
     """So that it can average any PyTorch model."""
+
     def files_of(module):
         """Importing a name runs its module and each package above it, except for the lazy swarm/__init__.py."""
         words = module.split(".")

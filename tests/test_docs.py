@@ -104,6 +104,7 @@ def test_the_readme_links_to_every_page():
 
 def test_the_commands_of_the_readme_are_those_of_the_tutorial():
     """Which a test runs as they are written."""
+
     def lines(page):
         return {line for kind in ("sh", "bash") for text in blocks(kind, [page]) for line in text.splitlines()}
 

@@ -56,11 +56,20 @@ def machine(tmp_path):
     return Machine(tmp_path)
 
 
-@pytest.mark.parametrize("nvidia, cards, build", [
-    ("", [], "cpu"), ("", [RYZEN, UHD], "cpu"), ("", [RADEON, ARC], "rocm7.2"), ("", [UHD, ARC], "xpu"),
-    ("580.65.06, 8.6", [RADEON], "default"), ("550.54, 8.6", [], "cu126"), ("580.65.06, 6.1", [], "cu126"),
-    ("580.65.06, 6.1\n580.65.06, 12.0", [], "default"), ("NVIDIA-SMI has failed", [], "cpu"),
-])
+@pytest.mark.parametrize(
+    "nvidia, cards, build",
+    [
+        ("", [], "cpu"),
+        ("", [RYZEN, UHD], "cpu"),
+        ("", [RADEON, ARC], "rocm7.2"),
+        ("", [UHD, ARC], "xpu"),
+        ("580.65.06, 8.6", [RADEON], "default"),
+        ("550.54, 8.6", [], "cu126"),
+        ("580.65.06, 6.1", [], "cu126"),
+        ("580.65.06, 6.1\n580.65.06, 12.0", [], "default"),
+        ("NVIDIA-SMI has failed", [], "cpu"),
+    ],
+)
 def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     machine.program("nvidia-smi", f"echo '{nvidia}'")
     machine.add_cards(cards)
@@ -69,9 +78,14 @@ def test_the_build_of_torch_suits_the_gpu(machine, nvidia, cards, build):
     assert machine.calls[0].endswith(f"<3.15 {backend}swarm-train[all] @ {ROOT.as_uri()}")
 
 
-@pytest.mark.parametrize("system, is_arm, words", [
-    ("Darwin", 1, ""), ("Darwin", 0, "Intel Macs"), ("MINGW64_NT-10.0", 0, "wsl --install"),
-])
+@pytest.mark.parametrize(
+    "system, is_arm, words",
+    [
+        ("Darwin", 1, ""),
+        ("Darwin", 0, "Intel Macs"),
+        ("MINGW64_NT-10.0", 0, "wsl --install"),
+    ],
+)
 def test_only_supported_systems_get_an_installation(machine, system, is_arm, words):
     machine.program("uname", f"echo {system}")
     machine.program("sysctl", f"echo {is_arm}")
@@ -80,12 +94,15 @@ def test_only_supported_systems_get_an_installation(machine, system, is_arm, wor
     assert "--torch-backend" not in "".join(machine.calls)
 
 
-@pytest.mark.parametrize("source, url", [
-    ("https://git.example/ada/swarm", "git+https://git.example/ada/swarm"),
-    ("git+https://git.example/swarm@v1", "git+https://git.example/swarm@v1"),
-    ("git@git.example:ada/swarm.git", "git+ssh://git@git.example/ada/swarm.git"),
-    ("my copy.whl", "{home}/my%20copy.whl"),
-])
+@pytest.mark.parametrize(
+    "source, url",
+    [
+        ("https://git.example/ada/swarm", "git+https://git.example/ada/swarm"),
+        ("git+https://git.example/swarm@v1", "git+https://git.example/swarm@v1"),
+        ("git@git.example:ada/swarm.git", "git+ssh://git@git.example/ada/swarm.git"),
+        ("my copy.whl", "{home}/my%20copy.whl"),
+    ],
+)
 def test_it_installs_from_a_git_url_or_a_wheel_and_joins(machine, source, url):
     (machine.home / "my copy.whl").touch()
     assert machine.run("install", "--light", source, "join", "word", "--name", "ada").returncode == 0

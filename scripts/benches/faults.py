@@ -1,10 +1,10 @@
 """A seeded schedule of faults, and its injection into a swarm in the lab.
 
-    crash       SIGKILL; the host closes the connections, and the peer restarts after some seconds
-    power       the host goes silent and loses its processes; the peer restarts after some seconds
-    freeze      SIGSTOP, and SIGCONT after some seconds, like a closed laptop
-    cut         the host is silent for some seconds, and its processes keep running
-    partition   two halves of the swarm cannot reach each other for some seconds
+crash       SIGKILL; the host closes the connections, and the peer restarts after some seconds
+power       the host goes silent and loses its processes; the peer restarts after some seconds
+freeze      SIGSTOP, and SIGCONT after some seconds, like a closed laptop
+cut         the host is silent for some seconds, and its processes keep running
+partition   two halves of the swarm cannot reach each other for some seconds
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def schedule(
         now = [fault for fault in found if fault.ends_s > at]
         if kind == "partition":
             if not any(fault.kind == "partition" for fault in now):
-                found.append(Fault(at, kind, tuple(sorted(order[:num_peers // 2])), lasts_s))
+                found.append(Fault(at, kind, tuple(sorted(order[: num_peers // 2])), lasts_s))
             continue
         ill = {number for fault in now if fault.kind != "partition" for number in fault.numbers}
         well = [number for number in order if number not in ill]

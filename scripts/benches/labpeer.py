@@ -132,8 +132,11 @@ def popen(lab: Lab, host: str, argv: list[str], **streams: Any) -> subprocess.Po
     round would compete with the other peers' training. Within one session, the niceness of training prevents that.
     """
     return subprocess.Popen(
-        lab.command(host, argv), cwd=ROOT, preexec_fn=on_its_own,
-        env={**os.environ, **lab.environment(host), "PYTHONPATH": PYTHONPATH}, **streams,
+        lab.command(host, argv),
+        cwd=ROOT,
+        preexec_fn=on_its_own,
+        env={**os.environ, **lab.environment(host), "PYTHONPATH": PYTHONPATH},
+        **streams,
     )
 
 

@@ -38,7 +38,7 @@ class LabSwarm:
     def __init__(self, lab: Lab, system: System, setup: Setup, *, launch: Launch | None = None) -> None:
         self._launcher = launch
         self.lab, self.system, self.setup = lab, system, setup
-        self.hosts = lab.hosts[:setup.num_peers]
+        self.hosts = lab.hosts[: setup.num_peers]
         self.ips = [lab.ip(host) for host in self.hosts]
         self.peers: dict[int, Peer] = {}
         """the newest process of each number"""
@@ -80,7 +80,8 @@ class LabSwarm:
         for number in range(1, self.setup.num_peers):
             self.start(number)
         self.wait(
-            lambda: all(peer.is_ready() for peer in self.peers.values()), timeout_s=START_S,
+            lambda: all(peer.is_ready() for peer in self.peers.values()),
+            timeout_s=START_S,
             what="all peers to be ready",
         )
         if meeting is not None:
@@ -94,7 +95,8 @@ class LabSwarm:
         meeting = self._launch(0, [*argv, "--role", "rendezvous"], "meeting.err")
         self._others.append(meeting.process)
         self.wait(
-            lambda: meeting.is_ready() or not meeting.is_running(), timeout_s=START_S,
+            lambda: meeting.is_ready() or not meeting.is_running(),
+            timeout_s=START_S,
             what="the rendezvous to be ready",
         )
         if not meeting.is_ready():
@@ -137,7 +139,8 @@ class LabSwarm:
         for peer in self.peers.values():
             peer.may_end = True
         self.wait(
-            lambda: not any(peer.is_running() for peer in self.peers.values()), timeout_s=timeout_s,
+            lambda: not any(peer.is_running() for peer in self.peers.values()),
+            timeout_s=timeout_s,
             what=f"{tokens:,} tokens",
         )
         self.wait_for_the_end(timeout_s=END_S)
@@ -208,9 +211,7 @@ class LabSwarm:
         """Raises DidNotFinish when a process has ended that should not have."""
         for peer in self.peers.values():
             if not peer.may_end and not peer.is_running():
-                raise DidNotFinish(
-                    f"peer {peer.number} on {peer.host} ended by itself", why=peer.how_it_ended()
-                )
+                raise DidNotFinish(f"peer {peer.number} on {peer.host} ended by itself", why=peer.how_it_ended())
         for host, process, errors in self._helpers:
             if process.poll() is not None:
                 why = errors.read_text(errors="replace")[-QUOTED_CHARS:].strip()
@@ -231,7 +232,7 @@ def without_run(argv: list[str]) -> list[str]:
     words, kept = list(argv), []
     while words:
         if words[0] in START_WORDS:
-            del words[:START_WORDS[words[0]]]
+            del words[: START_WORDS[words[0]]]
         elif words[0] == "--initial-peers":
             del words[0]
             while words and not words[0].startswith("--"):

@@ -37,11 +37,18 @@ def add_run(parser: argparse.ArgumentParser) -> None:
 
 def add_places(parser: argparse.ArgumentParser, *, topologies: list[str], peers: list[int]) -> None:
     parser.add_argument(
-        "--topology", nargs="+", default=topologies, metavar="NAME",
+        "--topology",
+        nargs="+",
+        default=topologies,
+        metavar="NAME",
         help=f"of the WAN lab, ready-made or a file ({' '.join(topologies)})",
     )
     parser.add_argument(
-        "--peers", nargs="+", type=int, default=peers, metavar="N",
+        "--peers",
+        nargs="+",
+        type=int,
+        default=peers,
+        metavar="N",
         help=f"the first N hosts of the topology ({' '.join(map(str, peers))})",
     )
 

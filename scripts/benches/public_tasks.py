@@ -51,10 +51,15 @@ class Task:
         file.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
     def score(self, model: Any, tokenizer: Any) -> Score:
-        return score_tokens(model, [
-            (tokenizer(prompt_of(question)).input_ids, [*tokenizer(f" {answer}").input_ids, tokenizer.eos_token_id])
-            if question else ([], tokenizer(answer).input_ids) for question, answer in self.test
-        ])
+        return score_tokens(
+            model,
+            [
+                (tokenizer(prompt_of(question)).input_ids, [*tokenizer(f" {answer}").input_ids, tokenizer.eos_token_id])
+                if question
+                else ([], tokenizer(answer).input_ids)
+                for question, answer in self.test
+            ],
+        )
 
 
 def prompt_of(question: str) -> str:
@@ -139,7 +144,8 @@ def task_folder(data: Path, name: str) -> Path:
     """Raises ConfigError if the data folder has no such data set."""
     if not (data / name).is_dir():
         raise ConfigError(
-            f"there is no folder {data / name}", why="the public data sets are not part of the repository",
+            f"there is no folder {data / name}",
+            why="the public data sets are not part of the repository",
             do="download it; docs/benchmarks.md says where it is published",
         )
     return data / name

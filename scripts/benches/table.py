@@ -26,7 +26,7 @@ def spread(values: Sequence[float]) -> dict[str, Any]:
 
 
 def shown(spread_of: dict[str, Any] | None, *, digits: int = 2, scale: float = 1.0) -> str:
-    """"0.87 (0.85-0.88)"; "0.87" for a single measurement, and "" for None."""
+    """ "0.87 (0.85-0.88)"; "0.87" for a single measurement, and "" for None."""
     if spread_of is None:
         return ""
     median, least, most = (f"{spread_of[key] * scale:,.{digits}f}" for key in ("median", "min", "max"))
@@ -35,9 +35,7 @@ def shown(spread_of: dict[str, Any] | None, *, digits: int = 2, scale: float = 1
 
 def spreads(rows: Sequence[dict[str, Any]]) -> dict[str, dict[str, Any]]:
     """One {figure: value} per repeat -> {figure: spread}, for the figures that are numbers in all repeats."""
-    keys = [
-        key for key in rows[0] if all(type(row.get(key)) in (int, float) for row in rows)
-    ] if rows else []
+    keys = [key for key in rows[0] if all(type(row.get(key)) in (int, float) for row in rows)] if rows else []
     return {key: spread([row[key] for row in rows]) for key in keys}
 
 

@@ -22,8 +22,12 @@ from swarm.testing.forked import LOADED, Forked
 
 COMMAND_S = 180.0
 ALSO_LOADED = (
-    "swarm.cli.start", "swarm.cli.export", "swarm.inference.run_export", "swarm.new_run.settings",
-    "transformers.models.auto.modeling_auto", "transformers.models.llama.modeling_llama",
+    "swarm.cli.start",
+    "swarm.cli.export",
+    "swarm.inference.run_export",
+    "swarm.new_run.settings",
+    "transformers.models.auto.modeling_auto",
+    "transformers.models.llama.modeling_llama",
 )
 """Modules that each command would otherwise import, which takes longer than its part of a story"""
 
@@ -61,10 +65,24 @@ class Person:
         """The peer waits for the owner as it does on a terminal."""
         self._earlier_tokens = self.trained_tokens
         self.events = []
-        self._process = process = Forked(self._main, [
-            *self.command, "--home", str(self.home), "--listen", self._address, "--name", self.name, "--ui", "json",
-            "--threads", "1", "--wait-for-owner", "yes",
-        ])
+        self._process = process = Forked(
+            self._main,
+            [
+                *self.command,
+                "--home",
+                str(self.home),
+                "--listen",
+                self._address,
+                "--name",
+                self.name,
+                "--ui",
+                "json",
+                "--threads",
+                "1",
+                "--wait-for-owner",
+                "yes",
+            ],
+        )
         for stream in (process.stdout, process.stderr):
             threading.Thread(target=self._read, args=(stream, self.events), daemon=True).start()
 

@@ -56,7 +56,7 @@ def play(story: Story, setting: Setting, folder: Path) -> Outcome:
     setting.task.write(folder / "rows.jsonl")
     people = [
         Person(name, folder, step_s=setting.step_s, adds_stale_work=setting.adds_stale_work)
-        for name in NAMES[:story.people]
+        for name in NAMES[: story.people]
     ]
     try:
         _Play(story, setting, people, folder).run()
@@ -97,7 +97,7 @@ class _Play:
         self._start([owner], then_train=False)
         for friend in self._people[1:]:
             line = shlex.split(owner.type("invite", friend.name))
-            friend.command = line[line.index("join"):]
+            friend.command = line[line.index("join") :]
         if story.has_stages:
             self._people[1].command += ["--fragments", "1:2"]
             for friend in self._people[1:]:  # as with a model from the hub, which each peer can read whole
@@ -159,6 +159,7 @@ class _Play:
 
     def _start(self, people: Sequence[Person], *, then_train: bool = True) -> None:
         """Start the peers that are not running, and wait until they take part. A failed command is typed again."""
+
         def have_joined() -> bool:
             for person in people:
                 if not person.is_running and person.exit_code:
@@ -204,5 +205,6 @@ class _Play:
     def _describe(self, people: Sequence[Person]) -> str:
         return "; ".join(
             f"{one.name} at {one.share:.0%}, exit code {one.exit_code}, {one.last('activity', 'state')} "
-            f"{one.last('activity', 'text') or ''}" for one in people
+            f"{one.last('activity', 'text') or ''}"
+            for one in people
         )

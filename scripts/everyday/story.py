@@ -40,7 +40,8 @@ class Story:
 
     def __str__(self) -> str:
         parts = {
-            f"{self.people} people" if self.people > 1 else "alone": True, "stages": self.has_stages,
+            f"{self.people} people" if self.people > 1 else "alone": True,
+            "stages": self.has_stages,
             "owner leaves early": self.owner_leaves_early,
             f"late join at {self.late_join:.0%}": bool(self.late_join),
         }
@@ -68,6 +69,9 @@ def draw_story(seed: int) -> Story:
             start += length + rng.uniform(0.05, 0.2)
     is_late = people > 2 and rng.random() < 0.5
     return Story(
-        people, tuple(absences), late_join=round(rng.uniform(0.3, 0.9), 2) if is_late else 0.0,
-        owner_leaves_early=seed % 7 == 3, has_stages=has_stages,
+        people,
+        tuple(absences),
+        late_join=round(rng.uniform(0.3, 0.9), 2) if is_late else 0.0,
+        owner_leaves_early=seed % 7 == 3,
+        has_stages=has_stages,
     )

@@ -38,8 +38,15 @@ def write_tiny_model(folder: Path) -> str:
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="</s>", unk_token="?").save_pretrained(folder)
     config = AutoConfig.for_model(
-        "llama", vocab_size=len(vocabulary), hidden_size=48, intermediate_size=96, num_hidden_layers=2,
-        num_attention_heads=2, max_position_embeddings=256, bos_token_id=0, eos_token_id=0,
+        "llama",
+        vocab_size=len(vocabulary),
+        hidden_size=48,
+        intermediate_size=96,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        max_position_embeddings=256,
+        bos_token_id=0,
+        eos_token_id=0,
     )
     with torch.random.fork_rng(), torch.no_grad():
         torch.manual_seed(0)

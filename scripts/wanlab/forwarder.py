@@ -47,7 +47,7 @@ def tell(folder: Path, lines: list[str]) -> str:
         for start in range(0, len(lines), MAX_LINES):
             try:
                 channel.connect(str(_socket(folder)))
-                channel.send("\n".join(lines[start:start + MAX_LINES]).encode())
+                channel.send("\n".join(lines[start : start + MAX_LINES]).encode())
                 answer = channel.recv(1 << 16).decode()
             except OSError as error:
                 do = f"take the lab down and up again; {folder / 'log'} may say more"

@@ -46,7 +46,8 @@ class Lab:
     def up(self) -> None:
         if lacking := missing():
             raise SwarmError(
-                "this machine cannot run a WAN lab", why=f"it lacks: {', '.join(lacking)}",
+                "this machine cannot run a WAN lab",
+                why=f"it lacks: {', '.join(lacking)}",
                 do="on Debian and Ubuntu: apt install iproute2 iptables gcc libc6-dev; and be root",
             )
         with machine.locked():
@@ -160,7 +161,11 @@ class Lab:
         processes.end_in_namespace(namespaces.NETNS / self._namespace(host))
 
     def set_link(
-        self, host: str, *, up_bits_per_s: float | None = None, down_bits_per_s: float | None = None,
+        self,
+        host: str,
+        *,
+        up_bits_per_s: float | None = None,
+        down_bits_per_s: float | None = None,
         queue_s: float | None = None,
     ) -> None:
         """While it runs; None: as it was."""
@@ -170,7 +175,12 @@ class Lab:
         forwarder.tell(self._folder, [forwarder.link_line(self.topology, host)])
 
     def set_path(
-        self, a: str, b: str, *, latency_s: float | None = None, jitter_s: float | None = None,
+        self,
+        a: str,
+        b: str,
+        *,
+        latency_s: float | None = None,
+        jitter_s: float | None = None,
         loss: float | None = None,
     ) -> None:
         """While it runs, both directions; None: as it was. The latency is one way."""

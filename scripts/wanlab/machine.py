@@ -91,6 +91,7 @@ def allow(congestion_control: str) -> None:
             ALLOWED.write_text(" ".join([*allowed, congestion_control]))
         except OSError as error:
             raise SwarmError(
-                f"the kernel has no congestion control {congestion_control!r}", why=str(error),
+                f"the kernel has no congestion control {congestion_control!r}",
+                why=str(error),
                 do="set net.ipv4.tcp_congestion_control in the topology's sysctls to one that it has",
             ) from error

@@ -162,8 +162,10 @@ def parse(document: Any) -> Topology:
     if type(seed) is not int or not 0 <= seed < 2**31:
         raise ConfigError(f"seed: {seed!r} is not a whole number from 0 to {2**31 - 1}")
     return Topology(
-        hosts, tuple(Pair(between, **fields) for between, fields in pairs.items()),
-        _network(document.get("network", "10.77.0.0/16"), len(hosts)), seed,
+        hosts,
+        tuple(Pair(between, **fields) for between, fields in pairs.items()),
+        _network(document.get("network", "10.77.0.0/16"), len(hosts)),
+        seed,
         {**SYSCTLS, **_sysctls(document.get("sysctls"))},
     )
 

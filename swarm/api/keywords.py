@@ -21,8 +21,15 @@ _COMMAND_ONLY = ("check", "ui", "print_config", "help", "version")
 _KEYWORDS = (*PEER_FIELDS, "config", "lr", "lora_rank")
 _PEFT_NAMES = {"r": "rank", "lora_alpha": "alpha", "target_modules": "targets"}
 _PEFT_METADATA = (
-    "task_type", "peft_type", "peft_version", "auto_mapping", "base_model_name_or_path", "revision", "inference_mode",
-    "runtime_config", "fan_in_fan_out",
+    "task_type",
+    "peft_type",
+    "peft_version",
+    "auto_mapping",
+    "base_model_name_or_path",
+    "revision",
+    "inference_mode",
+    "runtime_config",
+    "fan_in_fan_out",
 )
 """Fields of PEFT's config that do not affect what is trained"""
 
@@ -63,7 +70,8 @@ def lora_arguments(lora: Any) -> list[str]:
     else:
         raise ConfigError(f"lora cannot be of type {type(lora).__name__}", do="pass True, a LoraConfig, or rank=8")
     settings = {
-        _PEFT_NAMES.get(key, key): value for key, value in given.items()
+        _PEFT_NAMES.get(key, key): value
+        for key, value in given.items()
         if key not in _PEFT_METADATA and not str(key).startswith("_")
     }
     if settings.pop("lora_dropout", 0):
@@ -84,6 +92,7 @@ def lora_arguments(lora: Any) -> list[str]:
 
 def in_python_terms(error: ConfigError) -> ConfigError:
     """The same error with keyword arguments in place of options."""
+
     def translated(text: str) -> str:
         text = text.replace("see swarm peer --help", "see help(swarm.start)").removeprefix("argument ")
         return re.sub(r"--([a-z][a-z-]*)(?:/--[a-z-]+)?", lambda flag: flag[1].replace("-", "_"), text)

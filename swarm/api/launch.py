@@ -30,8 +30,12 @@ _PLACEHOLDERS = {"model": "model", "data": "rows", "eval_data": "rows", "reward"
 
 
 def start(
-    model: PathLike | PreTrainedModel | None = None, data: PathLike | Rows | None = None, *,
-    lora: bool | LoraConfig | PeftLoraConfig | Mapping[str, Any] = False, progress: bool = True, **options: Any,
+    model: PathLike | PreTrainedModel | None = None,
+    data: PathLike | Rows | None = None,
+    *,
+    lora: bool | LoraConfig | PeftLoraConfig | Mapping[str, Any] = False,
+    progress: bool = True,
+    **options: Any,
 ) -> PeerHandle:
     """Start a run, or resume it if the home folder has one with the same arguments.
 
@@ -90,7 +94,8 @@ def _peer_config(words: list[str], options: dict[str, Any]) -> PeerConfig:
         raise in_python_terms(error) from None
     if config.device == "all":
         raise ConfigError(
-            'device="all" is not an option of the Python API', why="a handle controls one peer",
+            'device="all" is not an option of the Python API',
+            why="a handle controls one peer",
             do='start one peer for each GPU, with device="cuda:N" and a home of its own',
         )
     if "reward" in objects:

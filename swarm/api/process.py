@@ -46,8 +46,14 @@ class PeerProcess:
         self._stderr: collections.deque[str] = collections.deque(maxlen=KEPT_STDERR_LINES)
         # a session of its own keeps Ctrl+C and Jupyter's interrupt from reaching the peer
         self._process = subprocess.Popen(
-            peer_command(config), env=_environment(), start_new_session=True, stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, encoding="utf-8", errors="replace",
+            peer_command(config),
+            env=_environment(),
+            start_new_session=True,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            encoding="utf-8",
+            errors="replace",
         )
         threading.Thread(target=self._read, name="swarm-events", daemon=True).start()
         atexit.register(self.finish)
@@ -90,7 +96,8 @@ class PeerProcess:
         # the peer has no signal handlers while Python starts and exits, and nothing to lose then
         if not (self._is_asked_to_finish and code == -signal.SIGTERM):
             raise errors.SwarmError(
-                f"the peer has ended ({describe_exit(code)})", why="".join(self._stderr).strip(),
+                f"the peer has ended ({describe_exit(code)})",
+                why="".join(self._stderr).strip(),
                 do=f"its log is in {self.home}; the same call resumes the run",
             )
 

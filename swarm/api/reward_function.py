@@ -109,6 +109,7 @@ def _literal(name: str, value: Any) -> str:
     except (ValueError, SyntaxError):
         raise ConfigError(
             f"the reward function uses {name}, of type {type(value).__name__}",
-            why="it runs in another process, which gets only its imports, functions and plain constants", do=_ADVICE,
+            why="it runs in another process, which gets only its imports, functions and plain constants",
+            do=_ADVICE,
         ) from None
     return text

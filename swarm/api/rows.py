@@ -58,7 +58,8 @@ def store_rows(rows: Rows, home: str) -> Path:
 def _json_lines(rows: Any) -> Iterator[bytes]:
     if isinstance(rows, Mapping):
         raise ConfigError(
-            "data is a dictionary", why=f"its keys are {', '.join(map(str, list(rows)[:5]))}",
+            "data is a dictionary",
+            why=f"its keys are {', '.join(map(str, list(rows)[:5]))}",
             do=f'a DatasetDict needs a split "train", or pass one split of it; otherwise {_EXPECTED}',
         )
     if isinstance(rows, bytes) or not isinstance(rows, Iterable):

@@ -38,7 +38,10 @@ TOKENS_REFRESH_S = 1.0
 
 class Averager:
     def __init__(
-        self, context: Context, layouts: Mapping[int, FragmentLayout], states: Mapping[int, GlobalState],
+        self,
+        context: Context,
+        layouts: Mapping[int, FragmentLayout],
+        states: Mapping[int, GlobalState],
         parameters: Mapping[str, torch.nn.Parameter],
     ) -> None:
         """`layouts` and `states` are those of the fragments held, by their index in the run; `parameters` are their
@@ -60,7 +63,9 @@ class Averager:
         )
         follower = self._follower = Follower(context, self.synchroniser)
         self.standby = Standby(
-            context, lambda: [fragment.roster_watch for fragment in self._ready()], total_tokens=self.total_tokens,
+            context,
+            lambda: [fragment.roster_watch for fragment in self._ready()],
+            total_tokens=self.total_tokens,
             on_change=self._renew_spares,
         )
         self._scheduler = RoundScheduler(
@@ -79,9 +84,11 @@ class Averager:
             )
             self._fragments[index].enter(Lifecycle.READY)
         self._handlers.register()
-        context.watch_rounds(lambda: [
-            fragment.index for fragment in list(self._fragments.values()) if self._scheduler.is_in_round(fragment)
-        ])
+        context.watch_rounds(
+            lambda: [
+                fragment.index for fragment in list(self._fragments.values()) if self._scheduler.is_in_round(fragment)
+            ]
+        )
 
     def keep_spares(self, store: Store, layouts: Mapping[int, FragmentLayout]) -> None:
         """Keep copies of fragments that this peer does not hold. Call it before `start`. `layouts` has all fragments of
@@ -243,7 +250,12 @@ class Averager:
         return [fragment.index for fragment in self._ready()]
 
     async def add(
-        self, index: int, layout: FragmentLayout, state: GlobalState, parameters: Mapping[str, torch.nn.Parameter], *,
+        self,
+        index: int,
+        layout: FragmentLayout,
+        state: GlobalState,
+        parameters: Mapping[str, torch.nn.Parameter],
+        *,
         trusted: bool = False,
     ) -> bool:
         """Add a fragment: download it first, then serve it and take part in its rounds. `parameters` are its working

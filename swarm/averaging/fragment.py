@@ -51,8 +51,14 @@ class FragmentAverager:
     """The ledger and rounds of one fragment at one peer. Its first stage is JOINING."""
 
     def __init__(
-        self, context: Context, index: int, layout: FragmentLayout, state: GlobalState,
-        parameters: Mapping[str, torch.nn.Parameter], *, on_commit: Callable[[FragmentAverager, Commit], None],
+        self,
+        context: Context,
+        index: int,
+        layout: FragmentLayout,
+        state: GlobalState,
+        parameters: Mapping[str, torch.nn.Parameter],
+        *,
+        on_commit: Callable[[FragmentAverager, Commit], None],
         start_is_valid: bool = True,
     ) -> None:
         """`parameters` are the working weights. `on_commit` is called with each applied commit. `start_is_valid` means
@@ -61,15 +67,17 @@ class FragmentAverager:
         self.index, self._amendments = index, context.amendments
         self.ledger = Ledger(state, self.work, context.retention)
         self.applier = Applier(
-            context, fragment=index, layout=layout, ledger=self.ledger, start_is_valid=start_is_valid,
+            context,
+            fragment=index,
+            layout=layout,
+            ledger=self.ledger,
+            start_is_valid=start_is_valid,
             gets_results_pushed=lambda proposal_id: self.rounds.member.gets_results_pushed(proposal_id),
             on_applied=self._on_applied,
         )
         self.rounds = FragmentRounds(context, self.applier)
         self.roster_watch = RosterWatch(context, self.applier)
-        self.donor = Donor(
-            self.served_states, asyncio.get_running_loop().time, max_leases=context.retention.leases
-        )
+        self.donor = Donor(self.served_states, asyncio.get_running_loop().time, max_leases=context.retention.leases)
         self._on_commit = on_commit
         self._lifecycle = Lifecycle.JOINING
 

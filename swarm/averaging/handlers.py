@@ -47,7 +47,10 @@ RESULTS = CallRate(1000.0, burst=1000)
 
 class RequestHandlers:
     def __init__(
-        self, context: Context, fragments: Mapping[int, FragmentAverager], is_serving: Callable[[], bool],
+        self,
+        context: Context,
+        fragments: Mapping[int, FragmentAverager],
+        is_serving: Callable[[], bool],
         spares: Callable[[], SpareCopies | None],
     ) -> None:
         """`fragments` are those held, by their index in the run; they may change. `is_serving` returns whether this

@@ -90,7 +90,8 @@ class HolderProgress:
         """Whether one of these peers is leaving and still has pending tokens."""
         return any(
             self._entries[peer_id].leaving and self._entries[peer_id].pending > 0
-            for peer_id in peers if peer_id in self._entries
+            for peer_id in peers
+            if peer_id in self._entries
         )
 
     def forget(self, peer_id: str) -> None:

@@ -61,7 +61,12 @@ class _Schedule:
 
 class RoundScheduler:
     def __init__(
-        self, context: Context, fragments: Mapping[int, FragmentAverager], follower: Follower, standby: Standby, *,
+        self,
+        context: Context,
+        fragments: Mapping[int, FragmentAverager],
+        follower: Follower,
+        standby: Standby,
+        *,
         is_leaving: Callable[[], bool],
     ) -> None:
         """`fragments` are those held, by their index in the run; they may change. `is_leaving` says whether this peer
@@ -140,9 +145,12 @@ class RoundScheduler:
         history. Peers whose work was wrong are not invited."""
         index, reputation = fragment.index, self._context.reputation
         alive = [
-            peer_id for peer_id, status in statuses.items()
-            if status.tip(index) is not None and not status.is_dormant and not reputation.is_caught(peer_id)
-            and (not status.leaving or self._is_leaving() or status.pending[index:index + 1] > [0])
+            peer_id
+            for peer_id, status in statuses.items()
+            if status.tip(index) is not None
+            and not status.is_dormant
+            and not reputation.is_caught(peer_id)
+            and (not status.leaving or self._is_leaving() or status.pending[index : index + 1] > [0])
         ]
         state = fragment.ledger.state
         if self._follows_roster(fragment, statuses):
@@ -180,8 +188,13 @@ class RoundScheduler:
             return
         now = asyncio.get_running_loop().time()
         progress.on_status(
-            peer_id, version=tip.version, digest=tip.digest, pending=status.pending[fragment.index],
-            tokens_per_s=0.0 if self._lockstep else _fragment_speed(status), leaving=status.leaving, now=now,
+            peer_id,
+            version=tip.version,
+            digest=tip.digest,
+            pending=status.pending[fragment.index],
+            tokens_per_s=0.0 if self._lockstep else _fragment_speed(status),
+            leaving=status.leaving,
+            now=now,
         )
         if not self._standby.is_dormant() and fragment.roster_watch.is_worth_following(status, tip, now):
             self._follower.on_tip(fragment, peer_id, tip)
@@ -251,7 +264,8 @@ class RoundScheduler:
         Following that holder is better than a second rollback, after which discarded tokens would count."""
         applier = fragment.applier
         return fragment.ledger.state.course.is_rolled_back_by(self._context.amendments.newest) and any(
-            (tip := status.tip(fragment.index)) is not None and not applier.history.includes(tip.version, tip.digest)
+            (tip := status.tip(fragment.index)) is not None
+            and not applier.history.includes(tip.version, tip.digest)
             and (applier.knows(peer_id) or self._context.run.trusts(peer_id))
             for peer_id, status in self._context.directory.alive().items()
         )
@@ -280,7 +294,8 @@ class RoundScheduler:
         if now - self._schedule(fragment).last_commit_at >= 2 * run.averaging.max_round_s:
             return False
         return any(
-            other.index < index and other.ledger.state.course.roster is None
+            other.index < index
+            and other.ledger.state.course.roster is None
             and (self.is_in_round(other) or self._schedule(other).due_since is not None)
             for other in self._fragments.values()
         )
@@ -301,7 +316,10 @@ class RoundScheduler:
             return 0
         state = fragment.ledger.state
         target = policy.target_tokens(
-            fragment.applier.run, fragment=fragment.index, version=state.version, tokens=state.tokens,
+            fragment.applier.run,
+            fragment=fragment.index,
+            version=state.version,
+            tokens=state.tokens,
             staggered=not self._lockstep,
         )
         overdue = now - schedule.last_commit_at >= averaging.max_round_s
@@ -309,10 +327,17 @@ class RoundScheduler:
         if overdue or amendment or i_leave or schedule.progress.any_leaving(holders):
             return 0
         if averaging.adaptive:
-            return 0 if scaling.is_round_due(
-                fragment.applier.run, [mine, *others.values()], fragment=fragment.index, version=state.version,
-                tokens=state.tokens,
-            ) else None
+            return (
+                0
+                if scaling.is_round_due(
+                    fragment.applier.run,
+                    [mine, *others.values()],
+                    fragment=fragment.index,
+                    version=state.version,
+                    tokens=state.tokens,
+                )
+                else None
+            )
         if total < target:
             return None
         return target if self._lockstep and not self._all_are_whole() else 0
@@ -350,16 +375,17 @@ class RoundScheduler:
         others = [p for p in holders if p not in voters and p not in known]
         first = [p for p in holders if self._schedule(fragment).progress.any_leaving([p])]
         chosen = voters + policy.select_members(
-            known, first=first, fragment=fragment.index, version=version,
+            known,
+            first=first,
+            fragment=fragment.index,
+            version=version,
             most=max(0, max(policy.known_places() - 1, most - len(others)) - len(voters)),
         )
         return chosen + policy.select_members(
             others, first=first, fragment=fragment.index, version=version, most=most - len(chosen)
         )
 
-    async def _open(
-        self, fragment: FragmentAverager, members: list[str], reducers: list[str], at_least: int
-    ) -> None:
+    async def _open(self, fragment: FragmentAverager, members: list[str], reducers: list[str], at_least: int) -> None:
         schedule, began = self._schedule(fragment), asyncio.get_running_loop().time()
         commit = None
         try:
@@ -375,9 +401,11 @@ class RoundScheduler:
             now = asyncio.get_running_loop().time()
             if commit is None:
                 # at random: two peers with room for one round each would otherwise refuse each other's for ever
-                spread_s = OPENING_RETRY_S * random.random() * 4 if self._context.retention.max_rounds < len(
-                    self._fragments
-                ) else 0.0
+                spread_s = (
+                    OPENING_RETRY_S * random.random() * 4
+                    if self._context.retention.max_rounds < len(self._fragments)
+                    else 0.0
+                )
                 schedule.retry_at = now + (TICK_S if self._lockstep else OPENING_RETRY_S) + spread_s
             else:
                 schedule.recent_round_s.append(now - began)

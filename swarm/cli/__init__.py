@@ -37,7 +37,17 @@ COMMANDS = {
     "completion": "print a shell completion script",
 }
 RARE_COMMANDS = (
-    "follow", "group", "limits", "service", "doctor", "monitor", "plan", "remove", "identity", "completion", "finish",
+    "follow",
+    "group",
+    "limits",
+    "service",
+    "doctor",
+    "monitor",
+    "plan",
+    "remove",
+    "identity",
+    "completion",
+    "finish",
 )
 """`swarm --help` only names these, so that it fits one screen"""
 
@@ -48,6 +58,7 @@ def command_module(command: str) -> ModuleType:
 
 
 if not TYPE_CHECKING:  # type checkers would accept every attribute
+
     def __getattr__(name: str) -> Any:
         """In the first release, `swarm.cli` was the module that parses a peer's options."""
         return moved_attribute(__name__, name)

@@ -112,10 +112,18 @@ def print_answer(
             screen.show(text)
     seconds = time.monotonic() - began
     if options.json:
-        print(json.dumps({
-            **asked.metadata, "prompt": line, "text": text, "tokens": len(conversation.ids),
-            "seconds": round(seconds, 2),
-        }), flush=True)
+        print(
+            json.dumps(
+                {
+                    **asked.metadata,
+                    "prompt": line,
+                    "text": text,
+                    "tokens": len(conversation.ids),
+                    "seconds": round(seconds, 2),
+                }
+            ),
+            flush=True,
+        )
         return
     screen.show(text, is_all=True)
     if goes_on:
@@ -132,7 +140,7 @@ class AnswerPrinter:
     def show(self, text: str, *, is_all: bool = False) -> None:
         """`text`: the whole answer so far. A trailing incomplete character is held back."""
         known = text if is_all else text.rstrip("\ufffd")
-        new = known[self._shown:].expandtabs()
+        new = known[self._shown :].expandtabs()
         self._shown = max(self._shown, len(known))
         print("".join(c if c.isprintable() or c == "\n" else "?" for c in new), end="\n" if is_all else "", flush=True)
 
@@ -161,8 +169,11 @@ def make_parser() -> argparse.ArgumentParser:
     add_system_option(parser)
     parser.add_argument("--plain", action="store_true", help="continue the text, without a chat template")
     parser.add_argument(
-        "--max-tokens", type=positive, default=DEFAULT_ANSWER_TOKENS, metavar="N",
-        help=f"maximum number of new tokens ({DEFAULT_ANSWER_TOKENS})"
+        "--max-tokens",
+        type=positive,
+        default=DEFAULT_ANSWER_TOKENS,
+        metavar="N",
+        help=f"maximum number of new tokens ({DEFAULT_ANSWER_TOKENS})",
     )
     parser.add_argument("--stop-at-newline", action="store_true", help="end each answer at its first newline")
     parser.add_argument("--temperature", type=at_least_zero, default=0.8, metavar="T", help="0 is greedy (0.8)")

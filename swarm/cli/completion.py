@@ -1,7 +1,7 @@
 """swarm completion: print a shell completion script for the commands of `swarm` and their options.
 
-    eval "$(swarm completion bash)"        in ~/.bashrc
-    eval "$(swarm completion zsh)"         in ~/.zshrc, after compinit
+eval "$(swarm completion bash)"        in ~/.bashrc
+eval "$(swarm completion zsh)"         in ~/.zshrc, after compinit
 """
 
 from __future__ import annotations

@@ -93,7 +93,8 @@ def train(swarm: LocalSwarm, options: argparse.Namespace, clock: Clock, total: i
         )
     swarm.wait_for(
         lambda: all("ready" in peer.newest or peer.process.poll() == 0 for peer in swarm.peers),
-        timeout_s=PEER_START_S, what="the other peers to join",
+        timeout_s=PEER_START_S,
+        what="the other peers to join",
     )
     if options.peers > 1:
         clock.say("all peers of this machine have joined")

@@ -28,7 +28,8 @@ from swarm.version import VERSION
 
 PACKAGES = ("torch", "transformers", "hivemind", "datasets", "bitsandbytes")
 REACH_WORDS = {
-    "public": "others can connect", "punched": "behind a router; others connect after an introduction",
+    "public": "others can connect",
+    "punched": "behind a router; others connect after an introduction",
     "outbound": "others cannot connect, which is fine for training",
 }
 
@@ -104,7 +105,8 @@ def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("doctor", __doc__)
     parser.add_home()
     parser.add_argument(
-        "--benchmark", action="store_true",
+        "--benchmark",
+        action="store_true",
         help="also check a training step against the CPU, and time it beside a plain transformers loop (a minute)",
     )
     return parser

@@ -65,8 +65,13 @@ def run(options: argparse.Namespace) -> int:
 
     options = with_added_options(options)
     with opened_model.open_model(
-        options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
-        device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
+        options.target,
+        initial_peers=options.initial_peers,
+        run_id=options.run_id,
+        base=options.base,
+        device=options.device,
+        join_timeout_s=options.join_timeout_s,
+        say=print_stderr,
         which=chosen_checkpoint(options),
     ) as asked:
         if asked.run is None and options.eval_data is None and (options.tasks or not options.no_held_out):
@@ -155,7 +160,8 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
         )
     if options.lm_eval and asked.folder is None:
         raise ConfigError(
-            "lm-evaluation-harness needs an export", why="it loads a folder with its own code",
+            "lm-evaluation-harness needs an export",
+            why="it loads a folder with its own code",
             do="export the model first (swarm export), and give that folder",
         )
     if has_text and (options.tasks or options.compare is not None or not options.no_held_out):
@@ -184,7 +190,9 @@ def evaluate(asked: OpenedModel, options: argparse.Namespace) -> dict[str, Any]:
 
 
 def measure_text(
-    asked: OpenedModel, options: argparse.Namespace, report: Callable[[str, int, int], None],
+    asked: OpenedModel,
+    options: argparse.Namespace,
+    report: Callable[[str, int, int], None],
     warn: Callable[[str], None],
 ) -> dict[str, Any]:
     """The loss and the answers, or the comparison with another model. Raises SwarmError."""
@@ -208,8 +216,13 @@ def measure_text(
             found |= rows.loss_report(file, report)
         elif asked.run is not None and not options.no_held_out:
             found |= held_out_evaluation.held_out_report(
-                asked.run, asked.model, asked.tokenizer, vocabulary=asked.vocabulary, objectives=options.objectives,
-                sequences=options.sequences or DEFAULT_SEQUENCES, files=text_files(asked, options.data),
+                asked.run,
+                asked.model,
+                asked.tokenizer,
+                vocabulary=asked.vocabulary,
+                objectives=options.objectives,
+                sequences=options.sequences or DEFAULT_SEQUENCES,
+                files=text_files(asked, options.data),
                 on_progress=report,
             )
         if options.tasks or (file is not None and "held_out" not in found):
@@ -234,11 +247,19 @@ def choose_rows(
         if not (options.tasks or is_compared):
             return None, ChosenRows(asked, {}, [], None, warn)
         return None, ChosenRows.of_run(
-            asked, text_files(asked, data), most=options.examples or EXAMPLES, max_tokens=options.max_tokens, warn=warn,
+            asked,
+            text_files(asked, data),
+            most=options.examples or EXAMPLES,
+            max_tokens=options.max_tokens,
+            warn=warn,
             sequences=is_compared * (options.sequences or DEFAULT_SEQUENCES),
         )
     text = read_given_text(
-        data, run, prompt_field=options.prompt_field, text_field=options.text_field, warn=warn,
+        data,
+        run,
+        prompt_field=options.prompt_field,
+        text_field=options.text_field,
+        warn=warn,
         is_for_reward=options.reward is not None,
     )
     if run is not None and (trained := text.count_trained(run, asked.files)):
@@ -277,7 +298,8 @@ def compare_models(
     original = asked.metadata.get("base") or options.base or (asked.run.model.source if asked.run else None)
     if not (options.compare or original):
         raise ConfigError(
-            "the original of this model is not known", why="it was not trained from a model on the hub",
+            "the original of this model is not known",
+            why="it was not trained from a model on the hub",
             do="name its folder: --compare FOLDER",
         )
     other, labels = Path(options.compare or str(original)), ["original", "trained"]
@@ -354,14 +376,17 @@ def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("evaluate", __doc__)
     add_options(parser)
     parser.add_argument(
-        "--sequences", type=positive, metavar="N",
+        "--sequences",
+        type=positive,
+        metavar="N",
         help=f"limit on the sequences of each source ({DEFAULT_SEQUENCES} held-out ones, or all of a file)",
     )
     parser.add_argument(
         "--objectives", nargs="+", default=[], metavar="NAME", help="measure these: causal, prefix, ul2 (the run's own)"
     )
     parser.add_argument(
-        "--data", metavar="PATH",
+        "--data",
+        metavar="PATH",
         help="a file or folder to score whole; or where the run's text is on this machine. A live swarm's peers can"
         " read it",
     )
@@ -369,21 +394,30 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--prompt-field", metavar="NAME", help="column of the prompts in that file")
     parser.add_argument("--text-field", metavar="NAME", help="column of the answers, or of the text, in that file")
     parser.add_argument(
-        "--compare", nargs="?", const="", metavar="MODEL",
+        "--compare",
+        nargs="?",
+        const="",
+        metavar="MODEL",
         help="show scores and answers beside those of another model (the original)",
     )
     parser.add_argument(
-        "--home", type=Path, default=default_home(), metavar="DIR",
+        "--home",
+        type=Path,
+        default=default_home(),
+        metavar="DIR",
         help="home folder of your peer, whose run provides the held-out text (~/.swarm)",
     )
     parser.add_argument("--no-held-out", action="store_true", help="skip the loss on held-out text")
     parser.add_argument("--tasks", action="store_true", help="generate answers to chats and tasks, and score them")
     parser.add_argument(
-        "--examples", type=positive, metavar="N",
+        "--examples",
+        type=positive,
+        metavar="N",
         help=f"limit on the rows of each source ({EXAMPLES} held-out ones, or all of a file)",
     )
     parser.add_argument(
-        "--reward", metavar="NAME",
+        "--reward",
+        metavar="NAME",
         help="how answers are scored: exact, number, regex, json, or FILE.py:FUNCTION (the run's, or exact)",
     )
     parser.add_argument(
@@ -401,9 +435,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--card", action="store_true", help="write the table into the model card of TARGET, an export")
     parser.add_argument("--json", action="store_true", help="print the result as one JSON object")
-    parser.add_argument(
-        "--interval", type=float, default=3.0, metavar="S", help="seconds between progress reports (3)"
-    )
+    parser.add_argument("--interval", type=float, default=3.0, metavar="S", help="seconds between progress reports (3)")
     return parser
 
 

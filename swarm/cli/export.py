@@ -55,7 +55,8 @@ def run(options: argparse.Namespace) -> int:
 
     if options.adapter and options.evaluate:
         raise ConfigError(
-            "--evaluate is for a whole model", why="adapters cannot run without their base model",
+            "--evaluate is for a whole model",
+            why="adapters cannot run without their base model",
             do="leave out --adapter, or evaluate the home folder with swarm evaluate",
         )
     dtype = getattr(options, "dtype", "auto")  # callers may build their own options
@@ -63,7 +64,8 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigError("--dtype is for a whole model", why="adapters are always in fp32", do="leave it out")
     if options.best and options.initial_peers:
         raise ConfigError(
-            "--best is for a home folder", why="each peer chooses its best checkpoint on its own held-out text",
+            "--best is for a home folder",
+            why="each peer chooses its best checkpoint on its own held-out text",
             do="leave out --initial-peers or --best",
         )
     if options.out is not None:
@@ -71,12 +73,20 @@ def run(options: argparse.Namespace) -> int:
     targets = GgufTargets(options) if wants_gguf(options) else None
     if options.initial_peers:
         found = global_weights.from_swarm(
-            options.initial_peers, run_id=options.run_id, base=options.base, say=say,
-            join_timeout_s=options.join_timeout_s, with_base=not options.adapter,
+            options.initial_peers,
+            run_id=options.run_id,
+            base=options.base,
+            say=say,
+            join_timeout_s=options.join_timeout_s,
+            with_base=not options.adapter,
         )
     else:
         found = global_weights.from_folder(
-            options.home, run_id=options.run_id, base=options.base, with_base=not options.adapter, say=say,
+            options.home,
+            run_id=options.run_id,
+            base=options.base,
+            with_base=not options.adapter,
+            say=say,
             which=chosen_checkpoint(options),
         )
     if targets is not None:
@@ -99,7 +109,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def write(
-    found: GlobalWeights, out: Path | None, *, max_shard_bytes: int | None = None, adapter: bool = False,
+    found: GlobalWeights,
+    out: Path | None,
+    *,
+    max_shard_bytes: int | None = None,
+    adapter: bool = False,
     dtype: str = "auto",
 ) -> dict[str, Any]:
     """Write the model with these global weights, or only its adapters, to `out`; returns a summary. `dtype`: as for
@@ -128,9 +142,7 @@ def _torch_dtype(name: str) -> torch.dtype | None:
     return None if name == "auto" else getattr(torch, DTYPES[name])
 
 
-def evaluate_export(
-    config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None
-) -> dict[str, Any]:
+def evaluate_export(config: RunConfig, out: Path, prompt: str, files: LocalFiles | None = None) -> dict[str, Any]:
     """Loads the export with plain transformers, and writes its held-out loss into its card."""
     from swarm.evaluation import evaluation_report
 
@@ -138,7 +150,8 @@ def evaluate_export(
     report = evaluate_held_out(config, model, tokenizer, files)
     evaluation_report.write_into_card(out, report)
     return {
-        "held_out_loss": round(report["nats_per_token"], 4), "held_out": report["held_out"],
+        "held_out_loss": round(report["nats_per_token"], 4),
+        "held_out": report["held_out"],
         "sample": sample(model, tokenizer, prompt),
     }
 
@@ -157,8 +170,8 @@ def reload(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]:
 def evaluate_held_out(
     config: RunConfig, model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, files: LocalFiles | None = None
 ) -> dict[str, Any]:
-    """Loss on text that no peer of the run trains on. `files`: those of this machine that may be read (default: all).
-    """
+    """Loss on text that no peer of the run trains on. `files`: those of this machine that may be read (default:
+    all)."""
     from swarm.evaluation import held_out_evaluation
     from swarm.inference.local_model import LocalModel
     from swarm.model.fragments import embedding_rows
@@ -196,38 +209,52 @@ def size(text: str) -> int:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("export", __doc__)
     parser.add_argument(
-        "out", nargs="?", type=Path, metavar="FOLDER",
+        "out",
+        nargs="?",
+        type=Path,
+        metavar="FOLDER",
         help="folder to write: a new one, an empty one, or an earlier export",
     )
     add_gguf_options(parser)
     source = parser.add_mutually_exclusive_group()
     source.add_argument(
-        "--home", type=Path, default=default_home(), metavar="DIR",
+        "--home",
+        type=Path,
+        default=default_home(),
+        metavar="DIR",
         help="home folder of a running or stopped peer, or one of its checkpoints (~/.swarm)",
     )
     source.add_argument("--initial-peers", nargs="+", metavar="MADDR", help="peers of a live swarm: from a join line")
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument(
-        "--base", metavar="DIR",
+        "--base",
+        metavar="DIR",
         help="folder with the frozen model of a run with adapters, if it is neither on the hub nor known to --home",
     )
     add_checkpoint_options(parser)
     parser.add_argument(
-        "--adapter", action="store_true",
+        "--adapter",
+        action="store_true",
         help="write only the adapters of a run that trains adapters, for PEFT, vLLM or llama.cpp",
     )
     parser.add_argument(
-        "--dtype", choices=("auto", *DTYPES), default="auto",
+        "--dtype",
+        choices=("auto", *DTYPES),
+        default="auto",
         help="dtype of the weights; auto is fp32 up to a billion parameters, that of the original model above, and"
         " fp16 for GGUF and Ollama (auto)",
     )
     add_join_timeout(parser)
     parser.add_argument(
-        "--max-shard-size", type=size, default=size(SHARD), metavar="SIZE",
+        "--max-shard-size",
+        type=size,
+        default=size(SHARD),
+        metavar="SIZE",
         help=f"maximum size of a safetensors shard ({SHARD})",
     )
     parser.add_argument(
-        "--evaluate", action="store_true",
+        "--evaluate",
+        action="store_true",
         help="reload it, show held-out loss and a text sample, and put the loss into the card",
     )
     parser.add_argument("--prompt", default="The ", metavar="TEXT", help="the text that the sample continues")

@@ -22,16 +22,24 @@ COMPARED_PROMPTS = 5
 
 def add_gguf_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--gguf", nargs="?", const="", metavar="FILE",
+        "--gguf",
+        nargs="?",
+        const="",
+        metavar="FILE",
         help="write a GGUF file for llama.cpp and LM Studio (named after FOLDER, or after the run)",
     )
     parser.add_argument("--ollama", metavar="NAME", help="create this model in Ollama, which must be running")
     parser.add_argument(
-        "--converter", type=Path, metavar="DIR",
+        "--converter",
+        type=Path,
+        metavar="DIR",
         help="llama.cpp's source, whose converter is needed for families other than Llama, Mistral, Qwen2 and Qwen3",
     )
     parser.add_argument(
-        "--compare", type=_count, default=COMPARED_PROMPTS, metavar="N",
+        "--compare",
+        type=_count,
+        default=COMPARED_PROMPTS,
+        metavar="N",
         help=f"prompts on which llama.cpp or Ollama is compared with swarm; 0: none ({COMPARED_PROMPTS})",
     )
 
@@ -61,7 +69,8 @@ class GgufTargets:
             self._file = path if path.suffix == ".gguf" else Path(f"{path}.gguf")
             if options.out is not None and self._file.is_relative_to(options.out.expanduser().resolve()):
                 raise ConfigError(
-                    f"{self._file} is not outside FOLDER", why="each export replaces all of FOLDER",
+                    f"{self._file} is not outside FOLDER",
+                    why="each export replaces all of FOLDER",
                     do=f"for the GGUF file alone: swarm export --gguf {self._file.name}",
                 )
             check_gguf_replaceable(self._file)

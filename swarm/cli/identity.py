@@ -46,7 +46,10 @@ def export_identity(options: argparse.Namespace) -> int:
         raise ConfigError(f"{file} exists", do="choose another name, or replace it with --force")
     tickets = [load_access(file.parent).ticket for file in sorted(home.path.glob(f"runs/*/{ACCESS_FILE}"))]
     document = {
-        "swarm_identity": IDENTITY_VERSION, "peer_id": peer_id, "key": key.hex(), "last_run_id": home.last_run_id,
+        "swarm_identity": IDENTITY_VERSION,
+        "peer_id": peer_id,
+        "key": key.hex(),
+        "last_run_id": home.last_run_id,
         "tickets": [ticket for ticket in tickets if ticket],
     }
     atomic_write(file, json.dumps(document, indent=1).encode())
@@ -63,7 +66,8 @@ def import_identity(options: argparse.Namespace) -> int:
     with Home.open(options.home) as home:
         if (home.path / "identity.key").exists() and not options.force and home.key_bytes() != key:
             raise ConfigError(
-                f"{home.path} already has another identity", why="it would be lost",
+                f"{home.path} already has another identity",
+                why="it would be lost",
                 do="save it with swarm identity export, then use --force; or choose another folder: --home DIR",
             )
         home.replace_key(key)

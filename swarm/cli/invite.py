@@ -161,9 +161,7 @@ def number_of_people(text: str) -> int:
 
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("invite", __doc__)
-    parser.add_argument(
-        "name", nargs="?", type=person_name, metavar="NAME", help="name of the friend's peer"
-    )
+    parser.add_argument("name", nargs="?", type=person_name, metavar="NAME", help="name of the friend's peer")
     parser.add_argument(
         "--role", choices=("member", "delegate"), default="member", help="a delegate may also invite others (member)"
     )

@@ -19,7 +19,10 @@ BASE = "folder with the frozen model of an adapter or a LoRA run (default: the o
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "target", nargs="?", type=Path, metavar="TARGET",
+        "target",
+        nargs="?",
+        type=Path,
+        metavar="TARGET",
         help="an export, a PEFT adapter, a model on the hub, a peer's home folder, or a checkpoint (~/.swarm)",
     )
     add_checkpoint_options(parser)
@@ -42,8 +45,13 @@ def open_target(options: argparse.Namespace) -> Iterator[OpenedModel]:
     from swarm.inference.opened_model import open_model
 
     with open_model(
-        options.target, initial_peers=options.initial_peers, run_id=options.run_id, base=options.base,
-        device=options.device, join_timeout_s=options.join_timeout_s, say=print_stderr,
+        options.target,
+        initial_peers=options.initial_peers,
+        run_id=options.run_id,
+        base=options.base,
+        device=options.device,
+        join_timeout_s=options.join_timeout_s,
+        say=print_stderr,
         which=chosen_checkpoint(options),
     ) as target:
         system = getattr(options, "system", None)

@@ -77,7 +77,11 @@ def show(observer: Observer, options: argparse.Namespace, history: CountHistory 
 
 
 def summary(
-    run_id: str, seen: Sequence[Seen], *, num_fragments: int, credit: Mapping[str, int] = {},
+    run_id: str,
+    seen: Sequence[Seen],
+    *,
+    num_fragments: int,
+    credit: Mapping[str, int] = {},
     size: SwarmSize | None = None,
 ) -> dict[str, Any]:
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
@@ -94,10 +98,14 @@ def summary(
         tips = [tip for peer in following if (tip := peer.status.tip(index)) is not None]
         newest = rank_tips(tips)[0] if tips else None
         tokens.append(newest.tokens if newest else 0)
-        fragments.append({
-            "fragment": index, "holders": len(tips), "version": newest.version if newest else None,
-            "digest": newest.digest if newest else None,
-        })
+        fragments.append(
+            {
+                "fragment": index,
+                "holders": len(tips),
+                "version": newest.version if newest else None,
+                "digest": newest.digest if newest else None,
+            }
+        )
     loss = mean_reported_loss(peer.status.loss for peer in alive)
     return {
         "run_id": run_id,
@@ -108,7 +116,9 @@ def summary(
         "fragments": fragments,
         "peer_list": [
             {
-                "peer_id": peer.peer_id, **summarise_peer(peer.status), "tokens": peer.status.tokens,
+                "peer_id": peer.peer_id,
+                **summarise_peer(peer.status),
+                "tokens": peer.status.tokens,
                 "heard_s_ago": round(peer.heard_s_ago, 1),
                 "versions": [tip.version if tip else None for tip in peer.status.heads],
                 "digests": [tip.digest if tip else None for tip in peer.status.heads],
@@ -141,11 +151,19 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> li
         status = peer.status
         role = "standby" if status.stands_by else status.role
         role = role if peer.alive and not status.leaving else "leaving" if peer.alive else "silent"
-        lines.append(COLUMNS.format(
-            printable(status.name, max_chars=16), role, span(status.held(), len(view["fragments"])),
-            format_count(status.tokens), format_count(credit.get(peer.peer_id, 0)), format_count(status.tokens_per_s),
-            "-" if status.loss is None else f"{status.loss:.3f}", f"{peer.heard_s_ago:.0f} s", peer.peer_id * ids,
-        ).rstrip())
+        lines.append(
+            COLUMNS.format(
+                printable(status.name, max_chars=16),
+                role,
+                span(status.held(), len(view["fragments"])),
+                format_count(status.tokens),
+                format_count(credit.get(peer.peer_id, 0)),
+                format_count(status.tokens_per_s),
+                "-" if status.loss is None else f"{status.loss:.3f}",
+                f"{peer.heard_s_ago:.0f} s",
+                peer.peer_id * ids,
+            ).rstrip()
+        )
     if len(seen) > MAX_PEER_ROWS:
         lines.append(f"and {len(seen) - MAX_PEER_ROWS:,} more, which --json lists")
     if 0 < view["answering"] < view["peers"]:
@@ -158,7 +176,7 @@ def table(view: dict[str, Any], seen: Sequence[Seen], *, ids: bool = True) -> li
         if digest is None:
             lines.append(f"{index:>8}  no peer holds it")
             continue
-        current = sum(digest in peer["digests"][index:index + 1] for peer in view["peer_list"])
+        current = sum(digest in peer["digests"][index : index + 1] for peer in view["peer_list"])
         lines.append(f"{index:>8}  {fragment['version']:>7}  {fragment['holders']:>7}  {current:>15}  {digest[:16]}")
     return lines
 
@@ -179,7 +197,9 @@ def span(held: Iterable[int], num_fragments: int) -> str:
 def make_parser() -> argparse.ArgumentParser:
     parser = CommandParser("monitor", __doc__)
     parser.add_argument(
-        "--initial-peers", nargs="+", metavar="MADDR",
+        "--initial-peers",
+        nargs="+",
+        metavar="MADDR",
         help="peers to connect to, from a join line (default: those that your peer knows)",
     )
     parser.add_home()

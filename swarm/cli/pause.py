@@ -1,7 +1,7 @@
 """swarm pause: pause the peer on this machine. It hands over its work and frees its GPU and memory.
 
-    swarm pause       until swarm resume
-    swarm pause 2h    for two hours
+swarm pause       until swarm resume
+swarm pause 2h    for two hours
 """
 
 from __future__ import annotations

@@ -86,7 +86,8 @@ def plan(options: argparse.Namespace) -> dict[str, Any]:
 
     if found is not None and run.averaging.method.is_lockstep:
         raise ConfigError(
-            "speed and rounds can be forecast for `local` runs only", why="a `sync` run waits for every round",
+            "speed and rounds can be forecast for `local` runs only",
+            why="a `sync` run waits for every round",
             do="leave out --line and --topology, or plan with averaging.mode: local",
         )
     as_written, run = run, scaled_to(run, replicas)
@@ -182,9 +183,9 @@ def topology_of(options: argparse.Namespace) -> LineTopology | None:
     if not options.line:
         return None
     parsed = [parse_line(text) for text in options.line]
-    return LineTopology(tuple(
-        dataclasses.replace(line, name=f"{line.name} ({index + 1})") for index, line in enumerate(parsed)
-    ))
+    return LineTopology(
+        tuple(dataclasses.replace(line, name=f"{line.name} ({index + 1})") for index, line in enumerate(parsed))
+    )
 
 
 def describe_topology(found: LineTopology) -> str:
@@ -213,12 +214,14 @@ def parse_machine(text: str) -> MachineMemory:
         sizes = parse_bytes(gpu) if plus else 0, parse_bytes(main)
     except ValueError as error:
         raise ConfigError(
-            f"--memory {text} is not valid", why=str(error),
+            f"--memory {text} is not valid",
+            why=str(error),
             do="give GPU+main memory, such as 6GB+12GB, or main memory alone for a peer without a GPU, such as 16GB",
         ) from None
-    if min(sizes[not plus:]) < SMALLEST_BYTES:
+    if min(sizes[not plus :]) < SMALLEST_BYTES:
         raise ConfigError(
-            f"--memory {text} is too small", why=f"the program itself takes {format_bytes(750_000_000)}",
+            f"--memory {text} is too small",
+            why=f"the program itself takes {format_bytes(750_000_000)}",
             do="give a unit, as in 6GB+12GB",
         )
     name = f"{format_bytes(sizes[0])} GPU, {format_bytes(sizes[1])} main" if plus else f"CPU, {format_bytes(sizes[1])}"
@@ -246,8 +249,12 @@ def describe_machine(need: FewestMachines, costs: Costs, *, replicas: int) -> di
 
 
 def describe_forecast(
-    run: RunConfig, costs: Costs, need: FewestMachines, computer: HardwareSpec, found: LineTopology,
-    options: argparse.Namespace
+    run: RunConfig,
+    costs: Costs,
+    need: FewestMachines,
+    computer: HardwareSpec,
+    found: LineTopology,
+    options: argparse.Namespace,
 ) -> dict[str, Any] | None:
     """The forecast as plain data; None if such machines alone cannot hold the model. `found`: one line per chain."""
     from swarm.averaging.state import outer_step
@@ -256,8 +263,13 @@ def describe_forecast(
     if need.too_large or not need.holding_plans:
         return None
     result = forecast_run(
-        costs, need.holding_plans, computer, found, run.averaging, buffers=outer_step.num_buffers(run),
-        cores=options.cores
+        costs,
+        need.holding_plans,
+        computer,
+        found,
+        run.averaging,
+        buffers=outer_step.num_buffers(run),
+        cores=options.cores,
     )
     slowest = min(result.chains, key=lambda chain: chain.tokens_per_s)
     longest = max(result.rounds, key=lambda one: one.total_s)
@@ -293,10 +305,18 @@ def compare_traffic(
     rows = [("GPT-JT, as published", PUBLISHED_BYTES, PUBLISHED_DDP_BYTES)] if run.name.startswith("gpt-jt") else []
     rows.append(("this run: rounds of all fragments", traffic_of(costs, whole, replicas=replicas).averaging_bytes, ddp))
     if not run.averaging.method.is_exact and run.averaging.bits > THIN_BITS:
-        thin = costs_of(dataclasses.replace(run, averaging=dataclasses.replace(
-            run.averaging, bits=THIN_BITS, tokens_per_round=THIN_STEPS * replicas * costs.step_tokens,
-            first_round_tokens=0, ramp_tokens=0,
-        )))
+        thin = costs_of(
+            dataclasses.replace(
+                run,
+                averaging=dataclasses.replace(
+                    run.averaging,
+                    bits=THIN_BITS,
+                    tokens_per_round=THIN_STEPS * replicas * costs.step_tokens,
+                    first_round_tokens=0,
+                    ramp_tokens=0,
+                ),
+            )
+        )
         what = f"  with {THIN_BITS} bits, every {THIN_STEPS} steps of each peer"
         rows.append((what, traffic_of(thin, whole, replicas=replicas).averaging_bytes, ddp))
     for machine in machines:
@@ -319,17 +339,25 @@ def make_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--run", metavar="FILE", help="run config: a YAML file, or a preset such as gpt-jt (demo)")
     add(
-        "--memory", nargs="+", metavar="SIZE",
+        "--memory",
+        nargs="+",
+        metavar="SIZE",
         help="kinds of machines: GPU+main memory that a peer may use, such as 6GB+12GB, or main memory alone for a "
         f"peer without a GPU, such as 16GB (default: {' '.join(DEFAULT_MEMORY)})",
     )
     add("--replicas", type=int, metavar="N", help="peers that hold each fragment (4, or as many as there are lines)")
     add(
-        "--microbatches", type=int, choices=(1, 2, 4, 8, 16, 32), default=1, metavar="N",
+        "--microbatches",
+        type=int,
+        choices=(1, 2, 4, 8, 16, 32),
+        default=1,
+        metavar="N",
         help="microbatches in flight per stage: 1 needs the fewest machines; with 4 they idle less (1)",
     )
     add(
-        "--line", action="append", metavar="UP/DOWN/RTT",
+        "--line",
+        action="append",
+        metavar="UP/DOWN/RTT",
         help="a connection, such as 20/100/30ms: Mbit/s up and down, and the round-trip time to another peer. "
         "Give it once for all peers, or once for each peer of a fragment",
     )
@@ -337,7 +365,10 @@ def make_parser() -> argparse.ArgumentParser:
     add("--gpu", nargs="+", metavar="NAME", help="GPU of the machines, such as rtx-3060 (default: by memory)")
     add("--flops", metavar="F", help="FLOP/s that a machine reaches in training, such as 20T (default: by GPU)")
     add(
-        "--utilisation", type=float, default=UTILISATION, metavar="U",
+        "--utilisation",
+        type=float,
+        default=UTILISATION,
+        metavar="U",
         help=f"share of its peak rate that a GPU reaches in training ({UTILISATION})",
     )
     add("--cores", type=float, default=1.0, help="CPU cores that a peer has for its rounds (1)")

@@ -95,8 +95,14 @@ def run(options: argparse.Namespace) -> int:
         before = load_amendment(folder)  # reading a large text takes minutes
     is_stopped = True if options.action == "stop" else False if total_tokens else None
     amendment = next_amendment(
-        keypair, config, before, learning_rate=options.learning_rate, total_tokens=total_tokens,
-        is_stopped=is_stopped, rollback=rollback, added_text=added_text,
+        keypair,
+        config,
+        before,
+        learning_rate=options.learning_rate,
+        total_tokens=total_tokens,
+        is_stopped=is_stopped,
+        rollback=rollback,
+        added_text=added_text,
     )
     amendment.changes.applied_to(config)  # raises ConfigError if the length does not fit the run's phases
     save_amendment(folder, amendment)
@@ -130,7 +136,8 @@ def _add_text(
     earlier, total_tokens = before.added_text, before.total_tokens or config.train.total_tokens
     if options.total_tokens is not None and options.total_tokens <= tokens:
         raise ConfigError(
-            "the run would end before it has read the new text", why=f"it has {tokens:,} tokens already",
+            "the run would end before it has read the new text",
+            why=f"it has {tokens:,} tokens already",
             do="give a larger --total-tokens, or leave it out",
         )
     added_digest = earlier.digest if earlier else ""
@@ -159,7 +166,8 @@ def _add_text(
 
 def _left_out(found: NewText) -> str:
     counts = [
-        (found.known_files, "file", "that the run has"), (found.known_samples, "sample", "that the run has"),
+        (found.known_files, "file", "that the run has"),
+        (found.known_samples, "sample", "that the run has"),
         (found.held_out_lines, "line", "of the held-out text"),
     ]
     return "; ".join(f"{count:,} {noun}{'s' * (count != 1)} {rest}" for count, noun, rest in counts if count)
@@ -171,8 +179,10 @@ def _check_may_amend(config: RunConfig, peer_id: str) -> None:
     what, owner = f"you cannot change {config.run_id}", config.access.owner if config.access is not None else None
     if owner is None or not rules_of(config).is_amendable:
         raise ConfigError(
-            what, why=f"it has format {config.format} and {'an' if owner else 'no'} owner; changes need format 3 and an"
-            " owner", do="export the model with swarm export, and start a new run from it",
+            what,
+            why=f"it has format {config.format} and {'an' if owner else 'no'} owner; changes need format 3 and an"
+            " owner",
+            do="export the model with swarm export, and start a new run from it",
         )
     if owner != peer_id:
         raise ConfigError(what, why=f"its owner is {owner}", do="ask the person who started it")
@@ -185,7 +195,8 @@ def _check_may_roll_back(config: RunConfig, kept: Sequence[KeptVersion]) -> None
         raise ConfigError("a run with averaging.mode sync cannot be rolled back", do="start a new run from an export")
     if not kept:
         raise ConfigError(
-            "there is no version to return to", why="your peer has no checkpoint of the whole model",
+            "there is no version to return to",
+            why="your peer has no checkpoint of the whole model",
             do="let it hold all fragments; it then keeps checkpoints from minutes to days old",
         )
 
@@ -291,7 +302,9 @@ def make_parser() -> argparse.ArgumentParser:
         "--learning-rate", type=_in_range(parse_number, 10), metavar="RATE", help="new peak learning rate"
     )
     parser.add_argument(
-        "--total-tokens", type=_in_range(parse_count, MAX_AMENDED_TOKENS), metavar="N",
+        "--total-tokens",
+        type=_in_range(parse_count, MAX_AMENDED_TOKENS),
+        metavar="N",
         help="new length of the whole run, such as 50M",
     )
     parser.add_argument("--to", type=int, metavar="VERSION", help="the version to which rollback returns")

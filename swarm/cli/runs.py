@@ -34,7 +34,14 @@ from swarm.units import format_bytes, printable
 
 _MAX_SETTINGS_SHOWN = 6
 _FIRST_SETTINGS = (
-    "files", "data version", "learning_rate", "rank", "total_tokens", "sequence_length", "batch_sequences", "seed",
+    "files",
+    "data version",
+    "learning_rate",
+    "rank",
+    "total_tokens",
+    "sequence_length",
+    "batch_sequences",
+    "seed",
     "system_prompt",
 )
 _NOT_SETTINGS = (*DERIVED_KEYS, "name", "model.source", "tokenizer", "extras_digest", "extras_bytes")
@@ -150,8 +157,13 @@ def _describe_run(run: RunConfig, home: Path, status: dict[str, Any]) -> dict[st
         state, now = status["activity"]["state"], status["progress"]
         percent = min(100, 100 * now["trained_tokens"] // max(1, now["total_tokens"])) if now else percent
     return {
-        "run_id": run.run_id, "model": model_name(run), "state": state, "percent": percent, "tokens": stored.tokens,
-        "bytes": _run_bytes(home, run.run_id), "score": score_fields(record.curve if record else (), stored.ending),
+        "run_id": run.run_id,
+        "model": model_name(run),
+        "state": state,
+        "percent": percent,
+        "tokens": stored.tokens,
+        "bytes": _run_bytes(home, run.run_id),
+        "score": score_fields(record.curve if record else (), stored.ending),
         "validation": record and record.newest.as_json(),
     }
 

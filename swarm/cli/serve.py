@@ -65,7 +65,8 @@ def _listen(host: str, port: int) -> socket.socket:
     except (OSError, OverflowError, TypeError) as error:
         number = getattr(error, "errno", None) or 0
         raise ConfigError(
-            f"cannot listen on {host}, port {port}", why=os.strerror(number) if number > 0 else str(error),
+            f"cannot listen on {host}, port {port}",
+            why=os.strerror(number) if number > 0 else str(error),
             do="choose another --port (0 takes a free one), or check --host",
         ) from None
 
@@ -79,7 +80,9 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--api-key", metavar="KEY", help="accept only requests with this key")
     parser.add_argument("--name", metavar="NAME", help="the model's id in responses (the name of its run or folder)")
     parser.add_argument(
-        "--context-length", type=positive, metavar="N",
+        "--context-length",
+        type=positive,
+        metavar="N",
         help=f"maximum tokens of prompt and answer together (the model's, up to {USUAL_CONTEXT_LENGTH})",
     )
     return parser

@@ -45,7 +45,8 @@ def run(options: argparse.Namespace) -> int:
         return 0
     if config.new_swarm or config.initial_peers:
         raise ConfigError(
-            "a service resumes a run, and does not start or join one", why="you would not see its errors",
+            "a service resumes a run, and does not start or join one",
+            why="you would not see its errors",
             do="give these options to swarm peer once, end it with Ctrl+C, then install the service without them",
         )
     following = load_following(folder) if config.run_id is None else None

@@ -30,8 +30,23 @@ from swarm.session.peer_options import parse_peer_config
 from swarm.session.verbs import split_operands, verb_parser
 
 _SHOWN = (
-    "check", "new_data", "epochs", "learning_rate", "rank", "sequence_length", "batch_size", "seed", "set",
-    "eval_data", "text_field", "prompt_field", "column", "system_prompt", "reward", "home", "share_text",
+    "check",
+    "new_data",
+    "epochs",
+    "learning_rate",
+    "rank",
+    "sequence_length",
+    "batch_size",
+    "seed",
+    "set",
+    "eval_data",
+    "text_field",
+    "prompt_field",
+    "column",
+    "system_prompt",
+    "reward",
+    "home",
+    "share_text",
     "share_model",
 )
 _OPPOSITES = {

@@ -78,10 +78,10 @@ def _decompress(data: bytes, num_blocks: int, size: int) -> bytes:
 def _split_scale_bytes(header: bytes, num_blocks: int) -> bytes:
     """Reorder the scales: first the low bytes of all, then the high bytes, which compress better apart."""
     scales = np.frombuffer(header, np.uint8, offset=quantise.UNIT_BYTES).reshape(num_blocks, quantise.SCALE_BYTES)
-    return header[:quantise.UNIT_BYTES] + scales.T.tobytes()
+    return header[: quantise.UNIT_BYTES] + scales.T.tobytes()
 
 
 def _join_scale_bytes(header: bytes, num_blocks: int) -> bytes:
     """Undo `_split_scale_bytes`."""
     scales = np.frombuffer(header, np.uint8, offset=quantise.UNIT_BYTES).reshape(quantise.SCALE_BYTES, num_blocks)
-    return header[:quantise.UNIT_BYTES] + scales.T.tobytes()
+    return header[: quantise.UNIT_BYTES] + scales.T.tobytes()

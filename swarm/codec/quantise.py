@@ -56,8 +56,11 @@ class Rounding:
 FINE = {bits: Rounding(EIGHT, 16.0 if bits < 4 else 127.0) for bits in (1, 2, 3, 4, 8)}
 """bits of the run config -> rounding of fine blocks"""
 COARSE = {
-    1: Rounding(TWO, 2.5, spread=2.5, dead_zone=0.1), 2: Rounding(TWO, 2.5), 3: Rounding(FOUR, 3.5),
-    4: Rounding(FOUR, 8.0), 8: Rounding(EIGHT, 127.0),
+    1: Rounding(TWO, 2.5, spread=2.5, dead_zone=0.1),
+    2: Rounding(TWO, 2.5),
+    3: Rounding(FOUR, 3.5),
+    4: Rounding(FOUR, 8.0),
+    8: Rounding(EIGHT, 127.0),
 }
 """Bits -> rounding of coarse blocks. These alternatives were measured for 2 bits: the norm of the error feedback after
 24 rounds, over that of one contribution, for values of a normal distribution, of Student's t (3 degrees of freedom),
@@ -120,7 +123,7 @@ def dequantise_values(
         if not max(float(values.max()), -float(values.min())) < MAX_MAGNITUDE:  # true for NaN too
             raise BadMessage("an encoded part with values that are not finite")
         return to_device(values, device)
-    header = bytearray(memoryview(data)[:UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
+    header = bytearray(memoryview(data)[: UNIT_BYTES + num_blocks * SCALE_BYTES])  # torch needs writable memory
     unit = float(torch.frombuffer(header, dtype=torch.float32, count=1)[0])
     relative = torch.frombuffer(header, dtype=torch.float16, offset=UNIT_BYTES).to(torch.float32)
     if not 0 <= unit < MAX_MAGNITUDE:  # true for NaN too
@@ -128,7 +131,7 @@ def dequantise_values(
     if not bool((relative.abs() <= 1).all()):  # false for NaN too
         raise BadMessage("an encoded part with an impossible scale")
     scales = to_device(relative * unit, device).unsqueeze(1)
-    values, body = torch.empty(num_blocks, BLOCK_VALUES, device=device), memoryview(data)[len(header):]
+    values, body = torch.empty(num_blocks, BLOCK_VALUES, device=device), memoryview(data)[len(header) :]
     for span, place, rounding in _strides(num_blocks, num_fine, bits, device):
         packed = to_device(torch.frombuffer(bytearray(body[place]), dtype=torch.uint8), device)
         unpack_ints(packed.view(-1, BLOCK_VALUES // rounding.width.per_byte), rounding.width, values[span])
@@ -170,7 +173,7 @@ def _encode(values: torch.Tensor, num_fine: int, bits: int, decoded: torch.Tenso
     work = torch.empty(min(_stride_blocks(values.device), len(blocks)), BLOCK_VALUES, device=values.device)
     for span, place, rounding in _strides(len(blocks), num_fine, bits, values.device):
         width = rounding.width
-        whole = torch.div(blocks[span], divisor[span], out=work[:span.stop - span.start])
+        whole = torch.div(blocks[span], divisor[span], out=work[: span.stop - span.start])
         if rounding.dead_zone:
             whole = torch.nn.functional.softshrink(whole, rounding.dead_zone)
         whole.round_().clamp_(width.lowest, width.highest)

@@ -27,6 +27,7 @@ class AccessConfig:
             raise ConfigError("access.join must be open or invite", why=f"got {short_repr(self.join)}")
         if self.owner is not None and not re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", self.owner):
             raise ConfigError(
-                "access.owner must be a peer id", why=f"got {short_repr(self.owner)}",
+                "access.owner must be a peer id",
+                why=f"got {short_repr(self.owner)}",
                 do="leave it out: it is filled in with that of the peer that starts the run",
             )

@@ -36,10 +36,19 @@ AVERAGING_METHODS = {
         has_inner_steps=True, is_exact=False, is_lockstep=False, wire_bits={4: (4, 8), 8: (8, 8), 32: (32, 32)}
     ),
     "sync": AveragingMethod(
-        has_inner_steps=False, is_exact=True, is_lockstep=True, wire_bits={8: (32, 32), 32: (32, 32)},
+        has_inner_steps=False,
+        is_exact=True,
+        is_lockstep=True,
+        wire_bits={8: (32, 32), 32: (32, 32)},
         unsupported_keys=(
-            "averaging.first_round_tokens", "averaging.whiten", "averaging.adaptive", "averaging.seats",
-            "averaging.min_round_s", "train.optimizer", "train.embedding_epsilon", "train.embedding_rate",
+            "averaging.first_round_tokens",
+            "averaging.whiten",
+            "averaging.adaptive",
+            "averaging.seats",
+            "averaging.min_round_s",
+            "train.optimizer",
+            "train.embedding_epsilon",
+            "train.embedding_rate",
         ),
     ),
 }
@@ -113,8 +122,18 @@ class AveragingConfig:
 
 
 LATER_AVERAGING = (
-    "first_round_tokens", "ramp_tokens", "warm_steps", "momentum_restart", "robust", "error_feedback", "whiten",
-    "last_bits", "fine_embeddings", "adaptive", "seats", "min_round_s",
+    "first_round_tokens",
+    "ramp_tokens",
+    "warm_steps",
+    "momentum_restart",
+    "robust",
+    "error_feedback",
+    "whiten",
+    "last_bits",
+    "fine_embeddings",
+    "adaptive",
+    "seats",
+    "min_round_s",
 )
 """settings of `averaging` that were added after the first runs had begun: see `canonical_json`"""
 CHOSEN_IF_ADAPTIVE = ("outer_learning_rate", "outer_momentum", "whiten", "first_round_tokens")

@@ -254,7 +254,8 @@ def check_phases(phases: list[PhaseConfig], sources: dict[str, SourceConfig], *,
     counts = [phase.tokens for phase in phases if phase.tokens is not None]
     if len(counts) < len(phases):
         need(
-            sum(counts) < total_tokens, f"phases[{len(phases) - 1}] never begins",
+            sum(counts) < total_tokens,
+            f"phases[{len(phases) - 1}] never begins",
             f"those before it last {sum(counts)} tokens, train.total_tokens is {total_tokens}",
         )
     elif phases:
@@ -298,6 +299,6 @@ def check_post_training(phases: list[PhaseConfig], *, has_adapters: bool, sequen
 
 
 def one_of(names: Iterable[str]) -> str:
-    """"a, b or c", for messages."""
+    """ "a, b or c", for messages."""
     *others, last = names
     return f"{', '.join(others)} or {last}" if others else last

@@ -12,8 +12,11 @@ from swarm.config.run import RunConfig
 from swarm.units import is_path
 
 DERIVED_KEYS = {
-    "text_digest": "the shared text", "tokenizer_digest": "the tokenizer", "model.config": "the model",
-    "initial_digests": "the initial weights", "base_digests": "the frozen model",
+    "text_digest": "the shared text",
+    "tokenizer_digest": "the tokenizer",
+    "model.config": "the model",
+    "initial_digests": "the initial weights",
+    "base_digests": "the frozen model",
 }
 """Keys that the starting peer fills in, and what a change in them means to a user."""
 

@@ -15,8 +15,9 @@ class Hours:
     """(begin, end) in minutes after midnight; an end before the begin is on the next day"""
 
     def __contains__(self, minute: int) -> bool:
-        return any(begin <= minute < end if begin < end else minute >= begin or minute < end
-                   for begin, end in self.spans)
+        return any(
+            begin <= minute < end if begin < end else minute >= begin or minute < end for begin, end in self.spans
+        )
 
     def next_begin(self, minute: int) -> int:
         """The next start of a span, in minutes after midnight. `minute`: the current time, outside of all spans."""

@@ -7,8 +7,23 @@ from dataclasses import dataclass, field, replace
 
 MAX_FRAGMENTS = 256
 MODEL_OPTIONS = (
-    "lora", "chat", "learning_rate", "epochs", "text_field", "prompt_field", "expected_peers", "expected_upload",
-    "rank", "sequence_length", "batch_size", "seed", "set", "new_data", "eval_data", "column", "system_prompt",
+    "lora",
+    "chat",
+    "learning_rate",
+    "epochs",
+    "text_field",
+    "prompt_field",
+    "expected_peers",
+    "expected_upload",
+    "rank",
+    "sequence_length",
+    "batch_size",
+    "seed",
+    "set",
+    "new_data",
+    "eval_data",
+    "column",
+    "system_prompt",
     "share_model",
 )
 """Options that only have a meaning together with `model`."""

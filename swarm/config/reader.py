@@ -60,7 +60,10 @@ Yaml.add_constructor("!exponent", Yaml.number)
 
 
 def load_yaml(
-    path: Path, *, kind: str = "run config", loader: type[BoundedYaml] = Yaml,
+    path: Path,
+    *,
+    kind: str = "run config",
+    loader: type[BoundedYaml] = Yaml,
     do: str = "see peers/runs/demo.yaml for an example",
 ) -> Any:
     """The document in a file, as UTF-8 or as UTF-16 with a byte-order mark. Raises ConfigError, which names the `kind`
@@ -96,7 +99,8 @@ def _check_size(top: yaml.Node) -> None:
             waiting += [(child, depth + 1) for child in children]
         if count > MAX_YAML_VALUES:
             raise ConfigError(
-                f"it has more than {MAX_YAML_VALUES:,} values", why="each alias (*name) counts as what it stands for",
+                f"it has more than {MAX_YAML_VALUES:,} values",
+                why="each alias (*name) counts as what it stands for",
                 do="remove aliases that contain other aliases",
             )
 
@@ -141,7 +145,8 @@ def dataclass_from_dict(cls: Any, document: Any, *, origin: str, at: str) -> Any
             do=" ".join(filter(None, [did_you_mean(f"{unknown[0]}", fields), f"known here: {', '.join(fields)}"])),
         )
     missing = [
-        name for name, f in fields.items()
+        name
+        for name, f in fields.items()
         if name not in document and f.default is dataclasses.MISSING and f.default_factory is dataclasses.MISSING
     ]
     if missing:

@@ -109,8 +109,18 @@ class TrainConfig:
 LATER_TRAIN = ("optimizer", "embedding_epsilon", "embedding_rate", "ramp_steps")
 """settings of `train` that were added after the first runs had begun: see `canonical_json`"""
 OMITTED_IF_EMPTY = (
-    "data", "sources", "phases", "base_digests", "tokenizer_digest", "nonce", "access", "share_text", "text_digest",
-    "extras_digest", "extras_bytes", "tokenizer_revision",
+    "data",
+    "sources",
+    "phases",
+    "base_digests",
+    "tokenizer_digest",
+    "nonce",
+    "access",
+    "share_text",
+    "text_digest",
+    "extras_digest",
+    "extras_bytes",
+    "tokenizer_revision",
 )
 
 
@@ -283,7 +293,8 @@ def canonical_json(run: RunConfig) -> bytes:
         return json.dumps(document, sort_keys=True, separators=(",", ":"), allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
         raise ConfigError(
-            "the run config cannot be written as JSON", why=str(error)[:200],
+            "the run config cannot be written as JSON",
+            why=str(error)[:200],
             do="use text, finite numbers, true, false, null, lists, and keys that are text",
         ) from None
 
@@ -332,7 +343,8 @@ def run_from_json(text: bytes, *, run_id: str | None = None) -> RunConfig:
     if run.model.source is not None and is_path(run.model.source):
         raise ConfigError(
             "the run config from the swarm names a folder in model.source",
-            why="it could point to any folder on this machine", do="join another run",
+            why="it could point to any folder on this machine",
+            do="join another run",
         )
     return run
 
@@ -371,8 +383,9 @@ def _check_run(run: RunConfig) -> None:
     need(train.warmup_tokens >= 0 and train.total_tokens > 0, "train.warmup_tokens or total_tokens is negative")
     need(all(0 <= beta < 1 for beta in train.betas), "train.betas must be 0 to below 1")
     need(
-        train.optimizer in ("adamw", "muon"), "train.optimizer must be adamw or muon",
-        f"got {short_repr(train.optimizer)}"
+        train.optimizer in ("adamw", "muon"),
+        "train.optimizer must be adamw or muon",
+        f"got {short_repr(train.optimizer)}",
     )
     check_averaging(averaging)
     for section, key in (name.split(".") for name in averaging.method.unsupported_keys):

@@ -28,7 +28,10 @@ def quasi_exact_match(answer: str, right: str) -> bool:
 
 
 def macro_f1(
-    answers: Sequence[str], rights: Sequence[str], *, labels: Iterable[str] = (),
+    answers: Sequence[str],
+    rights: Sequence[str],
+    *,
+    labels: Iterable[str] = (),
     normalize: Callable[[str], str] = normal_form,
 ) -> float:
     """Mean over the labels of their F1 (harmonic mean of precision and recall), 0 to 1.

@@ -36,7 +36,13 @@ class ChosenRows:
 
     @classmethod
     def of_run(
-        cls, model: OpenedModel, files: LocalFiles, *, most: int, sequences: int, max_tokens: int | None,
+        cls,
+        model: OpenedModel,
+        files: LocalFiles,
+        *,
+        most: int,
+        sequences: int,
+        max_tokens: int | None,
         warn: Callable[[str], None],
     ) -> ChosenRows:
         """At most `most` rows and `sequences` sequences of each source. Raises SwarmError."""
@@ -45,14 +51,22 @@ class ChosenRows:
         rows = held_out_examples(run, most=most, files=files)
         if any(len(found) == most for found in rows.values()):
             warn(f"a sample of {most:,} held-out rows was asked; --examples sets its size")
-        windows = held_out_windows(
-            run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files
-        ) if sequences else []
+        windows = (
+            held_out_windows(run, model.tokenizer, vocabulary=model.vocabulary, sequences=sequences, files=files)
+            if sequences
+            else []
+        )
         return cls(model, rows, windows, max_tokens or answer_limit(run), warn)
 
     @classmethod
     def of_file(
-        cls, model: OpenedModel, text: GivenText, *, most: int | None, sequences: int | None, max_tokens: int | None,
+        cls,
+        model: OpenedModel,
+        text: GivenText,
+        *,
+        most: int | None,
+        sequences: int | None,
+        max_tokens: int | None,
         warn: Callable[[str], None],
     ) -> ChosenRows:
         length = model.prompt_format.sequence_length
@@ -100,23 +114,34 @@ class ChosenRows:
         if not (left or exams[0].windows):
             raise ConfigError(
                 "there are no rows on which both models can be measured",
-                why="none are held out, or they are too long for one of the models", do="name others with --data",
+                why="none are held out, or they are too long for one of the models",
+                do="name others with --data",
             )
         if left < total:
             self.warn(f"{total - left:,} of {total:,} rows do not fit {other.what}, and are left out")
 
         def take(exam: Exam, model: OpenedModel) -> Taken:
-            return Taken(exam, take_exam(
-                exam, model.model, model.prompt_format, reward=reward,
-                on_progress=lambda done, rows: on_progress(model.what, done, rows),
-            ))
+            return Taken(
+                exam,
+                take_exam(
+                    exam,
+                    model.model,
+                    model.prompt_format,
+                    reward=reward,
+                    on_progress=lambda done, rows: on_progress(model.what, done, rows),
+                ),
+            )
 
         return compare(take(exams[1], other), take(exams[0], self.model))
 
     def _exam(self, *, is_scored: bool = False) -> Exam:
         length = context_length(self.model.model, self.model.prompt_format)
         exam = make_exam(
-            self.rows, self.windows, self.model.tokenizer, length=length, max_tokens=self.max_tokens,
+            self.rows,
+            self.windows,
+            self.model.tokenizer,
+            length=length,
+            max_tokens=self.max_tokens,
             is_scored=is_scored,
         )
         total = sum(map(len, self.rows.values()))

@@ -115,9 +115,11 @@ def _samples(before: Taken | None, after: Taken) -> list[ComparedAnswers]:
         chosen = [index for index in range(len(replies)) if has[index] and not had[index]][:1] + chosen
     return [
         ComparedAnswers(
-            prompt=asked[index].text[-MAX_TEXT_CHARS:], expected=asked[index].reference[:MAX_TEXT_CHARS],
+            prompt=asked[index].text[-MAX_TEXT_CHARS:],
+            expected=asked[index].reference[:MAX_TEXT_CHARS],
             before=None if before is None else before.outcome.replies[index][:MAX_TEXT_CHARS],
-            after=replies[index][:MAX_TEXT_CHARS], is_chat="messages" in asked[index].row,
+            after=replies[index][:MAX_TEXT_CHARS],
+            is_chat="messages" in asked[index].row,
         )
         for index in list(dict.fromkeys(chosen))[:MAX_SAMPLES]
     ]

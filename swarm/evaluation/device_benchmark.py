@@ -89,8 +89,12 @@ def plain_step(model: Any) -> TrainingStep:
 
 def _run_of(layers: int, width: int, vocabulary: int, sequences: int, length: int) -> RunConfig:
     config = {
-        "model_type": "llama", "num_hidden_layers": layers, "hidden_size": width, "intermediate_size": 3 * width,
-        "num_attention_heads": width // 64, "vocab_size": vocabulary,
+        "model_type": "llama",
+        "num_hidden_layers": layers,
+        "hidden_size": width,
+        "intermediate_size": 3 * width,
+        "num_attention_heads": width // 64,
+        "vocab_size": vocabulary,
     }
     train = TrainConfig(sequence_length=length, batch_sequences=sequences)
     return RunConfig("benchmark", ModelConfig(config=config), DataConfig(stdlib=True), fragments=1, train=train)

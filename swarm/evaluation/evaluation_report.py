@@ -26,8 +26,10 @@ def report_lines(report: Mapping[str, Any]) -> list[str]:
         widths = [max(len(row[column]) for row in [columns, *rows]) for column in range(len(columns))]
         found += ["", f"{title}:"]
         for row in [columns, *rows]:
-            cells = [cell.ljust(width) if place == 0 else cell.rjust(width)
-                     for place, (cell, width) in enumerate(zip(row, widths, strict=True))]
+            cells = [
+                cell.ljust(width) if place == 0 else cell.rjust(width)
+                for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+            ]
             found.append("  " + "   ".join(cells).rstrip())
     for warning in report.get("warnings", []):
         found += ["", f"note: {printable(warning)}"]
@@ -58,10 +60,16 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
     found: list[tuple[str, list[str], list[list[str]]]] = []
     file = report.get("file")
     if report.get("held_out"):
-        rows = [[
-            f"{loss['source']}, {loss['objective']}", f"{loss['nats_per_token']:.4f}", f"{loss['nats_per_byte']:.4f}",
-            f"{loss['targets']:,}", f"{loss['sequences']:,}",
-        ] for loss in report["held_out"]]
+        rows = [
+            [
+                f"{loss['source']}, {loss['objective']}",
+                f"{loss['nats_per_token']:.4f}",
+                f"{loss['nats_per_byte']:.4f}",
+                f"{loss['targets']:,}",
+                f"{loss['sequences']:,}",
+            ]
+            for loss in report["held_out"]
+        ]
         columns = ["source, objective", "nats per token", "nats per byte", "tokens", "rows"]
         found.append((f"Loss on {file or 'text that no peer trained on'}", columns, rows))
     if report.get("tasks"):
@@ -71,14 +79,21 @@ def tables(report: Mapping[str, Any]) -> list[tuple[str, list[str], list[list[st
         rows = [[printable(one["name"]), f"{one['reward']:.3f}", f"{one['questions']:,}"] for one in rewarded]
         found.append(("Reward", ["source", "mean", "rows"], rows))
     if report.get("raft"):
-        rows = [*_scores(report["raft"]), [
-            "average", *(f"{100 * report['raft_average'][key]:.1f}" for key in ("quasi_exact_match", "macro_f1")),
-            str(sum(score["questions"] for score in report["raft"])),
-        ]]
+        rows = [
+            *_scores(report["raft"]),
+            [
+                "average",
+                *(f"{100 * report['raft_average'][key]:.1f}" for key in ("quasi_exact_match", "macro_f1")),
+                str(sum(score["questions"] for score in report["raft"])),
+            ],
+        ]
         found.append(("RAFT, 5 examples shown, three trials", _SCORE_COLUMNS, rows))
     if report.get("lm_eval"):
-        rows = [[task, metric, f"{value:.4f}"] for task, metrics in report["lm_eval"].items()
-                for metric, value in metrics.items()]
+        rows = [
+            [task, metric, f"{value:.4f}"]
+            for task, metrics in report["lm_eval"].items()
+            for metric, value in metrics.items()
+        ]
         found.append(("lm-evaluation-harness", ["task", "metric", "value"], rows))
     return found
 
@@ -90,8 +105,11 @@ def _accuracy(score: Mapping[str, Any]) -> list[str]:
     share, rows = score["quasi_exact_match"], score["questions"]
     low, high = share_interval(share, rows)
     return [
-        printable(score["name"], max_chars=28), f"{100 * share:.1f} %", f"{100 * low:.1f} to {100 * high:.1f}",
-        f"{100 * score['macro_f1']:.1f} %", f"{rows:,}",
+        printable(score["name"], max_chars=28),
+        f"{100 * share:.1f} %",
+        f"{100 * low:.1f} to {100 * high:.1f}",
+        f"{100 * score['macro_f1']:.1f} %",
+        f"{rows:,}",
     ]
 
 
@@ -103,7 +121,12 @@ def _comparison(report: Mapping[str, Any]) -> tuple[Scorecard, dict[str, Any]]:
 
 
 def _scores(scores: Sequence[Mapping[str, Any]]) -> list[list[str]]:
-    return [[
-        score["name"], f"{100 * score['quasi_exact_match']:.1f}", f"{100 * score['macro_f1']:.1f}",
-        str(score["questions"]),
-    ] for score in scores]
+    return [
+        [
+            score["name"],
+            f"{100 * score['quasi_exact_match']:.1f}",
+            f"{100 * score['macro_f1']:.1f}",
+            str(score["questions"]),
+        ]
+        for score in scores
+    ]

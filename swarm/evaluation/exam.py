@@ -114,8 +114,14 @@ def _answered(ids: tuple[int, ...], answer_tokens: int) -> Batch:
 
 
 def make_exam(
-    rows: Mapping[str, Sequence[Row]], windows: Sequence[Batch], tokenizer: PreTrainedTokenizerBase, *, length: int,
-    tokens: float = math.inf, max_tokens: int | None = None, is_scored: bool = False,
+    rows: Mapping[str, Sequence[Row]],
+    windows: Sequence[Batch],
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    length: int,
+    tokens: float = math.inf,
+    max_tokens: int | None = None,
+    is_scored: bool = False,
 ) -> Exam:
     """Rows with more than `length` tokens are left out, and the others are thinned to about `tokens`. They are scored
     if their answers are short, or with `is_scored`. `max_tokens`: a limit for all answers."""
@@ -125,7 +131,12 @@ def make_exam(
 
 
 def held_out_windows(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, sequences: int, files: LocalFiles | None,
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    vocabulary: int,
+    sequences: int,
+    files: LocalFiles | None,
     cache: Path | None = None,
 ) -> list[Batch]:
     """Up to `sequences` held-out sequences of each source that is not of chats. Raises SwarmError."""
@@ -173,8 +184,13 @@ def translate_exam(
 
 
 def take_exam(
-    exam: Exam, model: InferenceModel, prompt_format: PromptFormat, *, reward: Reward | None = None,
-    between: Callable[[], None] = lambda: None, on_progress: Callable[[int, int], None] = lambda done, total: None,
+    exam: Exam,
+    model: InferenceModel,
+    prompt_format: PromptFormat,
+    *,
+    reward: Reward | None = None,
+    between: Callable[[], None] = lambda: None,
+    on_progress: Callable[[int, int], None] = lambda done, total: None,
 ) -> Outcome:
     """`between` is called before each forward pass, and may raise to abort. Raises SwarmError."""
     rows, asked, losses = exam.loss_rows, exam.asked, list[float]()
@@ -183,11 +199,17 @@ def take_exam(
         losses.append(model.loss(row)[0])
         on_progress(len(losses), len(rows) + len(asked))
     answers = generate_answers(
-        model, exam.tokenizer, prompt_format, asked, between=between,
+        model,
+        exam.tokenizer,
+        prompt_format,
+        asked,
+        between=between,
         on_progress=lambda done: on_progress(len(rows) + done, len(rows) + len(asked)),
     )
     return Outcome(
-        exam=exam.digest, losses=losses, replies=[one.reply or one.text for one in answers],
+        exam=exam.digest,
+        losses=losses,
+        replies=[one.reply or one.text for one in answers],
         are_cut=[one.is_cut for one in answers],
         rewards=[score_answer(*both, reward) for both in zip(asked, answers, strict=True)] if exam.is_scored else [],
     )

@@ -55,8 +55,12 @@ class FinalExam:
             run, tokenizer, vocabulary=vocabulary, sequences=validation_sequences(run), files=files, cache=cache
         )
         self._exam = make_exam(
-            held_out_examples(run, most=most, files=files, cache=cache), windows, tokenizer, max_tokens=max_tokens,
-            length=run.train.sequence_length, is_scored=max_tokens is not None,
+            held_out_examples(run, most=most, files=files, cache=cache),
+            windows,
+            tokenizer,
+            max_tokens=max_tokens,
+            length=run.train.sequence_length,
+            is_scored=max_tokens is not None,
             tokens=min(MOST_TOKENS, max(FEWEST_TOKENS, RUN_SHARE * run.train.total_tokens)),
         )
         if not (self._exam.questions or windows):
@@ -77,7 +81,10 @@ class FinalExam:
         before, has_adapters = read_outcome(self._baseline, exam), peer.run.model.lora is not None
         is_held = plan is not None and plan.planner.validates and all(map(peer.tensors, range(peer.run.fragments)))
         stored = StoredModel(
-            peer.run, states, peer.entry.base_folder, choose_device(peer.config.device, peer.config.threads)[0],
+            peer.run,
+            states,
+            peer.entry.base_folder,
+            choose_device(peer.config.device, peer.config.threads)[0],
             BaseCache(peer.home.path, writable=False, say=lambda text: None),
         )
         used_bytes = psutil.Process().memory_info().rss

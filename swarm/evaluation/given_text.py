@@ -105,8 +105,13 @@ def _training_paths(run: RunConfig, files: LocalFiles | None) -> list[Path]:
 
 
 def read_given_text(
-    data: str, run: RunConfig | None, *, prompt_field: str | None = None, text_field: str | None = None,
-    is_for_reward: bool = False, warn: Callable[[str], None] = lambda text: None,
+    data: str,
+    run: RunConfig | None,
+    *,
+    prompt_field: str | None = None,
+    text_field: str | None = None,
+    is_for_reward: bool = False,
+    warn: Callable[[str], None] = lambda text: None,
 ) -> GivenText:
     """All rows of `data`, read like those of the model's run if they have the same columns. `is_for_reward`: as in a
     run with rewards, whose rows need no answer. Raises SwarmError."""
@@ -114,7 +119,9 @@ def read_given_text(
         raise ConfigError(f"there is no file or folder {data}", do="check the path")
     text, named = choose_text(data), prompt_field is not None or text_field is not None
     plain = SourceConfig(
-        format="text" if prompt_field is None else "chat", files=[text.pattern], prompt_field=prompt_field,
+        format="text" if prompt_field is None else "chat",
+        files=[text.pattern],
+        prompt_field=prompt_field,
         text_field=text_field or SourceConfig.text_field,
     )
     model = ModelConfig(source="any/model")
@@ -143,7 +150,8 @@ def _read_all(source: SourceConfig, warn: Callable[[str], None]) -> list[Sample]
     samples = [sample for shard in shards for sample in shard.samples() if sample.text]
     if not samples:
         raise ConfigError(
-            f"no row of {source.files[0]} can be scored", why="; ".join(warnings[:2]) or "it has no text",
+            f"no row of {source.files[0]} can be scored",
+            why="; ".join(warnings[:2]) or "it has no text",
             do="name its columns with --prompt-field and --text-field",
         )
     for warning in dict.fromkeys(warnings):

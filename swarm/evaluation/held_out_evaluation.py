@@ -46,8 +46,14 @@ class Loss:
 
 
 def held_out_report(
-    run: RunConfig, model: InferenceModel, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int,
-    objectives: Sequence[str] = (), sequences: int = DEFAULT_ROWS_PER_SOURCE, files: LocalFiles | None = None,
+    run: RunConfig,
+    model: InferenceModel,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    vocabulary: int,
+    objectives: Sequence[str] = (),
+    sequences: int = DEFAULT_ROWS_PER_SOURCE,
+    files: LocalFiles | None = None,
     on_progress: Callable[[str, int, int], None] = lambda what, done, total: None,
 ) -> dict[str, Any]:
     """The overall loss and that of each source and objective, as plain data. Raises ConfigError."""
@@ -59,8 +65,13 @@ def held_out_report(
 
 
 def make_held_out_batches(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, objectives: Sequence[str] = (),
-    sequences: int = DEFAULT_ROWS_PER_SOURCE, files: LocalFiles | None = None,
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    vocabulary: int,
+    objectives: Sequence[str] = (),
+    sequences: int = DEFAULT_ROWS_PER_SOURCE,
+    files: LocalFiles | None = None,
 ) -> Batches:
     """Held-out rows, cut and packed as in training, and the same on all machines that have the same text.
 
@@ -70,7 +81,9 @@ def make_held_out_batches(
         own = (phase.objective for phase in run.all_phases())
         wanted = objectives or list(dict.fromkeys("answers" if name in POST_TRAINING_FORMATS else name for name in own))
         return {
-            (source, objective): batch for objective in wanted for source, batch in held_out_data.held_out_rows(
+            (source, objective): batch
+            for objective in wanted
+            for source, batch in held_out_data.held_out_rows(
                 run, tokenizer, vocabulary=vocabulary, objective=objective, sequences=sequences, files=files
             ).items()
         }
@@ -80,7 +93,11 @@ def make_held_out_batches(
 
 
 def held_out_tokens(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, files: LocalFiles | None, cache: Path | None = None,
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    files: LocalFiles | None,
+    cache: Path | None = None,
     max_chars: float = math.inf,
 ) -> torch.Tensor:
     """The held-out documents of a run with `data`, end to end. If they are longer than `max_chars`, a sample of
@@ -92,7 +109,10 @@ def held_out_tokens(
 
 
 def losses(
-    model: InferenceModel, tokenizer: PreTrainedTokenizerBase, batches: Batches, *,
+    model: InferenceModel,
+    tokenizer: PreTrainedTokenizerBase,
+    batches: Batches,
+    *,
     on_progress: Callable[[str, int, int], None] = lambda what, done, total: None,
 ) -> list[Loss]:
     """The loss on each source under each objective. `on_progress(what, sequences done, all sequences)`."""
@@ -100,7 +120,8 @@ def losses(
     for (source, objective), batch in batches.items():
         if not batch.num_targets:
             raise ConfigError(
-                f"nothing of {source} can be predicted under {objective}", why="its rows are padding or prompts only",
+                f"nothing of {source} can be predicted under {objective}",
+                why="its rows are padding or prompts only",
                 do="hold out more of that source",
             )
 
@@ -126,6 +147,9 @@ def overall(found: Iterable[Loss]) -> dict[str, float | int]:
     num_bytes = sum(part.nats_per_token * part.targets / part.nats_per_byte for part in parts if part.nats_per_byte)
     tokens = sum(part.targets for part in parts)
     return {
-        "nats_per_token": loss, "nats_per_byte": loss * tokens / max(1.0, num_bytes), "perplexity": perplexity(loss),
-        "sequences": sum(part.sequences for part in parts), "tokens": tokens,
+        "nats_per_token": loss,
+        "nats_per_byte": loss * tokens / max(1.0, num_bytes),
+        "perplexity": perplexity(loss),
+        "sequences": sum(part.sequences for part in parts),
+        "tokens": tokens,
     }

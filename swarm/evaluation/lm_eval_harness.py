@@ -28,7 +28,8 @@ def run_lm_eval(
         harness: Any = importlib.import_module("lm_eval")
     except ImportError as error:
         raise ConfigError(
-            "tasks of lm-evaluation-harness cannot be run", why=str(error),
+            "tasks of lm-evaluation-harness cannot be run",
+            why=str(error),
             do=f"install swarm-train[eval], or run: {install_command('lm_eval[hf]>=0.4.9')}",
         ) from None
     model_args = {"pretrained": str(folder)}

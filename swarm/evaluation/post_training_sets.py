@@ -39,7 +39,11 @@ class PairValidationSet(ValidationSet):
         super().__init__(run, files=files, base=base, cache=cache)
         rows = math.ceil(RUN_SHARE * run.train.total_tokens / run.train.sequence_length)
         batches = held_out_rows(
-            run, self._tokenizer, vocabulary=architecture(run).get_text_config().vocab_size, cache=cache, files=files,
+            run,
+            self._tokenizer,
+            vocabulary=architecture(run).get_text_config().vocab_size,
+            cache=cache,
+            files=files,
             sequences=min(MOST_PAIR_ROWS, max(FEWEST_PAIR_ROWS, rows)),
         )
         self._pairs = [without_padding(row) for batch in batches.values() for row in batch.split(1)]
@@ -51,8 +55,13 @@ class PairValidationSet(ValidationSet):
         model.train(False)
         margins = torch.cat([self._margins(model, index, between) for index in range(len(self._pairs))])
         return Validation(
-            swarm_tokens, round(float(-functional.logsigmoid(margins).mean()), 4), int((margins > 0).sum()),
-            len(margins), targets=len(margins), held_out=self.digest, ranks_pairs=True,
+            swarm_tokens,
+            round(float(-functional.logsigmoid(margins).mean()), 4),
+            int((margins > 0).sum()),
+            len(margins),
+            targets=len(margins),
+            held_out=self.digest,
+            ranks_pairs=True,
         )
 
     def _margins(self, model: PreTrainedModel, index: int, between: Callable[[], None]) -> torch.Tensor:
@@ -89,9 +98,14 @@ class RewardValidationSet:
         rewards = [answer.reward for answer in answers if answer.reward is not None] or [0.0]
         tokens = sum(len(answer.ids) for answer in answers)
         return Validation(
-            swarm_tokens, round(sum(answer.nats for answer in answers) / tokens, 4),
-            sum(reward >= 1 for reward in rewards), len(rewards), targets=tokens, held_out=self.digest,
-            reward=round(statistics.fmean(rewards), 4), answer_tokens=round(tokens / len(answers), 1),
+            swarm_tokens,
+            round(sum(answer.nats for answer in answers) / tokens, 4),
+            sum(reward >= 1 for reward in rewards),
+            len(rewards),
+            targets=tokens,
+            held_out=self.digest,
+            reward=round(statistics.fmean(rewards), 4),
+            answer_tokens=round(tokens / len(answers), 1),
             reward_error=round(statistics.pstdev(rewards) / math.sqrt(len(rewards)), 4),
         )
 

@@ -152,8 +152,12 @@ def context_length(model: InferenceModel, prompt_format: PromptFormat) -> int:
 
 
 def generate_answers(
-    model: InferenceModel, tokenizer: PreTrainedTokenizerBase, prompt_format: PromptFormat,
-    questions: Sequence[Question], *, between: Callable[[], None] = lambda: None,
+    model: InferenceModel,
+    tokenizer: PreTrainedTokenizerBase,
+    prompt_format: PromptFormat,
+    questions: Sequence[Question],
+    *,
+    between: Callable[[], None] = lambda: None,
     on_progress: Callable[[int], None] = lambda done: None,
 ) -> list[Answer]:
     """The greedy answer to each question. A prompt that leaves no room for an answer loses its beginning.
@@ -196,7 +200,10 @@ def _batches(questions: Sequence[Question], length: int, max_rows: int) -> Itera
 
 
 def _generate(
-    model: InferenceModel, tokenizer: PreTrainedTokenizerBase, prompt_format: PromptFormat, batch: list[Question],
+    model: InferenceModel,
+    tokenizer: PreTrainedTokenizerBase,
+    prompt_format: PromptFormat,
+    batch: list[Question],
     between: Callable[[], None],
 ) -> list[list[int]]:
     """The tokens of each answer, without the one that ends it."""
@@ -204,8 +211,14 @@ def _generate(
         stops = {prompt_format.end, prompt_format.end_of_turn or prompt_format.end, *prompt_format.stops}
         try:
             groups = sample_answers(
-                model.module, [one.prompt for one in batch], per_prompt=1, max_tokens=batch[-1].max_tokens, stops=stops,
-                num_tokens=prompt_format.num_tokens, generator=None, between=between,
+                model.module,
+                [one.prompt for one in batch],
+                per_prompt=1,
+                max_tokens=batch[-1].max_tokens,
+                stops=stops,
+                num_tokens=prompt_format.num_tokens,
+                generator=None,
+                between=between,
             )
             return [[token for token in answer.ids if token not in stops] for (answer,) in groups]
         except RuntimeError as error:

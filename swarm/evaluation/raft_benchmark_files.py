@@ -45,7 +45,8 @@ def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], N
     folder = Path(source).expanduser()
     if source != HUB and not folder.is_dir():
         raise ConfigError(
-            f"no folder {folder}", why="RAFT is read from a folder or from the hub",
+            f"no folder {folder}",
+            why="RAFT is read from a folder or from the hub",
             do=f"give a folder that holds TASK/train.csv or TASK/train/0000.parquet, or {HUB} for the hub",
         )
     fields, instructions = _settings(folder) if source != HUB else ({}, {})
@@ -56,7 +57,8 @@ def read_tasks(source: str, *, names: Sequence[str] = (), say: Callable[[str], N
             tasks.append(_task(name, table, fields.get(name, FIELDS[name]), instructions.get(name, "")))
     if not tasks:
         raise ConfigError(
-            f"{folder} has no files of RAFT", why=f"there is no {(names or TASKS)[0]}/train.csv or .parquet in it",
+            f"{folder} has no files of RAFT",
+            why=f"there is no {(names or TASKS)[0]}/train.csv or .parquet in it",
             do="download the data set ought/raft (revision refs/convert/parquet) into it",
         )
     missing = [name for name in names or TASKS if name not in {task.name for task in tasks}]
@@ -78,12 +80,14 @@ def _task(name: str, table: Table, fields: Sequence[str], instructions: str) -> 
         missing = [field for field in (*fields, LABEL) if field not in values]
         if missing:
             raise ConfigError(
-                f"RAFT's {name} has no column {missing[0]!r}", why=f"its columns are: {', '.join(map(str, values))}",
+                f"RAFT's {name} has no column {missing[0]!r}",
+                why=f"its columns are: {', '.join(map(str, values))}",
                 do="use the files as they are published, or correct the order of fields in the settings file",
             )
         if not isinstance(values[LABEL], str) or values[LABEL] in ("", UNLABELLED):
             raise ConfigError(
-                f"row {number} of RAFT's {name} has no label", why="the test rows are published without labels",
+                f"row {number} of RAFT's {name} has no label",
+                why="the test rows are published without labels",
                 do="use the labelled rows: the split that is called train",
             )
         found.append(RaftRow(row_text(fields, values), values[LABEL]))
@@ -159,7 +163,8 @@ def _named(rows: list[dict[str, Any]], names: Sequence[str], where: str) -> Tabl
         if isinstance(number, int):
             if not 0 <= number < len(names):
                 raise ConfigError(
-                    f"{where}: a label has no name", why=f"{number}, of {len(names)} names in its schema",
+                    f"{where}: a label has no name",
+                    why=f"{number}, of {len(names)} names in its schema",
                     do="use the parquet files of the hub, which hold the names, or the csv files",
                 )
             row[LABEL] = names[number]
@@ -177,6 +182,7 @@ def _settings(folder: Path) -> tuple[Mapping[str, Sequence[str]], Mapping[str, s
         return ordered, {str(name): str(text) for name, text in instructions.items()}
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise ConfigError(
-            f"{path} cannot be read", why=f"{error}: it has two lines of JSON, fields and instructions, by task",
+            f"{path} cannot be read",
+            why=f"{error}: it has two lines of JSON, fields and instructions, by task",
             do="download it again",
         ) from None

@@ -109,7 +109,8 @@ class ScoreKeeper:
 
     def _partners(self) -> list[str]:
         return [
-            peer_id for peer_id, status in self._peer.network.directory.alive().items()
+            peer_id
+            for peer_id, status in self._peer.network.directory.alive().items()
             if status.role == "trainer" and not status.is_dormant and exchanges_results(status)
         ]
 
@@ -120,10 +121,15 @@ class ScoreKeeper:
         for peer_id in peer_ids:
             with contextlib.suppress(NetworkError, ValueError):
                 while peer_id in self._partners():
-                    header, body = network.run(network.endpoint.call(
-                        peer_id, "scorecard", deadline_s=CALL_S, max_answer=MAX_SCORECARD_BYTES,
-                        maddrs=network.directory.maddrs(peer_id),
-                    ))
+                    header, body = network.run(
+                        network.endpoint.call(
+                            peer_id,
+                            "scorecard",
+                            deadline_s=CALL_S,
+                            max_answer=MAX_SCORECARD_BYTES,
+                            maddrs=network.directory.maddrs(peer_id),
+                        )
+                    )
                     if body and (card := Scorecard.model_validate_json(body)).digests == digests:
                         self._keep(card)
                         return True

@@ -76,8 +76,12 @@ class StageValidator:
         run, entry = self._peer.run, self._peer.entry
         vocabulary = architecture(run).get_text_config().vocab_size
         batches = validation_batches(
-            run, load_tokenizer(run, rows=vocabulary, base=entry.base_folder), vocabulary=vocabulary,
-            sequences=validation_sequences(run), files=entry.files, cache=self._peer.home.path / "cache",
+            run,
+            load_tokenizer(run, rows=vocabulary, base=entry.base_folder),
+            vocabulary=vocabulary,
+            sequences=validation_sequences(run),
+            files=entry.files,
+            cache=self._peer.home.path / "cache",
         )
         rows = [without_padding(row) for batch in batches.values() for row in batch.split(1) if row.num_targets]
         if not rows:
@@ -92,8 +96,11 @@ class StageValidator:
             losses.append((loss, row.num_targets))
         digest = hashlib.sha256(b"".join(row.tokens.numpy().tobytes() for row in rows)).hexdigest()[:32]
         result = Validation(
-            max(self._peer.swarm_tokens(), self._trainer.tokens), round(mean_loss(losses), 4),
-            targets=sum(row.num_targets for row in rows), held_out=digest, weights_time=round(time.time(), 1),
+            max(self._peer.swarm_tokens(), self._trainer.tokens),
+            round(mean_loss(losses), 4),
+            targets=sum(row.num_targets for row in rows),
+            held_out=digest,
+            weights_time=round(time.time(), 1),
         )
         self._peer.bus.emit(result)
         self._watch_for_overfitting(result)
@@ -117,11 +124,14 @@ class StageValidator:
         self._results = [best, *self._results[1:][-1:], result]
         is_overfitting = [is_clearly_better(best, one) for one in self._results[1:]] == [True, True]
         if is_overfitting and not self._is_overfitting:
-            self._peer.bus.emit(Warning(
-                f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens (loss"
-                f" {best.loss:.3f}, now {result.loss:.3f}). A run in stages keeps no best checkpoint, so consider"
-                " stopping it", OVERFITTING,
-            ))
+            self._peer.bus.emit(
+                Warning(
+                    f"overfitting: the model was better on held-out text at {format_count(best.swarm_tokens)} tokens "
+                    f"(loss {best.loss:.3f}, now {result.loss:.3f}). A run in stages keeps no best checkpoint, so "
+                    "consider stopping it",
+                    OVERFITTING,
+                )
+            )
         elif self._is_overfitting and not is_overfitting:
             text = "the model is no longer worse on held-out text than before"
             self._peer.bus.emit(Warning(text, OVERFITTING, is_over=True))

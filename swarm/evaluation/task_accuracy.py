@@ -31,7 +31,10 @@ class Score:
 
 
 def ask_raft(
-    target: OpenedModel, tasks: Sequence[raft_benchmark.RaftTask], *, questions_max: int | None = None,
+    target: OpenedModel,
+    tasks: Sequence[raft_benchmark.RaftTask],
+    *,
+    questions_max: int | None = None,
     on_progress: OnProgress = lambda what, done, total: None,
 ) -> list[Score]:
     """One score for each task: the mean over three trials of 40 questions.
@@ -54,10 +57,15 @@ def _ask_task(
         for question in found:
             prompt, is_whole = _fitting(target, question.prompt)
             shortened += not is_whole
-            answers.append(generate_answer(
-                target.model, target.tokenizer, prompt, target.prompt_format,
-                max_tokens=raft_benchmark.ANSWER_TOKENS_MAX
-            ))
+            answers.append(
+                generate_answer(
+                    target.model,
+                    target.tokenizer,
+                    prompt,
+                    target.prompt_format,
+                    max_tokens=raft_benchmark.ANSWER_TOKENS_MAX,
+                )
+            )
             done += 1
             on_progress(task.name, done, total)
         rights = [question.right for question in found]
@@ -81,20 +89,31 @@ def _fitting(target: OpenedModel, prompt: raft_benchmark.RaftPrompt) -> tuple[st
 
 
 def ask_questions(
-    target: OpenedModel, questions: Sequence[Question], *, reward: Reward | None = None,
+    target: OpenedModel,
+    questions: Sequence[Question],
+    *,
+    reward: Reward | None = None,
     on_progress: OnProgress = lambda what, done, total: None,
 ) -> tuple[list[Score], list[dict[str, Any]]]:
     """One score for each source of the questions, and each answer with its reward as plain data.
 
     An answer is right if it earns at least 1 of `reward`, by default `exact`. Rows that it cannot use do not count."""
     answers = generate_answers(
-        target.model, target.tokenizer, target.prompt_format, questions,
+        target.model,
+        target.tokenizer,
+        target.prompt_format,
+        questions,
         on_progress=lambda done: on_progress("answers", done, len(questions)),
     )
     rows: list[dict[str, Any]] = [
         {
-            "source": question.source, "prompt": question.text, "expected": question.reference, "answer": answer.text,
-            "reply": answer.reply, "reward": score_answer(question, answer, reward), "is_cut": answer.is_cut,
+            "source": question.source,
+            "prompt": question.text,
+            "expected": question.reference,
+            "answer": answer.text,
+            "reply": answer.reply,
+            "reward": score_answer(question, answer, reward),
+            "is_cut": answer.is_cut,
         }
         for question, answer in zip(questions, answers, strict=True)
     ]

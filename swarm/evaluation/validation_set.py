@@ -76,7 +76,9 @@ class ValidationSet:
         )
         self._rows = [
             ValidationRow(without_padding(row), [] if sources[name].format == "text" else list(_answers(row)))
-            for name, batch in batches.items() for row in batch.split(1) if row.num_targets
+            for name, batch in batches.items()
+            for row in batch.split(1)
+            if row.num_targets
         ]
         if not self._rows:
             raise ConfigError("none of the text on this machine is held out")
@@ -140,7 +142,7 @@ class ValidationSet:
 
     def _sample(self, model: LocalModel, row: ValidationRow, between: Callable[[], None]) -> dict[str, str]:
         """What the model writes after the row's first question, or after its first words."""
-        prompt = row.batch.tokens[0, :row.answers[0].start if row.answers else PROMPT_TOKENS].tolist()
+        prompt = row.batch.tokens[0, : row.answers[0].start if row.answers else PROMPT_TOKENS].tolist()
         choose = make_token_sampler(self._format, temperature=0.0 if row.answers else 0.7, seed=sum(prompt))
         written = []
         for token in generate_tokens(model, prompt, self._format, choose=choose, max_tokens=WRITTEN_TOKENS):
@@ -162,13 +164,23 @@ def validation_sequences(run: RunConfig) -> int:
 
 
 def validation_batches(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, sequences: int, files: LocalFiles | None,
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    vocabulary: int,
+    sequences: int,
+    files: LocalFiles | None,
     cache: Path | None = None,
 ) -> dict[str, Batch]:
     """Source -> at most `sequences` held-out sequences. Raises SwarmError."""
     if run.is_mixture:
         return held_out_rows(
-            run, tokenizer, vocabulary=vocabulary, cache=cache, files=files, sequences=sequences,
+            run,
+            tokenizer,
+            vocabulary=vocabulary,
+            cache=cache,
+            files=files,
+            sequences=sequences,
             objective="answers" if run.all_phases()[-1].objective in CAUSAL_OBJECTIVES else "prefix",
         )
     length = run.train.sequence_length

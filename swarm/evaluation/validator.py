@@ -253,8 +253,10 @@ class Validator:
             return
         states = self._snapshot().states
         saved = load_newest(
-            folder / BEST_FOLDER, numels={state.fragment: state.weights.numel() for state in states},
-            num_fragments=len(states), num_buffers=len(states[0].buffers),
+            folder / BEST_FOLDER,
+            numels={state.fragment: state.weights.numel() for state in states},
+            num_fragments=len(states),
+            num_buffers=len(states[0].buffers),
         )
         del states
         if saved is not None:

@@ -57,7 +57,11 @@ PLAIN_CPU = HardwareSpec("cpu", 0.22e12, 0.22e12, REST_WATTS, utilisation=1.0)
 
 
 def hardware_spec(
-    gpu: str | None, *, gpu_bytes: int, flops: float | None = None, utilisation: float = UTILISATION,
+    gpu: str | None,
+    *,
+    gpu_bytes: int,
+    flops: float | None = None,
+    utilisation: float = UTILISATION,
     watts: float | None = None,
 ) -> HardwareSpec:
     """The GPU called `gpu`, or else the smallest known one with at least `gpu_bytes` of memory; the other arguments

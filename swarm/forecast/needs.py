@@ -102,9 +102,14 @@ def fewest_machines(planner: MemoryPlanner, machine: MachineMemory) -> FewestMac
     on_gpu = machine.gpu_bytes > 0
     selector = MemoryModeSelector(
         replace(
-            planner, main_bytes=machine.main_bytes, gpu_bytes=int((1 - GPU_RESERVE) * machine.gpu_bytes),
+            planner,
+            main_bytes=machine.main_bytes,
+            gpu_bytes=int((1 - GPU_RESERVE) * machine.gpu_bytes),
             work=replace(planner.work, on_gpu=on_gpu),
-        ), PeerConfig(), device=torch.device("cuda" if on_gpu else "cpu"), problem=lambda device, *, halved, bits: "",
+        ),
+        PeerConfig(),
+        device=torch.device("cuda" if on_gpu else "cpu"),
+        problem=lambda device, *, halved, bits: "",
         fast_bf16=on_gpu,
     )
     num_fragments = len(planner.sizes)
@@ -138,7 +143,8 @@ def scaled_to(run: RunConfig, replicas: int) -> RunConfig:
     total, efficiency = run.train.total_tokens, scaling.efficiency(replicas)
     phases = [replace(phase, tokens=phase.tokens and int(phase.tokens / efficiency)) for phase in run.phases[:-1]]
     return replace(
-        run, train=replace(run.train, total_tokens=math.ceil(total / efficiency)),
+        run,
+        train=replace(run.train, total_tokens=math.ceil(total / efficiency)),
         averaging=replace(run.averaging, tokens_per_round=run.averaging.tokens_per_round * replicas),
         phases=[*phases, *(replace(phase, tokens=None) for phase in run.phases[-1:])],
     )
@@ -158,22 +164,26 @@ def costs_of(run: RunConfig) -> Costs:
     has_reference = loss_of(run).has_reference
     flop = block_flop(plain, length=length)
     return Costs(
-        run.train.total_tokens, math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
+        run.train.total_tokens,
+        math.ceil(run.train.total_tokens / run.averaging.tokens_per_round),
         tuple(
             compress.usual_bytes(layout.num_fine_blocks, layout.num_blocks - layout.num_fine_blocks, run.averaging.bits)
             for layout in layouts
         ),
         ((1 + has_reference) * microbatch_codec.values_bytes(shape, bits) + ids) / length,
         microbatch_codec.values_bytes(shape, back_bits) / length,
-        sum(layout.num_parameters for layout in layouts), run.train.batch_sequences * length,
+        sum(layout.num_parameters for layout in layouts),
+        run.train.batch_sequences * length,
         round_values=tuple(layout.numel for layout in layouts),
         forward_flop=tuple(sum(flop[slice(*fragment.blocks)]) for fragment in fragments),
-        passes=(2 if lora else 3) + has_reference, microbatch_tokens=microbatch_sequences(run) * length,
+        passes=(2 if lora else 3) + has_reference,
+        microbatch_tokens=microbatch_sequences(run) * length,
         step_flop=tuple(
-            sum(
-                muon.step_flop(*tensor.shape) for tensor in fragment.tensors if tensor.is_hidden_matrix
-            ) for fragment in fragments
-        ) if run.train.optimizer == "muon" else (),
+            sum(muon.step_flop(*tensor.shape) for tensor in fragment.tensors if tensor.is_hidden_matrix)
+            for fragment in fragments
+        )
+        if run.train.optimizer == "muon"
+        else (),
     )
 
 

@@ -109,8 +109,14 @@ class RunForecast:
 
 
 def forecast_run(
-    costs: Costs, plans: Sequence[HoldingPlan], computer: HardwareSpec, lines: LineTopology,
-    averaging: AveragingConfig, *, buffers: int, cores: float = 1.0,
+    costs: Costs,
+    plans: Sequence[HoldingPlan],
+    computer: HardwareSpec,
+    lines: LineTopology,
+    averaging: AveragingConfig,
+    *,
+    buffers: int,
+    cores: float = 1.0,
 ) -> RunForecast:
     """`plans`: one per machine of a chain; `lines`: one per chain. `buffers`, `cores`: see `round_time`."""
     rounds = tuple(
@@ -129,9 +135,13 @@ def forecast_run(
         free = 1 - min(share, MAX_ROUND_SHARE)
         return tuple(
             forecast_chain(
-                stages, line, free=free, microbatch_tokens=costs.microbatch_tokens,
+                stages,
+                line,
+                free=free,
+                microbatch_tokens=costs.microbatch_tokens,
                 crossing_bytes=TCP_OVER_PAYLOAD * (costs.forward_bytes + costs.back_bytes),
-            ) for line in lines.lines
+            )
+            for line in lines.lines
         )
 
     speed = _fixed_point(lambda rate: sum(chain.tokens_per_s for chain in chains_at(rate)))
@@ -146,8 +156,17 @@ def forecast_run(
     )
     machines = len(stages) * len(lines)
     return RunForecast(
-        machines, chains, rounds, due_s=due, wanted_s=wanted_s, period_s=period_s, round_share=line_s / wanted_s,
-        core_share=cpu_s / wanted_s, num_rounds=num_rounds, sent_bytes=sent, seconds=seconds,
+        machines,
+        chains,
+        rounds,
+        due_s=due,
+        wanted_s=wanted_s,
+        period_s=period_s,
+        round_share=line_s / wanted_s,
+        core_share=cpu_s / wanted_s,
+        num_rounds=num_rounds,
+        sent_bytes=sent,
+        seconds=seconds,
         kwh=machines * computer.watts * seconds / KWH_JOULES,
     )
 
@@ -159,9 +178,11 @@ def forecast_stage(costs: Costs, plan: HoldingPlan, computer: HardwareSpec) -> S
     flop += sum(costs.step_flop[first:end]) / costs.step_tokens
     on, back = end < len(costs.round_bytes), first > 0
     return StageForecast(
-        plan.fragment_span, computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
+        plan.fragment_span,
+        computer.flop_per_s(halved=settings.uses_bf16 or settings.autocast) / flop,
         TCP_OVER_PAYLOAD * (costs.forward_bytes * on + costs.back_bytes * back),
-        TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on), max(1, plan.max_in_flight),
+        TCP_OVER_PAYLOAD * (costs.forward_bytes * back + costs.back_bytes * on),
+        max(1, plan.max_in_flight),
     )
 
 
@@ -178,14 +199,20 @@ def forecast_chain(
         memory_bounds.append(stage.in_flight * microbatch_tokens / back_s)
         back_s += 4 * line.latency_s + microbatch_tokens * crossing_bytes / min(up, down)
     return ChainForecast(
-        min(stage.compute_tokens_per_s for stage in stages), min(line_bounds, default=math.inf),
+        min(stage.compute_tokens_per_s for stage in stages),
+        min(line_bounds, default=math.inf),
         min(memory_bounds) if len(stages) > 1 else math.inf,
     )
 
 
 def describe_peers(
-    run: RunConfig, *, has_seats: bool, lines: LineTopology | None, round_bytes: Sequence[int],
-    round_values: Sequence[int], buffers: int,
+    run: RunConfig,
+    *,
+    has_seats: bool,
+    lines: LineTopology | None,
+    round_bytes: Sequence[int],
+    round_values: Sequence[int],
+    buffers: int,
 ) -> dict[str, Any]:
     """How many peers a run can use, and what limits their number. `round_bytes`, `round_values`: per fragment."""
     averaging, step_tokens = run.averaging, run.train.batch_sequences * run.train.sequence_length
@@ -201,7 +228,10 @@ def describe_peers(
         round_s = round_time(all_seats, round_bytes=size, num_values=values, buffers=buffers).total_s
         least_s = max(averaging.min_round_s, 2 * round_s)
     return {
-        "useful": useful, "limited_by": limited_by, "seats": limits.get("seats"), "least_round_s": least_s,
+        "useful": useful,
+        "limited_by": limited_by,
+        "seats": limits.get("seats"),
+        "least_round_s": least_s,
         "speed_up": scaling.speed_up(useful) if averaging.adaptive else None,
     }
 

@@ -56,7 +56,8 @@ def _useful_peers(result: dict[str, Any]) -> list[str]:
     found = [f"This run can use {_count(useful, 'peer')} for each fragment ({why}):"]
     found += [
         f"  {machine['machine']}: {_count(useful * len(machine['peers']), 'machine')}"
-        for machine in result["machines"] if machine["peers"] and not machine["too_large"]
+        for machine in result["machines"]
+        if machine["peers"] and not machine["too_large"]
     ]
     if peers["speed_up"]:
         found.append(f"  they are expected to be {peers['speed_up']:.1f} times as fast as one")
@@ -144,6 +145,7 @@ def _grouped(peers: list[dict[str, Any]]) -> list[list[dict[str, Any]]]:
     """Group consecutive peers with the same number of fragments, memory and settings into one line of the report."""
     groups: list[list[dict[str, Any]]] = []
     for peer in peers:
+
         def kind(one: dict[str, Any]) -> tuple[Any, ...]:
             return one["fragments"][1] - one["fragments"][0], one["settings"], one["main_bytes"], one["gpu_bytes"]
 

@@ -114,4 +114,4 @@ def _loads(lines: LineTopology, each: float) -> list[tuple[float, float, float, 
 
 
 def _pairs(lines: LineTopology) -> list[tuple[Line, Line]]:
-    return [(a, b) for index, a in enumerate(lines.lines) for b in lines.lines[index + 1:]]
+    return [(a, b) for index, a in enumerate(lines.lines) for b in lines.lines[index + 1 :]]

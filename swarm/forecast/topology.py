@@ -100,7 +100,8 @@ class LineTopology:
             return replace(self, lines=tuple(replace(line, name=f"{line.name} ({i + 1})") for i in range(count)))
         if count > len(self.lines):
             raise ConfigError(
-                f"{count} peers for each fragment need a line each", why=f"there are {len(self.lines)}",
+                f"{count} peers for each fragment need a line each",
+                why=f"there are {len(self.lines)}",
                 do="give fewer --replicas, a larger topology, or one --line that all of them have",
             )
         return replace(self, lines=self.lines[:count])

@@ -56,7 +56,8 @@ class Home:
         if not exclusive:
             if not folder.is_dir():
                 raise HomeError(
-                    f"there is no home folder {folder}", why="no peer has been started with it",
+                    f"there is no home folder {folder}",
+                    why="no peer has been started with it",
                     do="start one first (swarm start --help), or give the folder of another one: --home DIR",
                 )
             return cls(folder, lock=None)

@@ -18,9 +18,7 @@ REFUSALS = {
         "it is gated: its authors must grant you access",
         f"ask for access on its page on huggingface.co, then {LOG_IN}",
     ),
-    "RepoNotFound": (
-        "it does not exist on the hub, or it is private", f"check the name; if it is private, {LOG_IN}"
-    ),
+    "RepoNotFound": ("it does not exist on the hub, or it is private", f"check the name; if it is private, {LOG_IN}"),
     "RevisionNotFound": ("the revision does not exist on the hub", "check the revision"),
 }
 """the hub's error code -> (reason, what to do)"""

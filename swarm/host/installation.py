@@ -23,7 +23,8 @@ def require(package: str, purpose: str, *, distribution: str = "") -> None:
     `distribution`: its name for pip, if that differs."""
     if importlib.util.find_spec(package) is None:
         raise ConfigError(
-            f"{purpose} needs the package {distribution or package}", why="it is an optional dependency",
+            f"{purpose} needs the package {distribution or package}",
+            why="it is an optional dependency",
             do=install_command(distribution or package),
         )
 

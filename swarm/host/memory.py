@@ -295,7 +295,7 @@ def _averaging(size: StageSize, work: Workload) -> list[MemoryItem]:
         kept += n * (FP32_BYTES + (2 if work.averaging_bits < 32 else 0))
     own = min(
         MAX_OWN_CONTRIBUTIONS * n,
-        max(keep.own_contribution_values * size.num_fragments, keep.min_own_contributions * n)
+        max(keep.own_contribution_values * size.num_fragments, keep.min_own_contributions * n),
     )
     rounds = size.num_fragments if work.is_sync else min(keep.max_rounds, size.num_fragments)
     largest = size.largest_fragment

@@ -42,13 +42,21 @@ class Retention:
 
 FULL_RETENTION = Retention()
 REDUCED_RETENTION = Retention(
-    leases=1, own_contribution_values=4 * 1024 * 1024, min_own_contributions=1, results_bytes=128 * 1024 * 1024,
-    max_rounds=2, name="some"
+    leases=1,
+    own_contribution_values=4 * 1024 * 1024,
+    min_own_contributions=1,
+    results_bytes=128 * 1024 * 1024,
+    max_rounds=2,
+    name="some",
 )
 MINIMAL_RETENTION = Retention(
-    keeps_previous=False, leases=0, own_contribution_values=1024 * 1024, min_own_contributions=1,
+    keeps_previous=False,
+    leases=0,
+    own_contribution_values=1024 * 1024,
+    min_own_contributions=1,
     results_bytes=16 * 1024 * 1024,
-    max_rounds=1, name="little",
+    max_rounds=1,
+    name="little",
 )
 RETENTION_LEVELS = (FULL_RETENTION, REDUCED_RETENTION, MINIMAL_RETENTION)
 """in descending order of memory use"""

@@ -38,7 +38,7 @@ def other_gpu_user(device: str) -> str:
         return ""
     index = int(device.partition(":")[2] or 0)
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")  # nvidia-smi ignores it
-    lines = _nvidia_smi("pmon", "--count", "1", "--id", "".join(visible[index:index + 1]).strip() or str(index))
+    lines = _nvidia_smi("pmon", "--count", "1", "--id", "".join(visible[index : index + 1]).strip() or str(index))
     columns = lines[0].lstrip("#").split() if lines else []
     for line in lines[1:]:
         row = dict(zip(columns, line.split(), strict=False))

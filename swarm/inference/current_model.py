@@ -25,8 +25,15 @@ from swarm.model.support.extras import composite_prefixes
 
 
 def load_current_model(
-    home: Path, *, run_id: str | None = None, base: str | None = None, which: Which = "auto", as_peft: bool = False,
-    device: str = "cpu", dtype: torch.dtype | None = None, say: Callable[[str], None] = lambda text: None,
+    home: Path,
+    *,
+    run_id: str | None = None,
+    base: str | None = None,
+    which: Which = "auto",
+    as_peft: bool = False,
+    device: str = "cpu",
+    dtype: torch.dtype | None = None,
+    say: Callable[[str], None] = lambda text: None,
 ) -> tuple[Any, PreTrainedTokenizerBase]:
     """(model in eval mode, tokenizer) of a checkpoint in a home folder or a run's folder. The peer may be running.
 

@@ -89,6 +89,9 @@ def _sentencepiece_bytes() -> PreTrainedTokenizerFast:
     core.normalizer = normalizers.Replace(" ", SPACE)
     core.decoder = decoders.Sequence([decoders.Replace(SPACE, " "), decoders.ByteFallback(), decoders.Fuse()])
     return PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
-        tokenizer_object=core, eos_token=EOS, split_special_tokens=True, clean_up_tokenization_spaces=False,
+        tokenizer_object=core,
+        eos_token=EOS,
+        split_special_tokens=True,
+        clean_up_tokenization_spaces=False,
         add_prefix_space=False,
     )

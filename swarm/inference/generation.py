@@ -90,8 +90,13 @@ def make_token_sampler(
 
 
 def generate_answer(
-    model: InferenceModel, tokenizer: PreTrainedTokenizerBase, prompt: str, prompt_format: PromptFormat, *,
-    max_tokens: int, stop: str | None = "\n",
+    model: InferenceModel,
+    tokenizer: PreTrainedTokenizerBase,
+    prompt: str,
+    prompt_format: PromptFormat,
+    *,
+    max_tokens: int,
+    stop: str | None = "\n",
 ) -> str:
     """The greedy answer to a prompt, up to `stop` (not included), the end of the text, or `max_tokens`. A prompt that
     leaves no room for the answer is truncated from the left."""

@@ -89,7 +89,8 @@ class GlobalWeights:
     def parameters(self) -> dict[str, torch.Tensor]:
         """The trained tensors by name."""
         return {
-            name: values for state in self.states
+            name: values
+            for state in self.states
             for name, values in self.held.layouts[state.fragment].views(state.weights)
         }
 
@@ -106,7 +107,12 @@ class GlobalWeights:
 
 
 def from_folder(
-    path: Path, *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say,
+    path: Path,
+    *,
+    run_id: str | None = None,
+    base: str | None = None,
+    with_base: bool = True,
+    say: Say,
     which: Which = "newest",
 ) -> GlobalWeights:
     """A checkpoint in a home folder, in a run's folder, or in its `checkpoints`; or the checkpoint that `path` names
@@ -124,14 +130,20 @@ def from_folder(
 
 
 def from_home(
-    path: Path, *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say,
+    path: Path,
+    *,
+    run_id: str | None = None,
+    base: str | None = None,
+    with_base: bool = True,
+    say: Say,
     which: Which = "newest",
 ) -> GlobalWeights:
     """A checkpoint in a home folder. Raises SwarmError."""
     home = Home.open(path, exclusive=False)
     if run_id is None and home.last_run_id is None:
         raise HomeError(
-            f"there is no run in {home.path}", why="no peer with this home folder has started or joined one",
+            f"there is no run in {home.path}",
+            why="no peer with this home folder has started or joined one",
             do="give the --home of a peer that has, or --initial-peers to use a live swarm",
         )
     run = saved_run(home, run_id)
@@ -139,7 +151,12 @@ def from_home(
 
 
 def from_swarm(
-    initial_peers: list[str], *, run_id: str | None = None, base: str | None = None, with_base: bool = True, say: Say,
+    initial_peers: list[str],
+    *,
+    run_id: str | None = None,
+    base: str | None = None,
+    with_base: bool = True,
+    say: Say,
     join_timeout_s: float = 20.0,
 ) -> GlobalWeights:
     """Each fragment at its newest version that several peers attest, downloaded from them. Raises SwarmError."""
@@ -150,15 +167,18 @@ def from_swarm(
         states = []
         for index, layout in held.layouts.items():
             say(f"fragment {index + 1} of {len(held.layouts)}")
-            states.append(
-                observer.fetch(index, numel=layout.numel, num_buffers=outer_step.num_buffers(observer.run))
-            )
+            states.append(observer.fetch(index, numel=layout.numel, num_buffers=outer_step.num_buffers(observer.run)))
         for note in observer.notes:
             say(note)
         chosen_names = {seen.peer_id: seen.status.name for seen in observer.seen()}
         _say_if_incomplete(observer.run, None, states, say)
         return GlobalWeights(
-            observer.run, held, states, given_names(observer), chosen_names, base=base,
+            observer.run,
+            held,
+            states,
+            given_names(observer),
+            chosen_names,
+            base=base,
             missing_tokens=_missing_tokens(observer.run, None, states),
         )
 
@@ -260,9 +280,16 @@ def _saved(
         _say_if_incomplete(run, run_folder, newest.states, say)
     card = read_scorecard(run_folder)
     return GlobalWeights(
-        run, held, saved.states, journal_names(run_folder / JOURNAL_FILE), read_names(run_folder),
-        run_choice.noted_files(run, run_folder) or LocalFiles(), base, is_best,
-        BaseCache(run_folder.parent.parent, writable=False, say=say), _missing_tokens(run, run_folder, newest.states),
+        run,
+        held,
+        saved.states,
+        journal_names(run_folder / JOURNAL_FILE),
+        read_names(run_folder),
+        run_choice.noted_files(run, run_folder) or LocalFiles(),
+        base,
+        is_best,
+        BaseCache(run_folder.parent.parent, writable=False, say=say),
+        _missing_tokens(run, run_folder, newest.states),
         card if card is not None and card.digests == [state.digest for state in saved.states] else None,
     )
 

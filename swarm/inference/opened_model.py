@@ -78,8 +78,9 @@ class OpenedModel:
         """Raises ConfigError if the model has no chat template."""
         if prompt and not self.tokenizer.chat_template:
             raise ConfigError(
-                "--system is for chat models", why=f"{self.what} has no chat template",
-                do="put the text into the prompt"
+                "--system is for chat models",
+                why=f"{self.what} has no chat template",
+                do="put the text into the prompt",
             )
         is_chat = self.prompt_format.is_chat or bool(prompt)
         return replace(self, prompt_format=replace(self.prompt_format, system_prompt=prompt, is_chat=is_chat))
@@ -87,8 +88,15 @@ class OpenedModel:
 
 @contextlib.contextmanager
 def open_model(
-    path: Path | None, *, initial_peers: list[str] | None = None, run_id: str | None = None, base: str | None = None,
-    device: str = "auto", join_timeout_s: float = 20.0, say: Callable[[str], None], which: Which = "auto",
+    path: Path | None,
+    *,
+    initial_peers: list[str] | None = None,
+    run_id: str | None = None,
+    base: str | None = None,
+    device: str = "auto",
+    join_timeout_s: float = 20.0,
+    say: Callable[[str], None],
+    which: Which = "auto",
 ) -> Iterator[OpenedModel]:
     """The model in `path`: an export (or any model folder in Hugging Face layout), a PEFT adapter, a home folder, a
     run's folder, a checkpoint, or OWNER/NAME on the hub. Without `path`, the live swarm of `initial_peers`.
@@ -97,7 +105,8 @@ def open_model(
     Raises SwarmError, also if the GPU runs out of memory while the model is open."""
     if which == "best" and (path is None or not path.expanduser().is_dir() or _is_model_folder(path.expanduser())):
         raise ConfigError(
-            "--best is for a home folder", why="each peer chooses its best checkpoint on its own held-out text",
+            "--best is for a home folder",
+            why="each peer chooses its best checkpoint on its own held-out text",
             do="leave out --best, or give a peer's home folder",
         )
     if initial_peers:
@@ -117,7 +126,8 @@ def open_model(
     adapter = find_adapter(path.as_posix(), base=base)
     if base is not None and not is_checkpoint and adapter is None:
         raise ConfigError(
-            "--base is for a home folder or a checkpoint, or for an adapter", why=f"{folder} is a complete model",
+            "--base is for a home folder or a checkpoint, or for an adapter",
+            why=f"{folder} is a complete model",
             do="leave it out",
         )
     with explained_memory_errors():
@@ -152,8 +162,13 @@ def _live(observer: Observer, say: Callable[[str], None]) -> OpenedModel:
     base = global_weights.fetch_model(observer, None, with_base=False, say=say)
     tokenizer, vocabulary = load_tokenizer(run, base=base), architecture(run).get_text_config().vocab_size
     return OpenedModel(
-        f"the live swarm of {run.run_id}", model, tokenizer, vocabulary,
-        prompt_format_of_run(run, tokenizer, vocabulary), run, files=FilesBelow(run, None),
+        f"the live swarm of {run.run_id}",
+        model,
+        tokenizer,
+        vocabulary,
+        prompt_format_of_run(run, tokenizer, vocabulary),
+        run,
+        files=FilesBelow(run, None),
         metadata={"run_id": run.run_id},
     )
 
@@ -163,8 +178,14 @@ def _checkpoint(found: GlobalWeights, place: Placer) -> OpenedModel:
     tokenizer, vocabulary = load_tokenizer(run, base=found.base), embedding_rows(model)
     return OpenedModel(
         f"{'the best' if found.is_best else 'a'} checkpoint of {run.run_id} after {found.tokens:,} tokens",
-        LocalModel(model), tokenizer, vocabulary, prompt_format_of_run(run, tokenizer, vocabulary), run, found.tokens,
-        files=found.files, max_positions=max_positions(model.config),
+        LocalModel(model),
+        tokenizer,
+        vocabulary,
+        prompt_format_of_run(run, tokenizer, vocabulary),
+        run,
+        found.tokens,
+        files=found.files,
+        max_positions=max_positions(model.config),
         metadata={"run_id": run.run_id, "trained_tokens": found.tokens, "digests": [s.digest for s in found.states]},
     )
 
@@ -180,20 +201,35 @@ def _adapted(adapter: PeftAdapter, place: Placer, *, folder: Path | None) -> Ope
     # merging in fp32, where there is room for that, keeps changes that 16 bits would round away
     model = place(partial(plain_model, adapter.merge_into(plain_model(adapter.load_base(), CPU))))
     return _opened(
-        f"the adapter {adapter.name} on {adapter.base}", model, adapter.load_tokenizer(), run_of_export(adapter.folder),
-        folder, {"adapter": adapter.name, "base": adapter.base},
+        f"the adapter {adapter.name} on {adapter.base}",
+        model,
+        adapter.load_tokenizer(),
+        run_of_export(adapter.folder),
+        folder,
+        {"adapter": adapter.name, "base": adapter.base},
     )
 
 
 def _opened(
-    what: str, model: PreTrainedModel, tokenizer: PreTrainedTokenizerBase, run: RunConfig | None, folder: Path | None,
+    what: str,
+    model: PreTrainedModel,
+    tokenizer: PreTrainedTokenizerBase,
+    run: RunConfig | None,
+    folder: Path | None,
     metadata: dict[str, Any],
 ) -> OpenedModel:
     vocabulary = embedding_rows(model)
     prompt_format = _usual_format(model, tokenizer) if run is None else prompt_format_of_run(run, tokenizer, vocabulary)
     return OpenedModel(
-        what, LocalModel(model), tokenizer, vocabulary, prompt_format, run, folder=folder,
-        metadata=metadata | ({} if run is None else {"run_id": run.run_id}), max_positions=max_positions(model.config),
+        what,
+        LocalModel(model),
+        tokenizer,
+        vocabulary,
+        prompt_format,
+        run,
+        folder=folder,
+        metadata=metadata | ({} if run is None else {"run_id": run.run_id}),
+        max_positions=max_positions(model.config),
     )
 
 
@@ -221,7 +257,8 @@ def load_export(folder: Path) -> tuple[PreTrainedModel, PreTrainedTokenizerBase]
         return _load(str(folder.expanduser()))
     except LOAD_ERRORS as error:
         raise ConfigError(
-            f"cannot load the model in {folder}", why=one_line(error),
+            f"cannot load the model in {folder}",
+            why=one_line(error),
             do="give a folder written by swarm export or save_pretrained, including the tokenizer files",
         ) from None
 

@@ -23,8 +23,13 @@ CAUSAL = "causal"
 
 
 def make_prompt_format(
-    tokenizer: PreTrainedTokenizerBase, *, sequence_length: int, objective: str = CAUSAL, vocabulary: int,
-    is_chat: bool = False, system_prompt: str = "",
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    sequence_length: int,
+    objective: str = CAUSAL,
+    vocabulary: int,
+    is_chat: bool = False,
+    system_prompt: str = "",
 ) -> PromptFormat:
     """`objective`: the last phase's, as the run config names it; `vocabulary`: rows of the model's embedding;
     `is_chat`: whether the model was trained on chats."""
@@ -35,11 +40,15 @@ def make_prompt_format(
     while num_tokens - 1 in taken:  # some tokenizers name these tokens, but they decode to nothing
         num_tokens -= 1
     return PromptFormat(
-        sequence_length=sequence_length, end=end, num_tokens=num_tokens,
+        sequence_length=sequence_length,
+        end=end,
+        num_tokens=num_tokens,
         has_bidirectional_prompt=kind not in CAUSAL_OBJECTIVES,
         leading_ids=special.modes[:1] if kind in ("ul2", "ul2r") else (),
         end_of_turn=ChatTemplate(tokenizer).end_of_turn() if tokenizer.chat_template else None,
-        is_chat=is_chat and bool(tokenizer.chat_template), system_prompt=system_prompt, stops=stop_ids(tokenizer),
+        is_chat=is_chat and bool(tokenizer.chat_template),
+        system_prompt=system_prompt,
+        stops=stop_ids(tokenizer),
     )
 
 
@@ -47,7 +56,10 @@ def prompt_format_of_run(run: RunConfig, tokenizer: PreTrainedTokenizerBase, voc
     """The prompt format after the run's last phase."""
     phase, sources = run.all_phases()[-1], run.named_sources()
     return make_prompt_format(
-        tokenizer, sequence_length=run.train.sequence_length, objective=phase.objective, vocabulary=vocabulary,
+        tokenizer,
+        sequence_length=run.train.sequence_length,
+        objective=phase.objective,
+        vocabulary=vocabulary,
         is_chat=any(sources[name].format in CHAT_FORMATS for name in phase.mixture),
         system_prompt=system_prompt_of(run),
     )

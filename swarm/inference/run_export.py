@@ -32,8 +32,13 @@ from swarm.ui.scorecard_text import scorecard_markdown
 
 
 def export_run(
-    found: GlobalWeights, out: Path, *, max_shard_bytes: int | None = None, dtype: torch.dtype | None = None,
-    with_adapters: bool = True, say: Say = lambda text: None,
+    found: GlobalWeights,
+    out: Path,
+    *,
+    max_shard_bytes: int | None = None,
+    dtype: torch.dtype | None = None,
+    with_adapters: bool = True,
+    say: Say = lambda text: None,
 ) -> None:
     """Write the run to the folder `out`, by default in its `default_dtype`. Without adapters it is the run's base.
     Raises ConfigError if `out` holds anything but an earlier export or the frozen base is not the run's, HomeError if
@@ -46,7 +51,8 @@ def export_run(
         say(extras.warning)
         limits.append(extras.warning)
     facts = dataclasses.replace(
-        model_card_facts(found, model, tokenizer, limits=limits), parameters=weights.num_parameters,
+        model_card_facts(found, model, tokenizer, limits=limits),
+        parameters=weights.num_parameters,
         dtype=str(dtype).removeprefix("torch."),
     )
     generation = dict(exported_tokenizer.generation_settings(run, found.base))
@@ -56,10 +62,16 @@ def export_run(
             generation.get("eos_token_id"), prompt_format.end_of_turn
         )
     export(
-        weights, _tokenizer(found, model), out, dtype=dtype, max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
-        generation=generation, extras=extras,
+        weights,
+        _tokenizer(found, model),
+        out,
+        dtype=dtype,
+        max_shard_bytes=max_shard_bytes or MAX_SHARD_BYTES,
+        generation=generation,
+        extras=extras,
         more_files={
-            **exported_tokenizer.vocabulary_files(run, found.base), RUN_FILE: canonical_json(run),
+            **exported_tokenizer.vocabulary_files(run, found.base),
+            RUN_FILE: canonical_json(run),
             model_card.FILE: model_card.render_model_card(facts).encode(),
         },
     )
@@ -81,7 +93,8 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
         )
     files = {
         **adapter_files(found.parameters(), run, base=base),
-        RUN_FILE: canonical_json(run), model_card.FILE: model_card.render_model_card(facts).encode(),
+        RUN_FILE: canonical_json(run),
+        model_card.FILE: model_card.render_model_card(facts).encode(),
     }
     with new_folder(out) as folder:
         tokenizer.save_pretrained(folder)
@@ -91,7 +104,11 @@ def export_adapter(found: GlobalWeights, out: Path, *, say: Say = lambda text: N
 
 
 def model_card_facts(
-    found: GlobalWeights, model: CausalModel, tokenizer: PreTrainedTokenizerBase, *, is_adapter: bool = False,
+    found: GlobalWeights,
+    model: CausalModel,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    is_adapter: bool = False,
     limits: Sequence[str] = (),
 ) -> model_card.ModelCardFacts:
     run, prompt_format = found.run, prompt_format_of_run(found.run, tokenizer, embedding_rows(model))
@@ -101,16 +118,22 @@ def model_card_facts(
     )
     weights = found.parameters().values() if is_adapter else model.parameters()
     return model_card.ModelCardFacts(
-        run, parameters=sum(tensor.numel() for tensor in weights), tokens=found.tokens,
+        run,
+        parameters=sum(tensor.numel() for tensor in weights),
+        tokens=found.tokens,
         phases=[(phase.tokens, phase.objective, phase.mixture) for phase in run.all_phases()],
         tips=[(state.version, state.tokens, state.digest) for state in found.states],
         names=found.names,
         contributors=[(row["name"] if row["peer_id"] else None, row["tokens"]) for row in contributors],
-        has_bidirectional_prompt=prompt_format.has_bidirectional_prompt, leading_ids=prompt_format.leading_ids,
+        has_bidirectional_prompt=prompt_format.has_bidirectional_prompt,
+        leading_ids=prompt_format.leading_ids,
         datasets=[source.hub for source in run.named_sources().values() if source.hub is not None],
         is_multimodal=is_multimodal(architecture(run)),
-        is_adapter=is_adapter, limits=limits, amendments=found.states[0].course.described_amendments(),
-        results=scorecard_markdown(card), example_prompt=card.samples[0].prompt if card.samples else "",
+        is_adapter=is_adapter,
+        limits=limits,
+        amendments=found.states[0].course.described_amendments(),
+        results=scorecard_markdown(card),
+        example_prompt=card.samples[0].prompt if card.samples else "",
         is_chat=card.samples[0].is_chat if card.samples else prompt_format.is_chat,
     )
 

@@ -57,9 +57,13 @@ class SwarmModel:
     async def _start(self) -> InferenceClient:
         network, (bits, back_bits) = self._network, self._run.wire_bits
         client = InferenceClient(
-            network.peer_id, transport.LinkTransport(network.endpoint, network.directory),
-            Router(clock=asyncio.get_running_loop().time, rng=random.Random()), shape=self._shape,
-            holders=lambda: transport.stage_peers(network.directory.alive()), bits=bits, back_bits=back_bits,
+            network.peer_id,
+            transport.LinkTransport(network.endpoint, network.directory),
+            Router(clock=asyncio.get_running_loop().time, rng=random.Random()),
+            shape=self._shape,
+            holders=lambda: transport.stage_peers(network.directory.alive()),
+            bits=bits,
+            back_bits=back_bits,
         )
         transport.register_working_handler(client.downstream, network.endpoint)
         return client

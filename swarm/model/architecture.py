@@ -84,7 +84,8 @@ def check_positions(config: PreTrainedConfig, sequence_length: int) -> None:
     if limit is not None and 0 < limit < sequence_length and not hasattr(config.get_text_config(), "rope_parameters"):
         raise ConfigError(
             f"the model has {limit} positions, and sequences have {sequence_length} tokens",
-            why="the sequences exceed the model's context length", do=f"set train.sequence_length to {limit} or less",
+            why="the sequences exceed the model's context length",
+            do=f"set train.sequence_length to {limit} or less",
         )
 
 

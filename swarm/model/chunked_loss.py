@@ -20,10 +20,28 @@ from swarm.model.compute.segment_attention import IGNORED, BatchLike, model_inpu
 from swarm.model.compute.sliced_head import has_sliced_lm_head, sliced_log_probs
 from swarm.model.frozen_matrix import input_gradient, plain_matrix, product
 
-LINEAR_LM_HEADS = frozenset({
-    "bloom", "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3",
-    "qwen2", "qwen3", "smollm3", "stablelm", "starcoder2",
-})
+LINEAR_LM_HEADS = frozenset(
+    {
+        "bloom",
+        "falcon",
+        "gemma",
+        "gpt2",
+        "gpt_neox",
+        "gptj",
+        "llama",
+        "mistral",
+        "olmo",
+        "olmo2",
+        "opt",
+        "phi",
+        "phi3",
+        "qwen2",
+        "qwen3",
+        "smollm3",
+        "stablelm",
+        "starcoder2",
+    }
+)
 """families for which the tests show that the chunked loss equals the model's own"""
 LARGE_VOCABULARY = 1024
 CHUNK_TARGETS = 256
@@ -117,8 +135,15 @@ class _LmHeadLoss(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, hidden: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None, shift: torch.Tensor | None,
-        columns: torch.Tensor | None, ids: torch.Tensor, learns: bool, chunk: int,
+        ctx: Any,
+        hidden: torch.Tensor,
+        weight: torch.Tensor,
+        bias: torch.Tensor | None,
+        shift: torch.Tensor | None,
+        columns: torch.Tensor | None,
+        ids: torch.Tensor,
+        learns: bool,
+        chunk: int,
     ) -> torch.Tensor:
         dtype, needed = product_dtype(hidden), [learns and is_needed for is_needed in ctx.needs_input_grad[:4]]
         # The head's gradient from a single chunk is computed in the backward pass, from scaled inputs. That saves

@@ -50,7 +50,8 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
         sizes[block_of[name]] += count
     if frozen and (empty := set(range(num_blocks)) - {block_of[name] for name in parameters}):
         raise ConfigError(
-            f"block {min(empty)} has nothing to train", why="none of model.lora.targets is in it",
+            f"block {min(empty)} has nothing to train",
+            why="none of model.lora.targets is in it",
             do="name layers that all blocks have, or leave out model.lora.targets",
         )
     embeddings = _embedding_names(model) if fine_embeddings else set()
@@ -60,10 +61,13 @@ def cut(model: PreTrainedModel, num_fragments: int, *, fine_embeddings: bool = T
         names = sorted(name for name in parameters if start <= block_of[name] < end)
         tensors = tuple(
             TensorSpec(
-                name, tuple(parameters[name].shape), needs_more_bits=parameters[name].ndim < 2 or name in embeddings,
+                name,
+                tuple(parameters[name].shape),
+                needs_more_bits=parameters[name].ndim < 2 or name in embeddings,
                 is_hidden_matrix=parameters[name].ndim == 2 and name.startswith(f"{prefix}."),
                 is_by_token=name in by_token,
-            ) for name in names
+            )
+            for name in names
         )
         fragments.append(FragmentSpec(index, (start, end), tensors))
     return tuple(fragments)
@@ -73,7 +77,8 @@ def find_blocks(model: PreTrainedModel) -> tuple[str, int]:
     """(name of the block list, number of blocks), such as ("transformer.h", 28). Raises ConfigError without one."""
     wanted = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     found = [  # outermost first, so that a list inside a block is not taken
-        name for name, module in model.named_modules()
+        name
+        for name, module in model.named_modules()
         if isinstance(module, nn.ModuleList) and len(module) == wanted and any(True for _ in module.parameters())
     ]
     if found:  # a vision tower can have as many layers as the language model
@@ -176,8 +181,10 @@ def _by_token_names(model: PreTrainedModel) -> set[str]:
     ends = model.get_input_embeddings(), model.get_output_embeddings()  # type: ignore[no-untyped-call]
     return {
         f"{prefix}.{name}"
-        for prefix, module in model.named_modules() if module in ends
-        for name, _ in module.named_parameters(recurse=False) if name in ("weight", "bias")
+        for prefix, module in model.named_modules()
+        if module in ends
+        for name, _ in module.named_parameters(recurse=False)
+        if name in ("weight", "bias")
     }
 
 

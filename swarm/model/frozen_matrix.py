@@ -70,11 +70,11 @@ def freeze_matrix(weight: torch.Tensor, kind: str) -> Matrix:
     scales = torch.empty(padded // WEIGHTS_PER_SCALE, dtype=torch.bfloat16, device=weight.device)
     flat = weight.detach().reshape(-1)
     for start in range(0, 0 if weight.is_meta else padded, WEIGHTS_AT_ONCE):
-        part = flat[start:start + WEIGHTS_AT_ONCE].float()
+        part = flat[start : start + WEIGHTS_AT_ONCE].float()
         if len(part) % WEIGHTS_PER_SCALE:
             part = functional.pad(part, (0, -len(part) % WEIGHTS_PER_SCALE))
         end = start + len(part)
-        codes[start // 2:end // 2], scales[start // WEIGHTS_PER_SCALE:end // WEIGHTS_PER_SCALE] = _encode(part)
+        codes[start // 2 : end // 2], scales[start // WEIGHTS_PER_SCALE : end // WEIGHTS_PER_SCALE] = _encode(part)
     return Matrix(codes, scales, shape)
 
 
@@ -87,8 +87,8 @@ def values_of(matrix: Matrix, dtype: torch.dtype) -> torch.Tensor:
     found = torch.empty(2 * len(matrix.values), dtype=dtype, device=matrix.values.device)
     pairs = _pairs(found.device)
     for start, end in value_ranges(found):
-        levels = pairs.index_select(0, matrix.values[start // 2:end // 2].to(torch.int32)).view(torch.float32)
-        scales = matrix.scales[start // WEIGHTS_PER_SCALE:end // WEIGHTS_PER_SCALE, None]
+        levels = pairs.index_select(0, matrix.values[start // 2 : end // 2].to(torch.int32)).view(torch.float32)
+        scales = matrix.scales[start // WEIGHTS_PER_SCALE : end // WEIGHTS_PER_SCALE, None]
         torch.mul(levels.view(-1, WEIGHTS_PER_SCALE), scales, out=found[start:end].view(-1, WEIGHTS_PER_SCALE))
     return found[:numel].view(matrix.shape)
 

@@ -91,7 +91,8 @@ def draw_adapters(model: nn.Module, seed: int) -> None:
 def adapters_off(model: nn.Module) -> Iterator[None]:
     """Within this context the model computes what its frozen base does."""
     layers: list[Any] = [
-        module for module in model.modules()
+        module
+        for module in model.modules()
         if (isinstance(module, FrozenLayer) or token_rows.has_token_rows(module)) and module.is_enabled
     ]
     for layer in layers:
@@ -140,7 +141,7 @@ def base_digest(held: Iterable[tuple[str, torch.Tensor]]) -> str:
         digest.update(f"{name} {str(dtype).removeprefix('torch.')} {tuple(tensor.shape)}\0".encode())
         flat = tensor.detach().contiguous().view(-1)
         for start in range(0, len(flat), HASHED_VALUES):
-            digest.update(flat[start:start + HASHED_VALUES].cpu().to(dtype).view(torch.uint8).numpy().data)
+            digest.update(flat[start : start + HASHED_VALUES].cpu().to(dtype).view(torch.uint8).numpy().data)
     return digest.hexdigest()[:32]
 
 
@@ -213,7 +214,8 @@ def _add_token_rows(model: PreTrainedModel, tokens: list[int]) -> None:
                 )
             if max(tokens) >= len(layer.weight):
                 raise ConfigError(
-                    f"the model has no token {max(tokens)}", why=f"its vocabulary has {len(layer.weight)} rows",
+                    f"the model has no token {max(tokens)}",
+                    why=f"its vocabulary has {len(layer.weight)} rows",
                     do="change model.lora.tokens in the run config",
                 )
             token_rows.add_token_rows(layer, tokens)

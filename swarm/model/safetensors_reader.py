@@ -140,8 +140,12 @@ class _Part(NamedTuple):
 
 
 def read_tensors(
-    checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, names: Collection[str], *,
-    tied: tuple[str, str] | None = None, keep_dtype: bool = False,
+    checkpoint: SafetensorsCheckpoint,
+    whole: PreTrainedModel,
+    names: Collection[str],
+    *,
+    tied: tuple[str, str] | None = None,
+    keep_dtype: bool = False,
 ) -> dict[str, torch.Tensor]:
     """The values of these tensors of a model by name, in fp32 (integers keep their type). With `keep_dtype`, parameters
     that are stored in 16 bits stay so.
@@ -200,7 +204,12 @@ def read_stored(checkpoint: SafetensorsCheckpoint, key: str, rows: slice | None 
 
 
 def _values(
-    part: _Part, name: str, files: dict[str, Any], checkpoint: SafetensorsCheckpoint, whole: PreTrainedModel, *,
+    part: _Part,
+    name: str,
+    files: dict[str, Any],
+    checkpoint: SafetensorsCheckpoint,
+    whole: PreTrainedModel,
+    *,
     keep_dtype: bool,
 ) -> dict[str, torch.Tensor]:
     def fetch(key: str) -> torch.Tensor:

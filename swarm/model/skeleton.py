@@ -115,7 +115,7 @@ def share_tensors(model: nn.Module, values: Mapping[str, torch.Tensor]) -> None:
 def allocate(model: nn.Module, names: Collection[str] | None = None) -> list[str]:
     """Allocate memory on the CPU for the tensors of these names (default: all) that are on the meta device.
 
-    Returns their names. They are filled with NaN, so that one that is never set can be detected. """
+    Returns their names. They are filled with NaN, so that one that is never set can be detected."""
     found = [(name, old) for name, old in named_tensors(model) if old.is_meta and (names is None or name in names)]
     made: dict[torch.Tensor, torch.Tensor] = {}
     for _, old in found:

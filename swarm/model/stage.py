@@ -59,9 +59,15 @@ class Stage(nn.Module):
         return self.end == self.num_blocks
 
     def forward(
-        self, values: torch.Tensor, *, start: int | None = None, end: int | None = None,
-        attention_mask: torch.Tensor | None = None, position_ids: torch.Tensor | None = None,
-        targets: torch.Tensor | None = None, per_target: bool = False,
+        self,
+        values: torch.Tensor,
+        *,
+        start: int | None = None,
+        end: int | None = None,
+        attention_mask: torch.Tensor | None = None,
+        position_ids: torch.Tensor | None = None,
+        targets: torch.Tensor | None = None,
+        per_target: bool = False,
     ) -> torch.Tensor:
         """`values`: token ids [batch, length] if `start` is 0, otherwise hidden states [batch, length, hidden]. Returns
         logits [batch, length, vocabulary] if `end` is the end of the model, otherwise hidden states. With `targets`

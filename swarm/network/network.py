@@ -53,8 +53,15 @@ REQUESTS_SHARE = 1 / 8
 STEP_S = 5.0
 """timeout for each component to start or stop"""
 _PARTS = (
-    "directory", "notices", "forwarded_links", "forwarder", "hole_puncher", "rendezvous_puncher", "endpoint",
-    "rendezvous", "dht",
+    "directory",
+    "notices",
+    "forwarded_links",
+    "forwarder",
+    "hole_puncher",
+    "rendezvous_puncher",
+    "endpoint",
+    "rendezvous",
+    "dht",
 )
 """the components of `Network`, in the order in which they stop"""
 
@@ -63,7 +70,11 @@ log = logging.getLogger(__name__)
 
 class Network:
     def __init__(
-        self, keypair: Keypair, *, clock: Callable[[], float] = time.time, max_upload: float = math.inf,
+        self,
+        keypair: Keypair,
+        *,
+        clock: Callable[[], float] = time.time,
+        max_upload: float = math.inf,
         memory_bytes: float = math.inf,
     ) -> None:
         """`max_upload`: bytes per second; `memory_bytes`: main memory that this program may use."""
@@ -71,9 +82,7 @@ class Network:
         self.membership = Membership(clock=clock)
         """decides which peers this one admits; set what is known about the run here before `start`"""
         self.keypair, self.peer_id, self.clock, self._max_upload = keypair, keypair.peer_id, clock, max_upload
-        self._budget = BodyBudget(
-            limit=int(min(MAX_BYTES, memory_bytes * REQUESTS_SHARE)), is_known=self._takes_part
-        )
+        self._budget = BodyBudget(limit=int(min(MAX_BYTES, memory_bytes * REQUESTS_SHARE)), is_known=self._takes_part)
         self.endpoint: Endpoint
         self.dht: Dht
         self.directory: PeerDirectory
@@ -113,9 +122,18 @@ class Network:
         self._loop.call_soon_threadsafe(function)
 
     async def start(
-        self, *, folder: Path, listen: list[str], announce: list[str], initial_peers: list[str],
-        observe: bool = False, join_timeout_s: float = 4.0, ask_initial_peers: bool = True, introduce: bool = True,
-        rendezvous: Sequence[str] = (), connect: Callable[[], Awaitable[list[str]]] | None = None,
+        self,
+        *,
+        folder: Path,
+        listen: list[str],
+        announce: list[str],
+        initial_peers: list[str],
+        observe: bool = False,
+        join_timeout_s: float = 4.0,
+        ask_initial_peers: bool = True,
+        introduce: bool = True,
+        rendezvous: Sequence[str] = (),
+        connect: Callable[[], Awaitable[list[str]]] | None = None,
     ) -> list[str]:
         """Start the daemon and join the DHT; returns the peer ids that answered.
 
@@ -131,7 +149,9 @@ class Network:
         outside.share_upload_limit(self.endpoint)
         self.rendezvous = RendezvousLinks(outside, [*rendezvous, *located_forwarders(initial_peers)])
         self.forwarded_links = ForwardedLinks(
-            self.endpoint, self.rendezvous, TlsIdentity(self.keypair, daemon.folder),
+            self.endpoint,
+            self.rendezvous,
+            TlsIdentity(self.keypair, daemon.folder),
             find_forwarders=self._find_forwarders,
         )
         visible = await self._serve(daemon, capacity=RUN_PEER_CAPACITY if introduce else 0, observe=observe)
@@ -158,7 +178,12 @@ class Network:
         return answered
 
     async def start_as_rendezvous(
-        self, *, folder: Path, listen: list[str], announce: list[str], mailbox: MailboxStore | None = None,
+        self,
+        *,
+        folder: Path,
+        listen: list[str],
+        announce: list[str],
+        mailbox: MailboxStore | None = None,
         mailbox_owners: Sequence[str] = (),
     ) -> None:
         """In place of `start`: connect the peers of any run, and join none (nat/rendezvous.py). `mailbox_owners`: see
@@ -192,12 +217,22 @@ class Network:
         return self._daemon
 
     def _make_endpoint(
-        self, daemon: Daemon, protocol: str, membership: Membership,
+        self,
+        daemon: Daemon,
+        protocol: str,
+        membership: Membership,
         find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]],
     ) -> Endpoint:
         return Endpoint(
-            daemon, self.peer_id, clock=self.clock, budget=self._budget, is_known=self._takes_part,
-            max_upload=self._max_upload, find_maddrs=find_maddrs, membership=membership, protocol=protocol,
+            daemon,
+            self.peer_id,
+            clock=self.clock,
+            budget=self._budget,
+            is_known=self._takes_part,
+            max_upload=self._max_upload,
+            find_maddrs=find_maddrs,
+            membership=membership,
+            protocol=protocol,
         )
 
     async def _serve(self, daemon: Daemon, *, capacity: int, observe: bool = False) -> list[str]:
@@ -233,7 +268,11 @@ class Network:
     def start_directory(self, *, run_id: str, my_status: Callable[[], Status]) -> None:
         """Begin to exchange statuses with the peers of a run. On the network's thread, once the run is known."""
         self.directory = PeerDirectory(
-            self.endpoint, self.dht, run_id=run_id, my_status=my_status, rng=random.Random(),
+            self.endpoint,
+            self.dht,
+            run_id=run_id,
+            my_status=my_status,
+            rng=random.Random(),
             is_guest=self.endpoint.is_guest,
         )
         self.directory.start()

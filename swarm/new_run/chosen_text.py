@@ -38,7 +38,8 @@ def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -
         if not error.what.startswith("no file matches"):
             raise
         raise ConfigError(
-            f"there is no file in {data}" if path.is_dir() else f"there is no file or folder {data}", why=error.why,
+            f"there is no file in {data}" if path.is_dir() else f"there is no file or folder {data}",
+            why=error.why,
             do=f"check {option}: it is the text that the new run {'trains' if option == '--data' else 'validates'} on",
         ) from None
     num_bytes = sum(file.stat().st_size for _, file in found)

@@ -58,8 +58,16 @@ COMMENTS = {
 }
 """By key. The keys of `data` also apply to each of the `sources`."""
 ALWAYS_WRITTEN = {
-    "model.lora.rank", "model.lora.alpha", "model.lora.base", "access.join", "share_text", "data.held_out_percent",
-    "train.sequence_length", "train.batch_sequences", "train.learning_rate", "train.total_tokens",
+    "model.lora.rank",
+    "model.lora.alpha",
+    "model.lora.base",
+    "access.join",
+    "share_text",
+    "data.held_out_percent",
+    "train.sequence_length",
+    "train.batch_sequences",
+    "train.learning_rate",
+    "train.total_tokens",
 }
 
 

@@ -67,11 +67,13 @@ def check_model_path(model: str) -> None:
     if is_path(model) and not folder.is_dir():
         beside = [path.name for path in folder.parent.iterdir()] if folder.parent.is_dir() else []
         raise ConfigError(
-            f"there is no folder {model}", why="--model is a folder with a model, or its id on the Hugging Face hub",
+            f"there is no folder {model}",
+            why="--model is a folder with a model, or its id on the Hugging Face hub",
             do=did_you_mean(folder.name, beside) or "check the path",
         )
     if folder.is_dir() and not any((folder / name).is_file() for name in ("config.json", "adapter_config.json")):
         raise ConfigError(
-            f"there is no model in {model}", why="it has no config.json",
+            f"there is no model in {model}",
+            why="it has no config.json",
             do="name the folder that holds config.json and model.safetensors, or a PEFT adapter",
         )

@@ -54,8 +54,12 @@ def write_run_file(config: PeerConfig, home: Home, emit: Callable[[Check | Warni
         if config.new_data:  # without a nonce of its own, the file would resume an earlier run with the same settings
             run = dataclasses.replace(run, nonce=secrets.token_hex(8))
         file = add_run_file(
-            home.path, text.name, lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=tokens),
-            options_of(config, text), text, is_edited=edited is not None,
+            home.path,
+            text.name,
+            lambda path: commented_yaml(run, file=with_tilde(str(path)), text_tokens=tokens),
+            options_of(config, text),
+            text,
+            is_edited=edited is not None,
         )
     else:
         run, remark = load_run(file.path), "with your edits" if file.is_edited else "from an earlier start"
@@ -100,7 +104,8 @@ def check_sharing_options(config: PeerConfig, run: RunConfig, file: str) -> None
             is_ready_made = config.model is None and not Path(config.run or "").is_file()
             do = f"copy the file, set {lines} in it, and start it with --run" if is_ready_made else f"set {lines} there"
             raise ConfigError(
-                f"{flag} conflicts with the run file {file}", why="a run file has its own setting for that",
+                f"{flag} conflicts with the run file {file}",
+                why="a run file has its own setting for that",
                 do=f"{do}, or leave out {flag}",
             )
 
@@ -118,11 +123,21 @@ def run_from_model(config: PeerConfig, say: Callable[[str], object] = lambda tex
     if config.share_model and not config.check:  # a preview does not need the weights
         model = shared_model_folder(model, given_settings(config).get("model.revision"), Path(config.home), say)
     run, size = choose_settings(
-        text, model, lora=config.lora, chat=config.chat,
-        expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload), learning_rate=config.learning_rate,
-        epochs=config.epochs, text_field=config.text_field, prompt_field=config.prompt_field,
-        memory_bytes=config.max_memory, reward=config.reward, given=given_settings(config), eval_data=config.eval_data,
-        columns=dict(named.split("=", 1) for named in config.column), system_prompt=config.system_prompt or "",
+        text,
+        model,
+        lora=config.lora,
+        chat=config.chat,
+        expected=dataclasses.replace(USUAL_SWARM, upload_bytes_per_s=upload),
+        learning_rate=config.learning_rate,
+        epochs=config.epochs,
+        text_field=config.text_field,
+        prompt_field=config.prompt_field,
+        memory_bytes=config.max_memory,
+        reward=config.reward,
+        given=given_settings(config),
+        eval_data=config.eval_data,
+        columns=dict(named.split("=", 1) for named in config.column),
+        system_prompt=config.system_prompt or "",
     )
     if not any(key in ("model.lora", "model.lora.base") for key in given_settings(config)):
         run = with_fitting_base(run, config, say)

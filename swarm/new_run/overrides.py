@@ -15,15 +15,25 @@ from swarm.config.reader import Yaml, convert, short_repr
 from swarm.errors import ConfigError, did_you_mean
 
 OPTION_KEYS = {
-    "rank": "model.lora.rank", "sequence_length": "train.sequence_length", "batch_size": "train.batch_sequences",
-    "seed": "seed", "learning_rate": "train.learning_rate",
+    "rank": "model.lora.rank",
+    "sequence_length": "train.sequence_length",
+    "batch_size": "train.batch_sequences",
+    "seed": "seed",
+    "learning_rate": "train.learning_rate",
 }
 """Options of a peer, and the keys of the run config that they set"""
 ALPHA_PER_RANK = 2
 _SET_BY_OPTION = {
-    "model.source": "--model", "model.config": "--model", "data.files": "--data", "data.all_files": "--all-files",
-    "share_text": "--share-text", "access.join": "--private", "phases.reward": "--reward",
-    "data.eval_files": "--eval-data", "data.columns": "--column", "data.system_prompt": "--system-prompt",
+    "model.source": "--model",
+    "model.config": "--model",
+    "data.files": "--data",
+    "data.all_files": "--all-files",
+    "share_text": "--share-text",
+    "access.join": "--private",
+    "phases.reward": "--reward",
+    "data.eval_files": "--eval-data",
+    "data.columns": "--column",
+    "data.system_prompt": "--system-prompt",
 }
 _FILLED_IN = ("digest", "digests", "nonce", "extras_bytes", "access.owner", "sources")
 
@@ -50,12 +60,14 @@ def given_settings(config: PeerConfig) -> dict[str, Any]:
         key, value = _parse_assignment(assignment)
         if given.setdefault(key, value) != value:
             raise ConfigError(
-                f"{key} is given twice", why=f"as {short_repr(given[key])} and as {short_repr(value)}",
+                f"{key} is given twice",
+                why=f"as {short_repr(given[key])} and as {short_repr(value)}",
                 do="leave out one of the two",
             )
     if not config.lora and (lora_keys := [key for key in given if key.startswith("model.lora.")]):
         raise ConfigError(
-            f"{lora_keys[0]} is a setting of LoRA adapters", why="this run trains all weights",
+            f"{lora_keys[0]} is a setting of LoRA adapters",
+            why="this run trains all weights",
             do="leave it out, or train adapters: swarm start without --full, or swarm peer with --lora",
         )
     if "model.lora.rank" in given:
@@ -113,6 +125,7 @@ def _full_key(name: str) -> str:
         raise ConfigError(f"--set {name} is ambiguous", do=f"write {' or '.join(found)}")
     hint = did_you_mean(name, [*KEY_TYPES, *(key.rpartition(".")[2] for key in KEY_TYPES)])
     raise ConfigError(
-        f"--set: unknown key {short_repr(name)}", why="it is not a setting that you can choose",
+        f"--set: unknown key {short_repr(name)}",
+        why="it is not a setting that you can choose",
         do=f"{hint} docs/reference/run-file.md lists the keys".strip(),
     )

@@ -78,14 +78,16 @@ def with_prompt_rows(
         scorer.start()
         if records and all(map(scorer.problem, records)):
             raise ConfigError(
-                f"--reward {reward.name} cannot use any row", why=f"in the first, {scorer.problem(records[0])}",
+                f"--reward {reward.name} cannot use any row",
+                why=f"in the first, {scorer.problem(records[0])}",
                 do="choose another reward, or name the column of the answers with --text-field",
             )
     encoded: list[Continuation] = list(filter(None, map(encoder.prompt, records)))
     if not encoded:
         wanted = "a prompt" if reward.path is not None else "a prompt and an answer"
         raise ConfigError(
-            f"no row has {wanted}", why=f"--reward {reward.name} needs them",
+            f"no row has {wanted}",
+            why=f"--reward {reward.name} needs them",
             do="name their columns with --prompt-field and --text-field",
         )
     prompts, answers = ([len(part) for part in parts] for parts in zip(*encoded, strict=True))

@@ -95,7 +95,12 @@ def _text(run: RunConfig, files: LocalFiles, config: PeerConfig) -> Iterator[str
     unreadable = _read_all(run, files, warnings.append)
     with tempfile.TemporaryDirectory() as cache:
         stream = open_text(
-            run, reader="preview", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=warnings.append,
+            run,
+            reader="preview",
+            saved={},
+            cache=Path(cache),
+            swarm_tokens=lambda: 0,
+            warn=warnings.append,
             files=files,
         )
         try:
@@ -134,7 +139,9 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
 def _read_all(run: RunConfig, files: LocalFiles, warn: Callable[[str], None]) -> list[str]:
     """Read every file on this machine to its end, which a few samples would not. Returns those that have no text."""
     return [
-        shard.name for source in run.named_sources().values() if source.hub is None
+        shard.name
+        for source in run.named_sources().values()
+        if source.hub is None
         for shard in find_shards(source, files=files, warn=warn)
         if not sum(1 for _ in shard.samples())
     ]

@@ -131,7 +131,12 @@ def _numbered_files(home: Path, name: str) -> dict[Path, int]:
 
 
 def add_run_file(
-    home: Path, name: str, content: Callable[[Path], str], options: RunOptions, text: ChosenText, *,
+    home: Path,
+    name: str,
+    content: Callable[[Path], str],
+    options: RunOptions,
+    text: ChosenText,
+    *,
     is_edited: bool = False,
 ) -> RunFile:
     """Write `content(path)` and its inputs under a name that sorts after all others. Raises HomeError."""
@@ -187,12 +192,18 @@ def _describes(run: RunConfig, options: RunOptions) -> bool:
     sources = run.named_sources()
     files = [_normalised(pattern) for source in sources.values() for pattern in source.files]
     return (
-        _normalised(run.model.source or "") == options.model and files == [options.data]
-        and (run.model.lora is not None) == options.lora and ("chats" in sources) == options.chat
-        and (is_private(run) or not options.private) and (run.share_text or not options.share_text)
-        and all(source.all_files == options.all_files for source in sources.values()) and not options.share_model
-        and options.learning_rate in (None, run.train.learning_rate) and options.epochs is None
-        and options.reward is None and not (options.set or options.eval_data or options.column or options.system_prompt)
+        _normalised(run.model.source or "") == options.model
+        and files == [options.data]
+        and (run.model.lora is not None) == options.lora
+        and ("chats" in sources) == options.chat
+        and (is_private(run) or not options.private)
+        and (run.share_text or not options.share_text)
+        and all(source.all_files == options.all_files for source in sources.values())
+        and not options.share_model
+        and options.learning_rate in (None, run.train.learning_rate)
+        and options.epochs is None
+        and options.reward is None
+        and not (options.set or options.eval_data or options.column or options.system_prompt)
         and (options.rank, options.sequence_length, options.batch_size, options.seed) == (None,) * 4
         and all(options.text_field in (None, source.text_field) for source in sources.values())
         and all(options.prompt_field in (None, source.prompt_field) for source in sources.values())

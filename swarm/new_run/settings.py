@@ -99,10 +99,21 @@ USUAL_SWARM = ExpectedSwarm(4, 1_250_000)
 
 
 def choose_settings(
-    text: ChosenText, model: str, *, lora: bool, chat: bool, expected: ExpectedSwarm = USUAL_SWARM,
-    learning_rate: float | None = None, epochs: float | None = None, text_field: str | None = None,
-    prompt_field: str | None = None, memory_bytes: int | None = None, reward: str | None = None,
-    given: Mapping[str, Any] | None = None, eval_data: str | None = None, columns: dict[str, str] | None = None,
+    text: ChosenText,
+    model: str,
+    *,
+    lora: bool,
+    chat: bool,
+    expected: ExpectedSwarm = USUAL_SWARM,
+    learning_rate: float | None = None,
+    epochs: float | None = None,
+    text_field: str | None = None,
+    prompt_field: str | None = None,
+    memory_bytes: int | None = None,
+    reward: str | None = None,
+    given: Mapping[str, Any] | None = None,
+    eval_data: str | None = None,
+    columns: dict[str, str] | None = None,
     system_prompt: str = "",
 ) -> tuple[RunConfig, TextSize]:
     """A run that trains this model on this text, and how much text it is. `memory_bytes`: what the starter may use; by
@@ -114,17 +125,27 @@ def choose_settings(
     may_use_pairs = lora and not chat and text_field is None
     chat, field = chat or bool(prompt_field or columns or system_prompt), text_field or DataConfig.text_field
     data = DataConfig(
-        files=[text.pattern], text_field=field, held_out_percent=HELD_OUT_PERCENT, all_files=text.all_files,
+        files=[text.pattern],
+        text_field=field,
+        held_out_percent=HELD_OUT_PERCENT,
+        all_files=text.all_files,
         eval_files=choose_eval_files(text, eval_data),
     )
     chats = SourceConfig(
         format="chat", prompt_field=prompt_field, columns=columns or {}, system_prompt=system_prompt, **asdict(data)
     )
-    run = with_objective(RunConfig(
-        name=text.name, model=ModelConfig(source=model, lora=LoraConfig() if lora else None), tokenizer=model,
-        format=SPOKEN_FORMATS[1],
-        data=None if chat else data, sources={"chats": chats} if chat else {},
-    ), reward=source, may_use_pairs=may_use_pairs)
+    run = with_objective(
+        RunConfig(
+            name=text.name,
+            model=ModelConfig(source=model, lora=LoraConfig() if lora else None),
+            tokenizer=model,
+            format=SPOKEN_FORMATS[1],
+            data=None if chat else data,
+            sources={"chats": chats} if chat else {},
+        ),
+        reward=source,
+        may_use_pairs=may_use_pairs,
+    )
     if not run.phases and any(one.format not in ("text", "chat") for one in run.sources.values()):
         run = replace(run, phases=[PhaseConfig(objective="answers")])  # as for chats, which need no objective
     run = with_settings(run, given, without=("train", "averaging", "phases"))
@@ -136,7 +157,8 @@ def choose_settings(
     parameters = sum(parameter.numel() for parameter in skeleton.parameters())
     base = choose_base(parameters, is_bf16=config.dtype == torch.bfloat16, memory_bytes=memory_bytes or _memory_bytes())
     run = replace(
-        run, model=replace(run.model, lora=LoraConfig(base=base) if lora else None),
+        run,
+        model=replace(run.model, lora=LoraConfig(base=base) if lora else None),
         fragments=choose_fragments(text_config.num_hidden_layers, parameters),
     )
     run, objective = with_settings(run, given, without=("train", "averaging", "phases")), run.all_phases()[0].objective
@@ -210,8 +232,13 @@ def choose_steps(tokens: int, *, most: int, longest_chat: int = 0, epochs: float
 
 def _train_config(length: int, sequences: int, total: int) -> TrainConfig:
     return TrainConfig(
-        sequence_length=length, batch_sequences=sequences, total_tokens=total,
-        warmup_tokens=rounded(total * WARMUP_SHARE), final_learning_rate=0.0, betas=PEER_BETAS, weight_decay=0.0,
+        sequence_length=length,
+        batch_sequences=sequences,
+        total_tokens=total,
+        warmup_tokens=rounded(total * WARMUP_SHARE),
+        final_learning_rate=0.0,
+        betas=PEER_BETAS,
+        weight_decay=0.0,
         ramp_steps=INNER_RAMP_STEPS,
     )
 
@@ -225,7 +252,11 @@ def choose_rounds(run: RunConfig, upload_bytes_per_s: int) -> AveragingConfig:
         tokens = max(tokens, min(FULL_ROUND_TOKENS, train.total_tokens // FEWEST_ROUNDS))
     for bits in (FULL_BITS,) if run.model.lora is None else LORA_BITS:
         averaging = AveragingConfig(
-            adaptive=True, tokens_per_round=tokens // step * step, bits=bits, last_bits=bits, warm_steps=0,
+            adaptive=True,
+            tokens_per_round=tokens // step * step,
+            bits=bits,
+            last_bits=bits,
+            warm_steps=0,
             fine_embeddings=run.model.lora is not None,
         )
         # a peer sends its contribution, and about as much again in results

@@ -118,7 +118,8 @@ def _restart_notes(
 def _changes(earlier: RunConfig, run: RunConfig) -> str:
     before, after = differing_settings([earlier, run])
     settings = [
-        f"{key} {format_setting(before[key])} -> {format_setting(after[key])}" for key in after
+        f"{key} {format_setting(before[key])} -> {format_setting(after[key])}"
+        for key in after
         if key not in DERIVED_KEYS
     ]
     changes = settings or [DERIVED_KEYS[key] for key in after] or ["its owner or its nonce"]

@@ -28,7 +28,8 @@ def load_access(folder: Path) -> AccessMemory:
         return AccessMemory()
     except (OSError, ValueError) as error:
         raise HomeError(
-            f"{file} is damaged", why=str(error).splitlines()[0][:200],
+            f"{file} is damaged",
+            why=str(error).splitlines()[0][:200],
             do="delete it, and ask for a new invitation if the run needs one",
         ) from None
 

@@ -57,8 +57,11 @@ class AmendmentKeeper:
         for kept in await asyncio.to_thread(kept_versions, self._folder, run):
             if [tip.digest for tip in kept.tips] == amendment.rollback_digests:
                 saved = await asyncio.to_thread(
-                    checkpoint.load, kept.path, numels={state.fragment: state.weights.numel() for state in wanted},
-                    num_fragments=run.fragments, num_buffers=len(wanted[0].buffers),
+                    checkpoint.load,
+                    kept.path,
+                    numels={state.fragment: state.weights.numel() for state in wanted},
+                    num_fragments=run.fragments,
+                    num_buffers=len(wanted[0].buffers),
                 )
                 known.earlier_states |= {state.fragment: state for state in saved.states}
                 return

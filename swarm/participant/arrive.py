@@ -92,7 +92,12 @@ class Meeting:
 
 
 def enter_swarm(
-    config: PeerConfig, home: Home, network: Network, choice: RunChoice, *, waits: bool = False,
+    config: PeerConfig,
+    home: Home,
+    network: Network,
+    choice: RunChoice,
+    *,
+    waits: bool = False,
     emit: Callable[[Event], None] = lambda event: None,
 ) -> SwarmEntry:
     """Start networking, ask the swarm for its run if none was chosen, and save the run. `waits`: a newcomer waits for
@@ -127,8 +132,14 @@ class SwarmConnection:
     `connect`."""
 
     def __init__(
-        self, config: PeerConfig, home: Home, network: Network, *, waits: bool = False,
-        emit: Callable[[Event], None] = lambda event: None, mailbox: RunMailbox | None = None,
+        self,
+        config: PeerConfig,
+        home: Home,
+        network: Network,
+        *,
+        waits: bool = False,
+        emit: Callable[[Event], None] = lambda event: None,
+        mailbox: RunMailbox | None = None,
     ) -> None:
         self._config, self._home, self._network, self._waits, self._emit = config, home, network, waits, emit
         self._needs_peers = False
@@ -171,7 +182,8 @@ class SwarmConnection:
         wanted = [maddr for maddr in config.initial_peers if peer_id_of(maddr) != self._network.peer_id]
         if config.initial_peers and not wanted:
             raise JoinError(
-                "the initial peers are all this peer itself", why="they have the identity of this home folder",
+                "the initial peers are all this peer itself",
+                why="they have the identity of this home folder",
                 do="give another peer's address; if the folder was copied from that peer, start with your own --home",
             )
         folder = None if run is None else home.run_folder(run.run_id, make=False)
@@ -183,11 +195,17 @@ class SwarmConnection:
         attempts = [config.listen] if config.listen else list(listen_choices(home.listen_port))
         for attempt, listen in enumerate(attempts):
             try:
-                self._answered = self._network.run(self._network.start(
-                    folder=home.path, listen=listen, announce=config.announce, initial_peers=self._initial_maddrs,
-                    introduce=not config.no_introductions, rendezvous=rendezvous,
-                    connect=functools.partial(self._dial, wanted, listen, run_id),
-                ))
+                self._answered = self._network.run(
+                    self._network.start(
+                        folder=home.path,
+                        listen=listen,
+                        announce=config.announce,
+                        initial_peers=self._initial_maddrs,
+                        introduce=not config.no_introductions,
+                        rendezvous=rendezvous,
+                        connect=functools.partial(self._dial, wanted, listen, run_id),
+                    )
+                )
                 break
             except NetworkError:
                 if attempt + 1 == len(attempts):
@@ -237,13 +255,15 @@ class SwarmConnection:
         is_online = mailbox.snapshot is not None and mailbox.snapshot.signer in self._answered  # and it is further
         is_usable = not self._needs_peers or self._can_start_from_mailbox()
         is_collected = await mailbox.collect(
-            run, with_files=is_usable and not is_online,
+            run,
+            with_files=is_usable and not is_online,
             text_bytes=max(FEWEST_TEXT_BYTES, spare_budget_bytes(config.spare_disk, folder)),
         )
         self._needs_peers = self._needs_peers and not is_collected
         if self._needs_peers and not self._answered:
             raise NobodyAnswers(
-                "no peer of the run is online, and its mailbox has not sent the model", why=mailbox.problem,
+                "no peer of the run is online, and its mailbox has not sent the model",
+                why=mailbox.problem,
                 do="repeat this command, or ask the person who sent you the line to start their peer",
             )
         self._depositing = asyncio.create_task(mailbox.run_forever(run))
@@ -296,7 +316,7 @@ class SwarmConnection:
         network, began = self._network, time.monotonic()
         statuses = await network.dht.statuses(run.run_id)
         public = {p: s.maddrs for p, s in statuses.items() if s.maddrs and s.reach in (reachability.PUBLIC, "")}
-        first = list(public)[:reachability.MAX_ASKED]
+        first = list(public)[: reachability.MAX_ASKED]
         for peer_id in first:
             network.directory.add_record(peer_id, public[peer_id])
         self._linking = [asyncio.ensure_future(self._link(peer_id)) for peer_id in first]

@@ -48,7 +48,12 @@ class PartBuilder:
     """Builds this peer's part of the model, and fetches its frozen base from other peers if necessary."""
 
     def __init__(
-        self, config: PeerConfig, entry: SwarmEntry, network: Network, status: OwnStatus, home: Home,
+        self,
+        config: PeerConfig,
+        entry: SwarmEntry,
+        network: Network,
+        status: OwnStatus,
+        home: Home,
         emit: Callable[[Event], None],
     ) -> None:
         self._config, self._entry, self._network, self._status = config, entry, network, status
@@ -64,8 +69,10 @@ class PartBuilder:
         plan, held = choice.plan, choice.held
         if entry.base_folder is not None and is_received(entry.base_folder):
             self._receiver = ModelReceiver(
-                entry.run, self._network, Path(entry.base_folder),
-                say=lambda text: self._emit(Check("model", text, 0.0))
+                entry.run,
+                self._network,
+                Path(entry.base_folder),
+                say=lambda text: self._emit(Check("model", text, 0.0)),
             )
         if plan is None or held is None:
             statuses = self._network.directory.alive()
@@ -111,9 +118,19 @@ class TrainingSetup:
 
 
 def set_up_training(
-    run: RunConfig, held: HeldModel, plan: HoldingPlan, averager: Averager, network: Network, boundary: Boundary, *,
-    text: LazyText, may_move: bool, may_read_text: bool, emit: Callable[[Event], None],
-    on_step: Callable[[float, int], None], fetch_base: Callable[[Iterable[int]], Awaitable[None]],
+    run: RunConfig,
+    held: HeldModel,
+    plan: HoldingPlan,
+    averager: Averager,
+    network: Network,
+    boundary: Boundary,
+    *,
+    text: LazyText,
+    may_move: bool,
+    may_read_text: bool,
+    emit: Callable[[Event], None],
+    on_step: Callable[[float, int], None],
+    fetch_base: Callable[[Iterable[int]], Awaitable[None]],
     sampler: RolloutSampler | None = None,
 ) -> TrainingSetup:
     """`held`: all fragments of the plan, or one of them, with the swarm's newest weights. `may_move`: to other
@@ -122,6 +139,7 @@ def set_up_training(
 
     Of a part, nothing keeps `held` itself in memory, so that the mover can free fragments; the caller should not keep
     it, either."""
+
     def warn(text: str) -> None:
         emit(Warning(text))
 
@@ -133,12 +151,20 @@ def set_up_training(
     mode = plan.planner.memory_mode
     if len(held.fragments) == run.fragments:
         serving: PipelineService
-        make_inner = InnerOptimizer if sampler is None else partial(
-            GrpoOptimizer, sampler=sampler, prompts_at_once=plan.prompts_at_once
+        make_inner = (
+            InnerOptimizer
+            if sampler is None
+            else partial(GrpoOptimizer, sampler=sampler, prompts_at_once=plan.prompts_at_once)
         )
         inner = make_inner(
-            held.model, held.fragments, run, between=lambda: serving.run_pending_work(), warn=warn,
-            optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences, autocast=mode.autocast,
+            held.model,
+            held.fragments,
+            run,
+            between=lambda: serving.run_pending_work(),
+            warn=warn,
+            optimizer_bits=mode.optimizer_bits,
+            at_once=mode.forward_sequences,
+            autocast=mode.autocast,
         )
         serving = network.run(serve(inner))
         whole = WholeModelTrainer(run, inner, text.open(), serving, averager, network, on_step=on_step)
@@ -154,7 +180,12 @@ def set_up_training(
         run, plan.planner, averager, optimizers, serving, trainer, network.directory, text.open_async, fetch_base, emit
     )
     mover = Mover(
-        network.peer_id, context, fragments, serving=span, target=plan.fragment_span, may_move=may_move,
+        network.peer_id,
+        context,
+        fragments,
+        serving=span,
+        target=plan.fragment_span,
+        may_move=may_move,
         may_read_text=may_read_text,
     )
     return TrainingSetup(trainer, mover, mover.tensors, optimizers)

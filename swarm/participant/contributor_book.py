@@ -77,7 +77,8 @@ def learnt_names(
     """The known names and those of present contributors, by peer id. Names that were made from a peer id are left
     out."""
     present = {
-        peer_id: status.name for peer_id, status in statuses.items()
+        peer_id: status.name
+        for peer_id, status in statuses.items()
         if peer_id in contributors and status.name and status.name != friendly_name(peer_id)
     }
     return dict([*{**known, **present}.items()][-MAX_KEPT_NAMES:])

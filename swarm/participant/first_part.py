@@ -39,8 +39,11 @@ def first_part(
     one fragment of the plan that the swarm needs most: the peer serves with it while it loads the others. A peer with a
     checkpoint in the run's `folder` builds all of its plan."""
     is_whole = plan.fragment_span == (0, run.fragments)
-    if is_whole or run.averaging.method.is_lockstep or (folder / "checkpoints").exists() or not any(
-        status.held() for status in statuses.values()
+    if (
+        is_whole
+        or run.averaging.method.is_lockstep
+        or (folder / "checkpoints").exists()
+        or not any(status.held() for status in statuses.values())
     ):
         return plan.fragment_span
     snapshot = peer_snapshot.snapshot_of_peers(run, statuses, plan.planner.fragments())

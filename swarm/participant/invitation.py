@@ -32,7 +32,8 @@ def invite_line(home: Home, run: RunConfig, *, until: float, role: GrantKind = "
     if uses > MAX_RELEASED_USES and run.lowest_format < 3:
         raise ConfigError(
             f"an invitation to this run is for at most {MAX_RELEASED_USES} people",
-            why=f"it has format {run.format}, whose peers may refuse a larger one", do="make several invitations",
+            why=f"it has format {run.format}, whose peers may refuse a larger one",
+            do="make several invitations",
         )
     keypair = Keypair(home.key_bytes())
     key = invitation_secret(run, home.run_folder(run.run_id, make=False), keypair)

@@ -38,11 +38,18 @@ class JoinLine:
         has_own_home = self._home.path != default_home().expanduser().absolute() or "SWARM_HOME" in os.environ
         if has_own_home and run.access is not None and run.access.owner == network.peer_id:
             invite += f" --home {shlex.quote(str(self._home.path))}"  # it is typed in another terminal
-        self._emit((NewAddress if self._told else Ready)(
-            run_id=run.run_id, peer_id=network.peer_id, maddrs=network.maddrs, join=join,
-            invite="" if network.membership.is_open else invite, to_add=join_command_note(run),
-            install=install_and_join(join), model=model_name(run),
-            note=f"{who_can_join(maddrs)} {access_note(run)}".strip(),
-            can_invite=may_invite(run, self._home, network.peer_id),
-        ))
+        self._emit(
+            (NewAddress if self._told else Ready)(
+                run_id=run.run_id,
+                peer_id=network.peer_id,
+                maddrs=network.maddrs,
+                join=join,
+                invite="" if network.membership.is_open else invite,
+                to_add=join_command_note(run),
+                install=install_and_join(join),
+                model=model_name(run),
+                note=f"{who_can_join(maddrs)} {access_note(run)}".strip(),
+                can_invite=may_invite(run, self._home, network.peer_id),
+            )
+        )
         self._told = set(join.split())

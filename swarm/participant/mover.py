@@ -74,8 +74,15 @@ class Mover:
     """On the network's event loop."""
 
     def __init__(
-        self, me: str, context: MoverContext, fragments: Iterable[FragmentTensors], *, serving: StageSpan,
-        target: StageSpan, may_move: bool, may_read_text: bool = True,
+        self,
+        me: str,
+        context: MoverContext,
+        fragments: Iterable[FragmentTensors],
+        *,
+        serving: StageSpan,
+        target: StageSpan,
+        may_move: bool,
+        may_read_text: bool = True,
     ) -> None:
         """`me`: the peer's id; `fragments`: those held now; `serving`: the stage of them that is served; `target`: the
         stage to load. `may_move`: to other targets later; False where the owner chose the fragments. `may_read_text`:
@@ -153,10 +160,12 @@ class Mover:
         """Decide whether to move to other fragments."""
         declines = self._first_allowed > 0 and bool(snapshot.gaps(me)[0])
         if declines and not self._has_declined:
-            self._context.emit(Warning(
-                "no peer holds fragment 0, where text is read. This peer does not move there, since you have not said "
-                "which files it may read: to let it, start it again with --data FOLDER"
-            ))
+            self._context.emit(
+                Warning(
+                    "no peer holds fragment 0, where text is read. This peer does not move there, since you have not "
+                    "said which files it may read: to let it, start it again with --data FOLDER"
+                )
+            )
         self._has_declined = declines
         now_s = asyncio.get_running_loop().time()
         decision = decide(snapshot, me, self._placement, now_s=now_s, load_s=self._load_s)
@@ -216,7 +225,10 @@ class Mover:
         began = loop.time()
         await context.fetch_base([index])
         fragment, start = await asyncio.to_thread(
-            build_fragment, context.run, index, device=context.serving.compute.device,
+            build_fragment,
+            context.run,
+            index,
+            device=context.serving.compute.device,
             settings=context.planner.memory_mode,
             on_training_thread=lambda work: context.serving.boundary.submit(work).result(),
         )

@@ -80,14 +80,19 @@ log = logging.getLogger(__name__)
 
 class Participant:
     def __init__(
-        self, config: PeerConfig, home: Home, bus: Bus, *,
+        self,
+        config: PeerConfig,
+        home: Home,
+        bus: Bus,
+        *,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
         """`on_step(loss, tokens)` is called on the training thread, after each step on this peer's own text."""
         self.config, self.home, self.bus = config, home, bus
         self.keypair = Keypair(home.key_bytes())
         self.network = Network(
-            self.keypair, max_upload=config.max_upload or math.inf,
+            self.keypair,
+            max_upload=config.max_upload or math.inf,
             memory_bytes=min(available_bytes(), config.max_memory or math.inf),
         )
         self.name = home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
@@ -202,8 +207,12 @@ class Participant:
         plan, self._held = self._builder.build(choice, device)
         self.tensors, self.blocks = tensors_of(self._held), [one.blocks for one in self._held.all_fragments]
         ModelSender(
-            entry.run, network.endpoint, lambda index: self.tensors(index), base=entry.base_folder,
-            run_folder=entry.folder, cache=self._builder.base_cache,
+            entry.run,
+            network.endpoint,
+            lambda index: self.tensors(index),
+            base=entry.base_folder,
+            run_folder=entry.folder,
+            cache=self._builder.base_cache,
         )
         if self.handover is None:
             self._restore_state(plan, self._held, text)
@@ -235,8 +244,14 @@ class Participant:
 
     def _context(self, retention: Retention) -> Context:
         return Context(
-            self.run, self.keypair, self.network.endpoint, self.network.directory, self._boundary, self.bus.emit,
-            retention=retention, trusted=self.entry.trusted,
+            self.run,
+            self.keypair,
+            self.network.endpoint,
+            self.network.directory,
+            self._boundary,
+            self.bus.emit,
+            retention=retention,
+            trusted=self.entry.trusted,
         )
 
     def _follow_amendments(self, averager: Averager) -> None:
@@ -271,13 +286,21 @@ class Participant:
         if status.averager is not None:
             assert self._held is not None and status.plan is not None and self._text is not None and self._builder
             setup = set_up_training(
-                self.run, self._held, status.plan, status.averager, self.network, self._boundary, text=self._text,
+                self.run,
+                self._held,
+                status.plan,
+                status.averager,
+                self.network,
+                self._boundary,
+                text=self._text,
                 may_move=self.config.fragment_span is None and not self.run.averaging.method.is_lockstep,
                 sampler=post_training.sampler_of(
                     self.run, self.reward, self.entry.base_folder, self.bus.emit, self.swarm_tokens
                 ),
-                may_read_text=self.entry.files.problem() is None, on_step=self._stepped,
-                fetch_base=self._builder.fetch_base, emit=self.bus.emit,
+                may_read_text=self.entry.files.problem() is None,
+                on_step=self._stepped,
+                fetch_base=self._builder.fetch_base,
+                emit=self.bus.emit,
             )
             status.trainer, status.mover, self.tensors = setup.trainer, setup.mover, setup.tensors
             self._optimizers = setup.optimizers
@@ -314,7 +337,8 @@ class Participant:
                 self.leave()
                 raise error
             raise SwarmError(
-                "training failed with an error", why=f"{type(error).__name__}: {error}",
+                "training failed with an error",
+                why=f"{type(error).__name__}: {error}",
                 do="start again: the same command resumes; -v shows where it happened",
             ) from error
         if self._recovery is not None and self._recovery.error is not None:
@@ -340,6 +364,7 @@ class Participant:
 
     def set_limits(self, config: PeerConfig) -> None:
         """Apply the upload and thread limits of this config."""
+
         async def set_threads() -> None:
             await self._boundary(lambda: torch.set_num_threads(config.threads or self._all_threads))
 
@@ -353,7 +378,8 @@ class Participant:
         """Diagnostics for the user's commands that are not in any event. Any thread may call it."""
         skews_s = list(self.network.endpoint.skews_s.values())
         return {
-            "reach": self.entry.connection.reachability.reach, "data": noted_folder(self.entry.folder),
+            "reach": self.entry.connection.reachability.reach,
+            "data": noted_folder(self.entry.folder),
             "clock_skew_s": statistics.median(skews_s) if skews_s else None,
         }
 
@@ -403,7 +429,11 @@ class Participant:
         self.alive_statuses = {self.keypair.peer_id: self.status(), **others}
         self._alone.update(others.values())
         for event in self._reporter.events(
-            self._status, self.alive_statuses, others, self.network.endpoint, swarm_tokens=self.swarm_tokens(),
+            self._status,
+            self.alive_statuses,
+            others,
+            self.network.endpoint,
+            swarm_tokens=self.swarm_tokens(),
             optimizers=self._optimizers,
         ):
             self.bus.emit(event)

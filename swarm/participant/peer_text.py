@@ -29,7 +29,13 @@ SMALL_TEXT_BYTES = 5_000_000
 
 class PeerText:
     def __init__(
-        self, entry: SwarmEntry, network: Network, config: PeerConfig, emit: Callable[[Event], None], *, cache: Path,
+        self,
+        entry: SwarmEntry,
+        network: Network,
+        config: PeerConfig,
+        emit: Callable[[Event], None],
+        *,
+        cache: Path,
         swarm_tokens: Callable[[], int],
     ) -> None:
         self._entry, self._reader, self._emit = entry, network.peer_id, emit
@@ -51,8 +57,14 @@ class PeerText:
             )
         else:
             stream = open_text(
-                entry.run, reader=self._reader, saved=saved, cache=self._cache, swarm_tokens=self._swarm_tokens,
-                warn=lambda words: self._emit(Warning(words)), files=entry.files, base=entry.base_folder,
+                entry.run,
+                reader=self._reader,
+                saved=saved,
+                cache=self._cache,
+                swarm_tokens=self._swarm_tokens,
+                warn=lambda words: self._emit(Warning(words)),
+                files=entry.files,
+                base=entry.base_folder,
             )
             self._count_passes()
         files = entry.files.local if isinstance(entry.files, SharedFiles) else entry.files

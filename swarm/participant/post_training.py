@@ -60,7 +60,10 @@ def prepare_reward(run: RunConfig, config: PeerConfig, folder: Path, device: tor
 
 
 def sampler_of(
-    run: RunConfig, reward: RewardSource | None, base: str | None, emit: Callable[[Warning], None],
+    run: RunConfig,
+    reward: RewardSource | None,
+    base: str | None,
+    emit: Callable[[Warning], None],
     swarm_tokens: Callable[[], int] = lambda: 0,
 ) -> RolloutSampler | None:
     """None in a run without rewards. `base`: where this machine has the run's frozen model."""

@@ -61,10 +61,13 @@ class Recovery:
             return
         self._attempts, self._good_steps = self._attempts + 1, 0
         if self._attempts == 1:
-            self._context.emit(Warning(
-                "training has diverged: the loss has exploded or is not finite. Rolling back to earlier weights with a"
-                " lower learning rate", DIVERGED_TOPIC,
-            ))
+            self._context.emit(
+                Warning(
+                    "training has diverged: the loss has exploded or is not finite. Rolling back to earlier weights "
+                    "with a lower learning rate",
+                    DIVERGED_TOPIC,
+                )
+            )
         for ledger in self._averager.ledgers().values():
             ledger.discard_drift()
             self._context.schedule_at_boundary(ledger.write_pending_updates)

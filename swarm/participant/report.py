@@ -44,8 +44,14 @@ class ProgressReporter:
         self._data_parallel: DataParallelTraffic | None = None
 
     def events(
-        self, peer: OwnStatus, statuses: Mapping[str, Status], others: Mapping[str, Status], endpoint: Endpoint, *,
-        swarm_tokens: int, optimizers: OptimizerSet | None = None,
+        self,
+        peer: OwnStatus,
+        statuses: Mapping[str, Status],
+        others: Mapping[str, Status],
+        endpoint: Endpoint,
+        *,
+        swarm_tokens: int,
+        optimizers: OptimizerSet | None = None,
     ) -> Iterator[Event]:
         """`statuses`: of this peer and all others that are alive; `others`: without this peer."""
         trainer, averager = peer.trainer, peer.averager
@@ -63,7 +69,10 @@ class ProgressReporter:
             if isinstance(optimizers, GrpoOptimizer) and (stats := optimizers.stats) is not None:
                 progress = dataclasses.replace(progress, **stats._asdict())
             yield with_outlook(
-                progress, statuses.values(), total=total, is_stuck=bool(missing),
+                progress,
+                statuses.values(),
+                total=total,
+                is_stuck=bool(missing),
                 is_adaptive=self._run.averaging.adaptive,
             )
         names = new_names(statuses.items(), self._names)
@@ -122,7 +131,10 @@ def with_outlook(
     peers = scaling.parallelism(status.tokens_per_s for status in statuses if status.tip(0) is not None)
     progress_per_s = speed * scaling.efficiency(peers) if is_adaptive else speed
     return dataclasses.replace(
-        progress, tokens_per_s=speed, trained_tokens=trained, total_tokens=total,
+        progress,
+        tokens_per_s=speed,
+        trained_tokens=trained,
+        total_tokens=total,
         seconds_left=round(max(0, total - trained) / progress_per_s, 1) if speed else None,
         memory_bytes=psutil.Process().memory_info().rss,
     )
@@ -146,8 +158,13 @@ class DataParallelTraffic:
 
 
 def progress_event(
-    trainer: Trainer | None, averager: Averager | None, others: Collection[Status], endpoint: Endpoint, *,
-    swarm_tokens: int, data_parallel: DataParallelTraffic | None = None,
+    trainer: Trainer | None,
+    averager: Averager | None,
+    others: Collection[Status],
+    endpoint: Endpoint,
+    *,
+    swarm_tokens: int,
+    data_parallel: DataParallelTraffic | None = None,
 ) -> Progress | None:
     """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
     known = [status.loss for status in others if status.loss is not None]
@@ -155,12 +172,16 @@ def progress_event(
     if loss is None:
         return None
     return Progress(
-        tokens=trainer.tokens if trainer else 0, swarm_tokens=swarm_tokens, loss=round(loss, 4),
+        tokens=trainer.tokens if trainer else 0,
+        swarm_tokens=swarm_tokens,
+        loss=round(loss, 4),
         tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
-        peers=len(others) + 1, versions=[s.version for s in averager.states()] if averager else [],
+        peers=len(others) + 1,
+        versions=[s.version for s in averager.states()] if averager else [],
         fragments=averager.held() if averager else [],
         names=sorted(status.name for status in others)[:MAX_PROGRESS_NAMES],
-        bytes_sent=endpoint.bytes_sent, bytes_received=endpoint.bytes_received,
+        bytes_sent=endpoint.bytes_sent,
+        bytes_received=endpoint.bytes_received,
         download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
         data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,
     )
@@ -170,10 +191,11 @@ def new_names(statuses: Iterable[tuple[str, Status]], known: Collection[str]) ->
     """Names, not yet `known`, of peers that have trained. Only names that users chose count, not generated ones. The
     total is limited to MAX_NAMES, since an untrusted peer could send new names indefinitely."""
     found = {
-        status.name for peer_id, status in statuses
+        status.name
+        for peer_id, status in statuses
         if status.role == "trainer" and status.tokens > 0 and status.name and status.name != friendly_name(peer_id)
     }
-    return sorted(found - set(known))[:max(0, MAX_NAMES - len(known))]
+    return sorted(found - set(known))[: max(0, MAX_NAMES - len(known))]
 
 
 def missing_fragments(num_fragments: int, held: Collection[int], others: Mapping[str, Status]) -> list[int]:
@@ -191,7 +213,8 @@ def no_work_warning(span: Sequence[int], others: Iterable[Status], num_fragments
     return Warning(
         "this peer has no work: it holds later layers only, and the peers with text hold the whole model and train by "
         "themselves. To help, hold the first layers too: leave out --fragments or allow more memory, and bring text "
-        "with --data unless the run shares it", NO_WORK_TOPIC,
+        "with --data unless the run shares it",
+        NO_WORK_TOPIC,
     )
 
 

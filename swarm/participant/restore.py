@@ -40,8 +40,13 @@ class RestoredState:
 
 
 def restore_state(
-    held: HeldModel, context: Context, network: Network, folder: Path, *, spare_disk: int | None,
-    spares_fit: bool = True
+    held: HeldModel,
+    context: Context,
+    network: Network,
+    folder: Path,
+    *,
+    spare_disk: int | None,
+    spares_fit: bool = True,
 ) -> RestoredState:
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
     can give it.
@@ -56,17 +61,25 @@ def restore_state(
     layouts = {fragment.index: fragment_layout(fragment) for fragment in held.all_fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     disk = SpareDisk(
-        folder / "spares", room_bytes=spare_budget_bytes(spare_disk, folder), numels=numels, num_buffers=num_buffers,
-        warn=warn
+        folder / "spares",
+        room_bytes=spare_budget_bytes(spare_disk, folder),
+        numels=numels,
+        num_buffers=num_buffers,
+        warn=warn,
     )
     saved = checkpoint.load_newest(
-        folder / "checkpoints", numels={index: numels[index] for index in held.layouts},
-        num_fragments=run.fragments, num_buffers=num_buffers, warn=warn,
+        folder / "checkpoints",
+        numels={index: numels[index] for index in held.layouts},
+        num_fragments=run.fragments,
+        num_buffers=num_buffers,
+        warn=warn,
     )
     states = {state.fragment: state for state in saved.states} if saved is not None else {}
     for state in checkpoint.newest_states(
-        folder / "checkpoints", numels={i: numel for i, numel in numels.items() if i not in states},
-        num_fragments=run.fragments, num_buffers=num_buffers,
+        folder / "checkpoints",
+        numels={i: numel for i, numel in numels.items() if i not in states},
+        num_fragments=run.fragments,
+        num_buffers=num_buffers,
     ):
         known = disk.tips().get(state.fragment)
         if state.fragment in held.layouts:
@@ -94,11 +107,16 @@ def restore_state(
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
             position = resumed or position
-        averager.synchroniser.rebuild_with(Rebuilder(
-            context, averager.synchroniser, held.all_fragments, layouts,
-            own=lambda: {state.fragment: state for state in averager.states()},
-            blocks_at=lambda: find_blocks(build_skeleton(run))[0],
-        ).rebuild)
+        averager.synchroniser.rebuild_with(
+            Rebuilder(
+                context,
+                averager.synchroniser,
+                held.all_fragments,
+                layouts,
+                own=lambda: {state.fragment: state for state in averager.states()},
+                blocks_at=lambda: find_blocks(build_skeleton(run))[0],
+            ).rebuild
+        )
         return averager, await averager.synchroniser.sync_all()
 
     averager, downloaded = network.run(join())

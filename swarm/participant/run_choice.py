@@ -54,9 +54,7 @@ STARTED_HERE = "started here"
 FROM_PEERS = "swarm"
 """The value of `--base` that downloads the base from other peers"""
 _KINDS_OF_TEXT = {"text": "text", "chat": "chats", "pairs": "preference pairs", "prompts": "prompts"}
-NOT_KNOWN = (
-    "whether you started this run yourself is not known (home folders of the first release do not say so)"
-)
+NOT_KNOWN = "whether you started this run yourself is not known (home folders of the first release do not say so)"
 
 
 @dataclass(frozen=True)
@@ -83,7 +81,11 @@ class RunDraft:
 
 
 def choose_run(
-    config: PeerConfig, home: Home, device: torch.device, *, peer_id: str,
+    config: PeerConfig,
+    home: Home,
+    device: torch.device,
+    *,
+    peer_id: str,
     emit: Callable[[Event], None] = lambda event: None,
 ) -> RunChoice:
     """Start a new run, or resume the one that the command means if the home folder has it. Uses no network, so that a
@@ -173,7 +175,8 @@ def complete_run(
             digests[index] = other.states[index].digest
             base_digests |= other.base_digests
     return dataclasses.replace(
-        run, initial_digests=[digests[index] for index in range(run.fragments)],
+        run,
+        initial_digests=[digests[index] for index in range(run.fragments)],
         base_digests=[base_digests[index] for index in sorted(base_digests)],
     ), held
 
@@ -227,7 +230,8 @@ def with_owner(run: RunConfig, peer_id: str) -> RunConfig:
         return run
     if run.access.owner is not None:
         raise ConfigError(
-            "this run belongs to another peer", why=f"access.owner is {run.access.owner}, and this one is {peer_id}",
+            "this run belongs to another peer",
+            why=f"access.owner is {run.access.owner}, and this one is {peer_id}",
             do="leave access.owner out, or start it with the owner's home folder",
         )
     return dataclasses.replace(run, access=dataclasses.replace(run.access, owner=peer_id))
@@ -241,7 +245,8 @@ def check_has_base(run: RunConfig, base: str | None) -> None:
         )
     if base is not None and not Path(base).expanduser().is_dir():
         raise ConfigError(
-            f"there is no folder {base}", why="--base is where this machine has the run's frozen model",
+            f"there is no folder {base}",
+            why="--base is where this machine has the run's frozen model",
             do="check the path",
         )
 
@@ -298,7 +303,7 @@ def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[s
     began it. It is saved in the run's `folder` for the next start."""
     told = told or _saved_trusted(folder)  # the peers in the join line may be offline this time
     joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
-    named = [me] if config.new_swarm else list(dict.fromkeys([*told[:MAX_TRUSTED - len(joined)], *joined]))
+    named = [me] if config.new_swarm else list(dict.fromkeys([*told[: MAX_TRUSTED - len(joined)], *joined]))
     if named:
         atomic_write(folder / TRUSTED_FILE, "\n".join(named).encode())
     return _saved_trusted(folder)

@@ -53,7 +53,12 @@ class Admission:
     """Runs on the network's event loop."""
 
     def __init__(
-        self, *, bits: Bits, back_bits: Bits, first_held: Callable[[str], int | None], clock: Callable[[], float],
+        self,
+        *,
+        bits: Bits,
+        back_bits: Bits,
+        first_held: Callable[[str], int | None],
+        clock: Callable[[], float],
         is_caught: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
         """`bits`, `back_bits`: those of the run. `first_held(peer_id)`: the first fragment that a live trainer holds;
@@ -77,9 +82,7 @@ class Admission:
         if first >= request.start:
             raise PeerRefused(f"a microbatch at fragment {request.start} from a peer that holds none before it")
 
-    def check_room(
-        self, request: MicrobatchRequest, here: Iterable[MicrobatchRequest], *, max_in_flight: int
-    ) -> None:
+    def check_room(self, request: MicrobatchRequest, here: Iterable[MicrobatchRequest], *, max_in_flight: int) -> None:
         """`here`: the microbatches at this peer, with its own; `max_in_flight`: training microbatches that there is
         memory for. Raises PeerRefused."""
         # also those that wait for the processor, for a version or for a verdict: each has bytes or gradients in memory

@@ -50,8 +50,16 @@ class AnswerChecks:
     """Runs on the network's event loop."""
 
     def __init__(
-        self, me: str, handler: MicrobatchHandler, transport: PeerTransport, router: Router, reputation: Reputation, *,
-        numbers: Iterator[int], spawn: Callable[[Coroutine[Any, Any, None]], object], rng: random.Random,
+        self,
+        me: str,
+        handler: MicrobatchHandler,
+        transport: PeerTransport,
+        router: Router,
+        reputation: Reputation,
+        *,
+        numbers: Iterator[int],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        rng: random.Random,
     ) -> None:
         """`numbers`: of this peer's own microbatches, each only once. `spawn` runs a coroutine in the background."""
         self._me, self._handler, self._transport, self._router = me, handler, transport, router
@@ -99,7 +107,8 @@ class AnswerChecks:
         if third is None:
             log.info(
                 "%s and %s have different gradients for one microbatch, and there is no third peer to decide",
-                _peer_of(first)[-6:], _peer_of(second)[-6:],
+                _peer_of(first)[-6:],
+                _peer_of(second)[-6:],
             )
             return
         if await cosine(first, third) >= ALIKE:
@@ -145,9 +154,12 @@ class AnswerChecks:
     def _free(self, fragment: int, excluded: Collection[str]) -> list[StagePeer]:
         """The other holders of a fragment that have time for one more microbatch."""
         return [
-            holder for holder in self._handler.holders()
-            if holder.first <= fragment < holder.end and holder.peer_id not in {self._me, *excluded}
-            and not holder.leaving and not self._router.is_banned(holder.peer_id)
+            holder
+            for holder in self._handler.holders()
+            if holder.first <= fragment < holder.end
+            and holder.peer_id not in {self._me, *excluded}
+            and not holder.leaving
+            and not self._router.is_banned(holder.peer_id)
             and self._router.estimate_of(holder.peer_id).queue <= CROWDED
         ]
 
@@ -174,10 +186,13 @@ class AnswerChecks:
         verdicts = [Verdict(number=number, start=hop.start, end=hop.end) for hop in path]
         await self._handler.apply_verdicts(self._me, verdicts, count=False)  # the path may have come back here
         message = Verdicts(verdicts=verdicts, count=False).model_dump()
-        await asyncio.gather(*(
-            self._transport.call(peer_id, "verdicts", message, deadline_s=GIVE_UP_S)
-            for peer_id in {hop.peer_id for hop in path} - {self._me}
-        ), return_exceptions=True)
+        await asyncio.gather(
+            *(
+                self._transport.call(peer_id, "verdicts", message, deadline_s=GIVE_UP_S)
+                for peer_id in {hop.peer_id for hop in path} - {self._me}
+            ),
+            return_exceptions=True,
+        )
 
 
 def _peer_of(opinion: Opinion) -> str:

@@ -50,8 +50,14 @@ class StageCompute:
     its stage does not have, before or after it serves them."""
 
     def __init__(
-        self, stage: Stage, fragments: dict[int, FragmentSpec], parameters: Mapping[str, torch.nn.Parameter], *,
-        oom_splitter: OomSplitter | None = None, autocast: bool = False, keeps_parts: bool = False,
+        self,
+        stage: Stage,
+        fragments: dict[int, FragmentSpec],
+        parameters: Mapping[str, torch.nn.Parameter],
+        *,
+        oom_splitter: OomSplitter | None = None,
+        autocast: bool = False,
+        keeps_parts: bool = False,
         training_loss: TrainingLoss = CROSS_ENTROPY,
     ) -> None:
         """`fragments`: all that this peer holds, by index; `parameters`: their working weights, by name in the whole
@@ -83,7 +89,14 @@ class StageCompute:
     # -- microbatches -----------------------------------------------------------------------------------------------
 
     def forward(
-        self, key: Hashable, inputs: torch.Tensor, *, start: int, end: int, tokens: int, keep: bool = True,
+        self,
+        key: Hashable,
+        inputs: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        tokens: int,
+        keep: bool = True,
         segments: Segments | None = None,
     ) -> torch.Tensor:
         """Hidden states [sequences, length, hidden] after fragments [start, end), fp32 on the stage's device.
@@ -114,7 +127,14 @@ class StageCompute:
         return result if reference is None else torch.cat([result, reference])
 
     def loss(
-        self, key: Hashable, inputs: torch.Tensor, ids: torch.Tensor, *, start: int, end: int, keep: bool = True,
+        self,
+        key: Hashable,
+        inputs: torch.Tensor,
+        ids: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        keep: bool = True,
         segments: Segments | None = None,
     ) -> tuple[float, torch.Tensor | None]:
         """The last stage's forward and backward at once. Returns the mean loss, and the gradient of
@@ -189,8 +209,15 @@ class StageCompute:
     # -- how it is done ---------------------------------------------------------------------------------------------
 
     def _graph(
-        self, start: int, end: int, inputs: torch.Tensor, targets: torch.Tensor | None,
-        segments: Segments | None, *, tokens: int, trains: bool,
+        self,
+        start: int,
+        end: int,
+        inputs: torch.Tensor,
+        targets: torch.Tensor | None,
+        segments: Segments | None,
+        *,
+        tokens: int,
+        trains: bool,
     ) -> MicrobatchGraph:
         """Raises PeerRefused if the stage has changed since the microbatch arrived, and BadMessage for one that
         does not suit the loss."""
@@ -244,8 +271,7 @@ class StageCompute:
 
     @contextmanager
     def _giving_up_parts(self, graph: MicrobatchGraph, num_parts: int) -> Iterator[None]:
-        """If the graphs of several parts exhaust memory, continue after the block and stop keeping such graphs.
-        """
+        """If the graphs of several parts exhaust memory, continue after the block and stop keeping such graphs."""
         try:
             yield
         except RuntimeError as error:
@@ -258,13 +284,18 @@ class StageCompute:
         """(inputs, outputs with their autograd graph) of these sequences."""
         inputs, graph.scale = _leaf(graph.inputs[span], graph), self._precision.scale
         return inputs, with_balancing(
-            graph.weights.stage.model, lambda: self._run(graph, span, inputs, learns=True),
+            graph.weights.stage.model,
+            lambda: self._run(graph, span, inputs, learns=True),
             lambda: graph.scale * row_shares(graph.loss, graph.batch.slice_rows(span), graph.count()),
         )
 
     def _add(
-        self, result: BackwardResult, graph: MicrobatchGraph, inputs: torch.Tensor, outputs: torch.Tensor,
-        gradient: torch.Tensor | None
+        self,
+        result: BackwardResult,
+        graph: MicrobatchGraph,
+        inputs: torch.Tensor,
+        outputs: torch.Tensor,
+        gradient: torch.Tensor | None,
     ) -> None:
         """Compute one backward and add it to the result."""
         names = [(f, t.name) for f, fragment in graph.fragments.items() for t in fragment.tensors]
@@ -295,11 +326,14 @@ class StageCompute:
             if not graph.count(span):
                 return self._call_stage(graph, span, inputs).sum() * 0.0
             targets = graph.targets[span]
-            return graph.loss(Predictions(
-                cross_entropy=lambda: self._call_stage(graph, span, inputs, targets=targets),
-                log_probs=lambda: self._call_stage(graph, span, inputs, targets=targets, per_target=True),
-                reference_log_probs=lambda: self._reference(graph, span, targets=targets, per_target=True),
-            ), graph.batch.slice_rows(span))
+            return graph.loss(
+                Predictions(
+                    cross_entropy=lambda: self._call_stage(graph, span, inputs, targets=targets),
+                    log_probs=lambda: self._call_stage(graph, span, inputs, targets=targets, per_target=True),
+                    reference_log_probs=lambda: self._reference(graph, span, targets=targets, per_target=True),
+                ),
+                graph.batch.slice_rows(span),
+            )
 
     def _reference(self, graph: MicrobatchGraph, span: slice, **options: Any) -> torch.Tensor:
         assert graph.reference_inputs is not None

@@ -50,8 +50,15 @@ class PeerTransport(Protocol):
     """What the pipeline needs of the network. `LinkTransport` implements it, and tests have a simulated one."""
 
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, on_header: Callable[[dict[str, Any]], None] = lambda header: None,
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any],
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         """`on_header(header)` is called when the answer's header arrives; its body may still wait behind others."""
         ...
@@ -107,9 +114,17 @@ class DownstreamClient:
     """Runs on the network's event loop."""
 
     def __init__(
-        self, me: str, transport: PeerTransport, router: Router, *, shape: ModelShape,
-        holders: Callable[[], Sequence[StagePeer]], bits: Bits, back_bits: Bits,
-        continue_here: ContinueHere | None = None, is_held_here: Callable[[int], bool] = lambda fragment: False,
+        self,
+        me: str,
+        transport: PeerTransport,
+        router: Router,
+        *,
+        shape: ModelShape,
+        holders: Callable[[], Sequence[StagePeer]],
+        bits: Bits,
+        back_bits: Bits,
+        continue_here: ContinueHere | None = None,
+        is_held_here: Callable[[int], bool] = lambda fragment: False,
     ) -> None:
         """`holders`: the other live peers and their stages. `bits`: of the activations that are sent on; `back_bits`:
         of the gradients that come back. `continue_here` does the rest of a microbatch on this peer, for fragments that
@@ -164,9 +179,15 @@ class DownstreamClient:
                 failed.clear()
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
                 continue
-            onward = request.model_copy(update={
-                "start": start, "bits": self._bits, "back_bits": self._back_bits, "known": known, "again": again,
-            })
+            onward = request.model_copy(
+                update={
+                    "start": start,
+                    "bits": self._bits,
+                    "back_bits": self._back_bits,
+                    "known": known,
+                    "again": again,
+                }
+            )
             if peer is None:
                 assert continue_here is not None
                 header, data = await continue_here(onward, body)
@@ -210,10 +231,17 @@ class DownstreamClient:
         queue_length = self.queue_length(peer_id, len(body))
         began = clock()
         size = microbatch_codec.answer_bytes(request, vocabulary=self._shape.vocabulary, hidden=self._shape.hidden)
-        call = asyncio.ensure_future(self._transport.call(
-            peer_id, "microbatch", request.model_dump(exclude_defaults=True), body,
-            deadline_s=MICROBATCH_TIMEOUT_S, max_answer=size, on_header=pending.on_header,
-        ))
+        call = asyncio.ensure_future(
+            self._transport.call(
+                peer_id,
+                "microbatch",
+                request.model_dump(exclude_defaults=True),
+                body,
+                deadline_s=MICROBATCH_TIMEOUT_S,
+                max_answer=size,
+                on_header=pending.on_header,
+            )
+        )
         try:
             while not call.done():
                 heard_at = self._transport.last_heard(peer_id) if pending.has_answer_begun else pending.heard_at
@@ -247,8 +275,12 @@ class DownstreamClient:
             self._router.answered_inference(peer_id)
         elif answer.finite:
             self._router.answered(
-                peer_id, fragments=answer.path[0].end - request.start, total_s=clock() - began,
-                inside_s=answer.inside_s, service_s=answer.service_s, queue=answer.queue,
+                peer_id,
+                fragments=answer.path[0].end - request.start,
+                total_s=clock() - began,
+                inside_s=answer.inside_s,
+                service_s=answer.service_s,
+                queue=answer.queue,
             )
         else:  # it may have stopped halfway, so its time is not a measurement
             self._router.gave_up(peer_id)

@@ -31,9 +31,15 @@ class InferenceClient:
     """Runs on the network's event loop."""
 
     def __init__(
-        self, me: str, calls: PeerTransport, router: Router, *, shape: ModelShape,
+        self,
+        me: str,
+        calls: PeerTransport,
+        router: Router,
+        *,
+        shape: ModelShape,
         holders: Callable[[], Sequence[StagePeer]],
-        bits: Bits, back_bits: Bits,
+        bits: Bits,
+        back_bits: Bits,
     ) -> None:
         """`holders`: the live peers and their stages; `bits`, `back_bits`: those of the run (`wire_bits`)."""
         self.downstream = DownstreamClient(
@@ -63,8 +69,14 @@ class InferenceClient:
 
     def _microbatch(self, batch: Batch, *, logits: int) -> MicrobatchRequest:
         return MicrobatchRequest(
-            origin=self._me, number=next(self._numbers), start=0, sequences=len(batch), length=batch.tokens.shape[1],
-            train=False, logits=logits, segments=batch.num_segments,
+            origin=self._me,
+            number=next(self._numbers),
+            start=0,
+            sequences=len(batch),
+            length=batch.tokens.shape[1],
+            train=False,
+            logits=logits,
+            segments=batch.num_segments,
         )
 
     async def _ask(self, microbatch: MicrobatchRequest, batch: Batch) -> tuple[MicrobatchAnswer, bytes]:
@@ -82,7 +94,8 @@ class InferenceClient:
                     complete_at = clock()
                     if complete_at - began > INFERENCE_TIMEOUT_S:
                         raise NetworkError(
-                            "the swarm did not answer", why=str(error),
+                            "the swarm did not answer",
+                            why=str(error),
                             do="try again later; swarm monitor lists the online peers",
                         ) from None
             elif clock() - complete_at > MISSING_HOLDER_S:
@@ -94,7 +107,8 @@ class InferenceClient:
             await asyncio.sleep(DOWNSTREAM_RETRY_S)
         if not answer.finite:
             raise StateError(
-                "the model's answer is not finite", why="the weights of the run, or of one of its peers, are bad",
+                "the model's answer is not finite",
+                why="the weights of the run, or of one of its peers, are bad",
                 do="ask again later; if it persists, the run needs a lower learning rate",
             )
         return answer, data

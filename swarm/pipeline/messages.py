@@ -148,4 +148,4 @@ class Verdicts(Strict):
 def path_from(path: Sequence[Hop], fragment: int) -> list[Hop]:
     """The hops of a path from this fragment on; empty if no hop begins there."""
     starts = [hop.start for hop in path]
-    return list(path[starts.index(fragment):]) if fragment in starts else []
+    return list(path[starts.index(fragment) :]) if fragment in starts else []

@@ -98,7 +98,12 @@ def values_bytes(shape: tuple[int, ...], bits: int) -> int:
 
 
 def decode_microbatch(
-    microbatch: MicrobatchRequest, body: bytes, *, vocabulary: int, hidden: int, device: torch.device = CPU_DEVICE,
+    microbatch: MicrobatchRequest,
+    body: bytes,
+    *,
+    vocabulary: int,
+    hidden: int,
+    device: torch.device = CPU_DEVICE,
     has_reference: bool = False,
 ) -> tuple[Batch, torch.Tensor | None]:
     """A request's batch and its hidden states on `device`; None at fragment 0. With `has_reference`, those of the

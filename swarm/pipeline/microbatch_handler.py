@@ -84,12 +84,24 @@ class MicrobatchHandler:
     """Runs on the network's event loop; `work` takes computation to the training thread."""
 
     def __init__(
-        self, me: str, transport: PeerTransport, work: TrainingThreadExecutor, compute: StageCompute, router: Router, *,
-        shape: ModelShape, first: int, end: int,
-        holders: Callable[[], Sequence[StagePeer]], is_alive: Callable[[str], bool],
-        first_held: Callable[[str], int | None], bits: Bits = 8, back_bits: Bits = 8,
+        self,
+        me: str,
+        transport: PeerTransport,
+        work: TrainingThreadExecutor,
+        compute: StageCompute,
+        router: Router,
+        *,
+        shape: ModelShape,
+        first: int,
+        end: int,
+        holders: Callable[[], Sequence[StagePeer]],
+        is_alive: Callable[[str], bool],
+        first_held: Callable[[str], int | None],
+        bits: Bits = 8,
+        back_bits: Bits = 8,
         is_ready: Callable[[int, int, int], bool] = lambda start, end, version: True,
-        is_caught: Callable[[str], bool] = lambda peer_id: False, max_in_flight: int = 64,
+        is_caught: Callable[[str], bool] = lambda peer_id: False,
+        max_in_flight: int = 64,
     ) -> None:
         """This peer holds fragments [first, end). `holders`: other live peers and their stages. `is_alive(peer_id)`:
         has that peer been heard recently, with or without a stage? `first_held(peer_id)`: the first fragment that a
@@ -106,13 +118,23 @@ class MicrobatchHandler:
         self._entries: dict[tuple[str, int, int], _Entry] = {}
         self._done = FinishedMicrobatches()
         self._admission = Admission(
-            bits=bits, back_bits=back_bits, first_held=first_held, clock=asyncio.get_running_loop().time,
+            bits=bits,
+            back_bits=back_bits,
+            first_held=first_held,
+            clock=asyncio.get_running_loop().time,
             is_caught=is_caught,
         )
         self._background = BackgroundTasks()
         self.downstream = DownstreamClient(
-            me, transport, router, shape=shape, holders=self.holders, bits=bits, back_bits=back_bits,
-            continue_here=self._continue_here, is_held_here=self._is_held,
+            me,
+            transport,
+            router,
+            shape=shape,
+            holders=self.holders,
+            bits=bits,
+            back_bits=back_bits,
+            continue_here=self._continue_here,
+            is_held_here=self._is_held,
         )
         self.stage_runner = StageRunner(
             me, work, compute, self.downstream, shape=shape, bits=bits, back_bits=back_bits, is_ready=is_ready
@@ -208,8 +230,15 @@ class MicrobatchHandler:
         """The answer to a microbatch that this peer has drawn. Raises PeerRefused if no peer can continue with it; a
         second call continues from there."""
         request = MicrobatchRequest(
-            origin=self._me, number=number, start=0, sequences=len(batch), length=batch.tokens.shape[1],
-            bits=self._bits, back_bits=self._back_bits, version=version, segments=batch.num_segments,
+            origin=self._me,
+            number=number,
+            start=0,
+            sequences=len(batch),
+            length=batch.tokens.shape[1],
+            bits=self._bits,
+            back_bits=self._back_bits,
+            version=version,
+            segments=batch.num_segments,
         )
         entry = self._entries.get(request.key) or self._begin(request, lambda: (batch, None), is_own=True)
         header, _ = await asyncio.shield(entry.task)
@@ -218,8 +247,15 @@ class MicrobatchHandler:
     async def infer_own(self, number: int, batch: Batch) -> MicrobatchAnswer:
         """The loss of a batch of this peer, on which nothing is trained. Raises NetworkError."""
         request = MicrobatchRequest(
-            origin=self._me, number=number, start=0, sequences=len(batch), length=batch.tokens.shape[1],
-            bits=self._bits, back_bits=self._back_bits, train=False, segments=batch.num_segments,
+            origin=self._me,
+            number=number,
+            start=0,
+            sequences=len(batch),
+            length=batch.tokens.shape[1],
+            bits=self._bits,
+            back_bits=self._back_bits,
+            train=False,
+            segments=batch.num_segments,
         )
         header, _ = await self._begin(request, lambda: (batch, None), is_own=True).task
         return records.parse(MicrobatchAnswer, header)
@@ -240,12 +276,18 @@ class MicrobatchHandler:
     # -- one microbatch, from its beginning to its end ----------------------------------------------------------------
 
     def _find_or_begin(self, request: MicrobatchRequest, body: bytes, *, is_own: bool) -> _Entry:
-        return self._entries.get(
-            request.key
-        ) or self._begin(request, is_own=is_own, read=lambda: microbatch_codec.decode_microbatch(
-            request, body, vocabulary=self.shape.vocabulary, hidden=self.shape.hidden, device=self._compute.device,
-            has_reference=self._compute.training_loss.has_reference,
-        ))
+        return self._entries.get(request.key) or self._begin(
+            request,
+            is_own=is_own,
+            read=lambda: microbatch_codec.decode_microbatch(
+                request,
+                body,
+                vocabulary=self.shape.vocabulary,
+                hidden=self.shape.hidden,
+                device=self._compute.device,
+                has_reference=self._compute.training_loss.has_reference,
+            ),
+        )
 
     def _begin(self, request: MicrobatchRequest, read: ReadMicrobatch, *, is_own: bool) -> _Entry:
         if not self._is_held(request.start):
@@ -276,7 +318,10 @@ class MicrobatchHandler:
             return min(known)
         self._router.own_service_s = self.stage_runner.service_s
         return self._router.choose_end(
-            self.holders(), start=request.start, end=self.end, queue=self._work.num_waiting,
+            self.holders(),
+            start=request.start,
+            end=self.end,
+            queue=self._work.num_waiting,
             num_fragments=self.shape.num_fragments,
             has_own_work=(self.first, self.end) == (0, self.shape.num_fragments),
         )
@@ -324,7 +369,8 @@ class MicrobatchHandler:
 
     def _using(self, fragments: Collection[int]) -> list[tuple[str, int, int]]:
         return [
-            key for key, entry in self._entries.items()
+            key
+            for key, entry in self._entries.items()
             if any(entry.request.start <= fragment < entry.end for fragment in fragments)
         ]
 
@@ -335,7 +381,8 @@ class MicrobatchHandler:
         that no peer waits for. To be called every few seconds."""
         now = asyncio.get_running_loop().time()
         old = [
-            key for key, entry in self._entries.items()
+            key
+            for key, entry in self._entries.items()
             if entry.task.done() and now - entry.last_activity_at > FORGET_MICROBATCH_S
         ]
         await self._forget(old + [key for key in self._orphans() if not self._entries[key].is_answered()])

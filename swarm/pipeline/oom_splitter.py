@@ -11,9 +11,7 @@ T = TypeVar("T")
 
 
 class OomSplitter:
-    def __init__(
-        self, *, max_sequences: int | None = None, warn: Callable[[str], None] = lambda text: None
-    ) -> None:
+    def __init__(self, *, max_sequences: int | None = None, warn: Callable[[str], None] = lambda text: None) -> None:
         """`max_sequences`: at once, to begin with; None: all. `warn` receives messages for the user."""
         self.max_sequences = max_sequences
         self.next_mode: Callable[[], str] = lambda: ""

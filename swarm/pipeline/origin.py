@@ -78,8 +78,14 @@ class Origin:
     """Runs on the network's event loop."""
 
     def __init__(
-        self, me: str, handler: MicrobatchHandler, transport: PeerTransport, *,
-        draw: Callable[[], Batch | Awaitable[Batch]], numbers: Iterator[int], max_in_flight: int,
+        self,
+        me: str,
+        handler: MicrobatchHandler,
+        transport: PeerTransport,
+        *,
+        draw: Callable[[], Batch | Awaitable[Batch]],
+        numbers: Iterator[int],
+        max_in_flight: int,
         on_done: Callable[[float, int], None] = lambda loss, tokens: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
@@ -197,8 +203,12 @@ class Origin:
         await cancel_and_wait([*self._running, *self._telling])
         told = await self._handler.abandon(self._unjudged)
         self._unjudged.clear()
-        await asyncio.gather(*(
-            self._transport.call(
-                peer_id, "verdicts", Verdicts(verdicts=verdicts, count=False).model_dump(), deadline_s=GIVE_UP_S
-            ) for peer_id, verdicts in told.items()
-        ), return_exceptions=True)
+        await asyncio.gather(
+            *(
+                self._transport.call(
+                    peer_id, "verdicts", Verdicts(verdicts=verdicts, count=False).model_dump(), deadline_s=GIVE_UP_S
+                )
+                for peer_id, verdicts in told.items()
+            ),
+            return_exceptions=True,
+        )

@@ -114,9 +114,11 @@ class Router:
         self._since_trial += 1
         idle = [h for h in order if not self.estimate_of(h.peer_id).outstanding]
         longest = min(idle, key=lambda h: self.estimate_of(h.peer_id).asked_at, default=None)
-        if longest and self._since_trial > TRY_ONE_IN and now - self.estimate_of(
-            longest.peer_id
-        ).asked_at > TRY_AGAIN_S:
+        if (
+            longest
+            and self._since_trial > TRY_ONE_IN
+            and now - self.estimate_of(longest.peer_id).asked_at > TRY_AGAIN_S
+        ):
             self._since_trial = 0
             return longest
         return self._share_out(order, fragment, recent)
@@ -124,6 +126,7 @@ class Router:
     def _share_out(self, holders: Sequence[StagePeer], fragment: int, recent: Counter[str]) -> StagePeer:
         """The fastest of these peers that is below its share of the `recent` requests, provided that one of those is
         not too slow."""
+
         def cost_s(holder: StagePeer) -> float:
             return self.expected_s(holder, fragment) / (holder.end - fragment)
 
@@ -153,7 +156,13 @@ class Router:
         return known.link_s + (1 + before) * self._service_s(known) * (holder.end - fragment)
 
     def choose_end(
-        self, holders: Sequence[StagePeer], *, start: int, end: int, queue: int, num_fragments: int,
+        self,
+        holders: Sequence[StagePeer],
+        *,
+        start: int,
+        end: int,
+        queue: int,
+        num_fragments: int,
         has_own_work: bool = False,
     ) -> int:
         """The fragment in (start, end] at which this peer hands over: early if it is busier than the peers after it.

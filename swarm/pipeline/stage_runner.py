@@ -49,8 +49,16 @@ class StageRunner:
     """Runs on the network's event loop; `work` takes computation to the training thread."""
 
     def __init__(
-        self, me: str, work: TrainingThreadExecutor, compute: StageCompute, downstream_client: DownstreamClient, *,
-        shape: ModelShape, bits: Bits, back_bits: Bits, is_ready: Callable[[int, int, int], bool],
+        self,
+        me: str,
+        work: TrainingThreadExecutor,
+        compute: StageCompute,
+        downstream_client: DownstreamClient,
+        *,
+        shape: ModelShape,
+        bits: Bits,
+        back_bits: Bits,
+        is_ready: Callable[[int, int, int], bool],
     ) -> None:
         """`bits`: of the activations that are sent on; `back_bits`: of the gradients that come back. `is_ready(start,
         end, version)`: do these fragments have that version on this peer?"""
@@ -85,9 +93,14 @@ class StageRunner:
         queues = [self._downstream.queue_length(asker, len(result.body)) for asker in askers if result.body]
         crowded = max(result.crowded, result.waited_s / max(result.service_s, 1e-6), *queues)
         answer = MicrobatchAnswer(
-            loss=result.loss, path=[Hop(peer_id=self._me, start=request.start, end=end), *result.path],
-            finite=result.finite, inside_s=clock() - began, service_s=result.service_s, waited_s=result.waited_s,
-            queue=queue, crowded=min(crowded, 1e6),
+            loss=result.loss,
+            path=[Hop(peer_id=self._me, start=request.start, end=end), *result.path],
+            finite=result.finite,
+            inside_s=clock() - began,
+            service_s=result.service_s,
+            waited_s=result.waited_s,
+            queue=queue,
+            crowded=min(crowded, 1e6),
         )
         return answer.model_dump(), result.body
 
@@ -104,7 +117,12 @@ class StageRunner:
                 )
                 return 0.0, _begin_encoding(logits, 32)
             loss, gradient = self._compute.loss(
-                request.key, inputs, batch.tokens, start=request.start, end=end, keep=request.train,
+                request.key,
+                inputs,
+                batch.tokens,
+                start=request.start,
+                end=end,
+                keep=request.train,
                 segments=batch.segments,
             )
             if not 0 <= loss <= MAX_LOSS:  # true for NaN too
@@ -121,8 +139,13 @@ class StageRunner:
         def forward() -> Future[bytes] | None:
             batch, hidden = read()
             outputs = self._compute.forward(
-                request.key, batch.tokens if hidden is None else hidden, start=request.start, end=end,
-                tokens=request.tokens, keep=request.train, segments=batch.segments,
+                request.key,
+                batch.tokens if hidden is None else hidden,
+                start=request.start,
+                end=end,
+                tokens=request.tokens,
+                keep=request.train,
+                segments=batch.segments,
             )
             prefix = microbatch_codec.encode_batch(batch, vocabulary=self._shape.vocabulary)
             return _begin_encoding(outputs, self._bits, prefix)

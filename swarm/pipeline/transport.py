@@ -31,12 +31,26 @@ class LinkTransport:
         self._endpoint, self._directory = endpoint, directory
 
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, on_header: Callable[[dict[str, Any]], None] = lambda header: None,
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any],
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         maddrs = self._directory.maddrs(peer_id)
         return await self._endpoint.call(
-            peer_id, method, header, body, deadline_s=deadline_s, max_answer=max_answer, maddrs=maddrs, steady=True,
+            peer_id,
+            method,
+            header,
+            body,
+            deadline_s=deadline_s,
+            max_answer=max_answer,
+            maddrs=maddrs,
+            steady=True,
             on_header=on_header,
         )
 
@@ -86,7 +100,8 @@ def stage_peers(alive: Mapping[str, Status]) -> list[StagePeer]:
     stages = {peer_id: status.serving for peer_id, status in alive.items()}
     return [
         StagePeer(peer_id, stage[0], stage[1], alive[peer_id].leaving)
-        for peer_id, stage in stages.items() if stage is not None and stage[0] < stage[1]
+        for peer_id, stage in stages.items()
+        if stage is not None and stage[0] < stage[1]
     ]
 
 

@@ -132,7 +132,8 @@ def _pursue(
     """Claim the move, carry it out, or yield to a peer that claims a larger gain."""
     seen_s, mine = dict(memory.ahead), _rank(me.peer_id, claim)
     ahead = tuple(
-        (peer_id, seen_s.get(peer_id, now_s)) for peer_id, other in snapshot.claims.items()
+        (peer_id, seen_s.get(peer_id, now_s))
+        for peer_id, other in snapshot.claims.items()
         if peer_id != me.peer_id and _rank(peer_id, other) > mine
     )
     memory = replace(memory, ahead=ahead)

@@ -153,8 +153,12 @@ class _Places:
             first, end = (self.serving if serving else self.target)[others].T
             stages = stages_of(first, end, self.speed[others], num_fragments=num_fragments)
             rates, largest, _ = fair_rates(
-                stages, self.work, own=masks_of(options[:, 0], options[:, 1], num_fragments), own_speed=me.speed,
-                prices=self._prices_of(serving), sweeps=SWEEPS,
+                stages,
+                self.work,
+                own=masks_of(options[:, 0], options[:, 1], num_fragments),
+                own_speed=me.speed,
+                prices=self._prices_of(serving),
+                sweeps=SWEEPS,
             )
             scale = (stages.speed.sum() + me.speed) / self.work.sum()
             self._known[asked] = placement_value(rates, largest, self.work, scale=float(scale))

@@ -43,7 +43,9 @@ def gpu_devices() -> list[str]:
 def run_on_each(config: PeerConfig, devices: Sequence[str]) -> int:
     """Run one peer on each device, and return the first non-zero exit code."""
     config = dataclasses.replace(
-        config, device=devices[0], max_upload=config.max_upload and config.max_upload // len(devices),
+        config,
+        device=devices[0],
+        max_upload=config.max_upload and config.max_upload // len(devices),
         max_memory=(config.max_memory or psutil.virtual_memory().available) // len(devices),
         max_gpu_memory=config.max_gpu_memory or config.max_memory or UNLIMITED_BYTES,  # each GPU has its own
     )
@@ -73,8 +75,17 @@ def _visible_gpus() -> list[str] | None:
 
 def _follower(config: PeerConfig, status: dict[str, Any], home: Path, device: str) -> PeerConfig:
     return dataclasses.replace(
-        resume_config(config), home=str(home), device=device, initial_peers=status["maddrs"], run_id=status["run_id"],
-        data=status["data"], listen=[], announce=[], page="off", phone=False, no_validation=True,
+        resume_config(config),
+        home=str(home),
+        device=device,
+        initial_peers=status["maddrs"],
+        run_id=status["run_id"],
+        data=status["data"],
+        listen=[],
+        announce=[],
+        page="off",
+        phone=False,
+        no_validation=True,
         name=config.name and f"{config.name[:32]} {home.name}",
     )
 

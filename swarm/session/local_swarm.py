@@ -66,8 +66,14 @@ class LocalPeer:
 class LocalSwarm:
     """Starts peers, collects their events. A context manager: none of them survives it."""
 
-    def __init__(self, home: Path, *, threads: int = 1, folder: Path | None = None,
-                 on_event: Callable[[LocalPeer, dict[str, Any]], None] = lambda peer, event: None) -> None:
+    def __init__(
+        self,
+        home: Path,
+        *,
+        threads: int = 1,
+        folder: Path | None = None,
+        on_event: Callable[[LocalPeer, dict[str, Any]], None] = lambda peer, event: None,
+    ) -> None:
         """`folder`: where the peers are started, from which the paths in a run file count (default: here)."""
         self.home, self.threads, self.folder, self.on_event = home, threads, folder, on_event
         self.peers: list[LocalPeer] = []
@@ -88,9 +94,18 @@ class LocalSwarm:
         number = len(self.peers) if number is None else number
         home = self.home / f"peer-{number}"
         listen = [] if "--listen" in arguments else ["--listen", "/ip4/127.0.0.1/tcp/0"]
-        process = self._launch([
-            "--ui", "json", "--home", str(home), *listen, "--threads", str(self.threads), *arguments,
-        ])
+        process = self._launch(
+            [
+                "--ui",
+                "json",
+                "--home",
+                str(home),
+                *listen,
+                "--threads",
+                str(self.threads),
+                *arguments,
+            ]
+        )
         peer = LocalPeer(number, home, process)
         self.peers.append(peer)
         threading.Thread(target=self._read, args=(peer,), daemon=True).start()
@@ -99,8 +114,14 @@ class LocalSwarm:
 
     def _launch(self, arguments: list[str]) -> subprocess.Popen[str]:
         return subprocess.Popen(
-            [sys.executable, "-m", "swarm.peer", *arguments], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-            start_new_session=True, preexec_fn=finish_with_parent, cwd=self.folder, env=environment(),
+            [sys.executable, "-m", "swarm.peer", *arguments],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,
+            preexec_fn=finish_with_parent,
+            cwd=self.folder,
+            env=environment(),
         )
 
     def pump(self, *, timeout_s: float = 0.2) -> bool:
@@ -138,7 +159,8 @@ class LocalSwarm:
         time.sleep(1.0 if asked else 0.0)  # the main thread comes last, and a thread of ours has to read it
         return "\n".join(
             f"peer {peer.number}, exit code {peer.process.poll()}, last heard of: {', '.join(peer.newest)}\n"
-            + "".join(peer.stderr) for peer in self.peers
+            + "".join(peer.stderr)
+            for peer in self.peers
         )
 
     def running(self) -> list[LocalPeer]:

@@ -39,20 +39,29 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         why, do = "one starts a run, the other joins one that exists", "leave out one of the two"
         need(not (config.new_swarm and getattr(config, key)), key, together, why=why, do=do)
     need(
-        config.ticket is None or not config.new_swarm, "ticket", "is not for --new-swarm",
-        why="the peer that starts a run needs no invitation", do="leave it out",
+        config.ticket is None or not config.new_swarm,
+        "ticket",
+        "is not for --new-swarm",
+        why="the peer that starts a run needs no invitation",
+        do="leave it out",
     )
     need(
         config.new_swarm or config.run is None, "run", "is only for --new-swarm",
         why="a peer that joins or resumes gets the run from its swarm", do="add --new-swarm, or leave out --run",
     )  # fmt: skip
     need(
-        config.run is None or config.model is None, "run", f"cannot be used together with {named('model')}",
-        why="a run file names its model and its text", do="leave out one of the two",
+        config.run is None or config.model is None,
+        "run",
+        f"cannot be used together with {named('model')}",
+        why="a run file names its model and its text",
+        do="leave out one of the two",
     )
     need(
-        config.new_swarm or config.model is None, "model", "is only for --new-swarm",
-        why="a peer that joins or resumes gets the run from its swarm", do="add --new-swarm, or leave out --model",
+        config.new_swarm or config.model is None,
+        "model",
+        "is only for --new-swarm",
+        why="a peer that joins or resumes gets the run from its swarm",
+        do="add --new-swarm, or leave out --model",
     )
     need(
         config.model is None or config.data is not None, "model", "needs --data", why="there is no text to train on",
@@ -80,11 +89,16 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     given_settings(config)
     for key in SHARING_OPTIONS:
         need(
-            config.new_swarm or not getattr(config, key), key, "is only for --new-swarm",
-            why="it is decided once, by the person who starts the run", do="leave it out",
+            config.new_swarm or not getattr(config, key),
+            key,
+            "is only for --new-swarm",
+            why="it is decided once, by the person who starts the run",
+            do="leave it out",
         )
     need(
-        config.private or not config.share_model, "share_model", "is only for private runs",
+        config.private or not config.share_model,
+        "share_model",
+        "is only for private runs",
         why="anyone with the address of a peer would receive the model",
         do="use swarm start without --open, or swarm peer with --private",
     )
@@ -96,12 +110,17 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
         why = f"got {part!r}; the parts are {', '.join(COLUMN_PARTS)}"
         need(bool(equals) and part in COLUMN_PARTS, "column", "must be PART=NAME, such as answer=meta.result", why=why)
     need(
-        config.prompt_field is None or config.prompt_field != config.text_field, "prompt_field",
-        "must differ from --text-field", why=f"both are {config.text_field!r}",
+        config.prompt_field is None or config.prompt_field != config.text_field,
+        "prompt_field",
+        "must differ from --text-field",
+        why=f"both are {config.text_field!r}",
     )
     need(
-        config.new_swarm or not config.check, "check", "is only for --new-swarm",
-        why="it previews a run before it starts", do="add --new-swarm, and --run FILE or --model and --data",
+        config.new_swarm or not config.check,
+        "check",
+        "is only for --new-swarm",
+        why="it previews a run before it starts",
+        do="add --new-swarm, and --run FILE or --model and --data",
     )
     if config.reward is not None and config.reward not in BUILTIN_REWARDS:
         need(REWARD_FILE.fullmatch(config.reward) is not None, "reward", f"must be {REWARD_CHOICES}")
@@ -133,9 +152,11 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(enough, "max_memory", f"must be {format_bytes(MIN_MEMORY_BYTES)} or more", why=got)
     for key, do in (("max_upload", "leave it out for no limit"), ("expected_upload", "write it as 10mbit or 1MB")):
         need(
-            getattr(config, key) is None or getattr(config, key) >= MIN_UPLOAD_BYTES_PER_S, key,
+            getattr(config, key) is None or getattr(config, key) >= MIN_UPLOAD_BYTES_PER_S,
+            key,
             f"must be {format_bytes(MIN_UPLOAD_BYTES_PER_S)} a second or more",
-            why="with less, downloads of the model from this peer would time out", do=do,
+            why="with less, downloads of the model from this peer would time out",
+            do=do,
         )
     need(config.expected_peers is None or 0 < config.expected_peers <= 10_000, "expected_peers", "must be 1 to 10000")
     need(0 < config.join_timeout_s <= 86_400, "join_timeout_s", "must be over 0 and at most 86400 seconds")
@@ -150,20 +171,27 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(bool(known_run_id), "run_id", "must look like demo-0123456789ab", do="swarm runs lists the ids")
     has_no_run = config.role == "rendezvous" and not (config.new_swarm or config.initial_peers or config.run_id)
     need(
-        not config.mailbox or has_no_run, "mailbox", "is only for a rendezvous peer without a run",
+        not config.mailbox or has_no_run,
+        "mailbox",
+        "is only for a rendezvous peer without a run",
         why="the peers of a run use the mailbox of their rendezvous peer by themselves",
         do="run swarm peer --role rendezvous --mailbox 10GB on a machine that stays on, and name it with --rendezvous",
     )
     need(not config.mailbox or config.mailbox >= 10**6, "mailbox", "must be 1 MB or more", do="write it as 10GB")
     need(bool(config.mailbox or not config.mailbox_owners), "mailbox_owners", "needs --mailbox", do="give it a size")
     need(
-        all(re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", one) for one in config.mailbox_owners), "mailbox_owners",
-        "must be peer ids", do="the id of a peer is the last part of its address, after /p2p/",
+        all(re.fullmatch("12D3KooW[1-9A-HJ-NP-Za-km-z]{44}", one) for one in config.mailbox_owners),
+        "mailbox_owners",
+        "must be peer ids",
+        do="the id of a peer is the last part of its address, after /p2p/",
     )
     for maddr in config.rendezvous:
         need(
-            "/p2p-circuit" not in maddr, "rendezvous", "must be the address of the rendezvous peer itself",
-            why="this address leads to another peer through it", do="give it to --initial-peers to join that peer",
+            "/p2p-circuit" not in maddr,
+            "rendezvous",
+            "must be the address of the rendezvous peer itself",
+            why="this address leads to another peer through it",
+            do="give it to --initial-peers to join that peer",
         )
     for key in (*PEER_LISTS, "listen", "announce"):
         for maddr in getattr(config, key):

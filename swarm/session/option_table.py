@@ -33,7 +33,8 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "until_tokens": ("N", "leave cleanly once the swarm has trained N tokens (such as 20M)"),
         "stay": ("", "when the run is complete, stay until Ctrl+C, so that others can fetch your part of the model"),
         "wait_for_owner": (
-            "WHEN", "serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal",
+            "WHEN",
+            "serve the finished model until the owner has it: yes, no, or auto, which is yes on a terminal",
         ),
         "no_group": ("", "do not announce this run to the members of your group; it is remembered for the run"),
         "restart": ("", "restart the peer automatically after a crash (not on Windows)"),
@@ -53,13 +54,15 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "new_data": ("", "if the data has changed, start again from the original model; the earlier run is kept"),
         "chat": ("", "the text is conversations, and only the answers are trained on (default: detected)"),
         "reward": (
-            "REWARD", "learn from rewards of sampled answers (GRPO): exact, number, regex, json, or FILE.py:FUNCTION. "
+            "REWARD",
+            "learn from rewards of sampled answers (GRPO): exact, number, regex, json, or FILE.py:FUNCTION. "
             "Peers that join name their own copy of the file",
         ),
         "text_field": ("NAME", "column or key that holds the text; with --prompt-field, the answer"),
         "prompt_field": ("NAME", "column or key that holds the prompt, which is excluded from the loss"),
         "column": (
-            "PART=NAME", "column of a part of each row, such as system=meta.rules or rejected=worse. The parts: "
+            "PART=NAME",
+            "column of a part of each row, such as system=meta.rules or rejected=worse. The parts: "
             f"{', '.join(COLUMN_PARTS)}",
         ),
         "system_prompt": ("TEXT", "system message for the rows that have none"),
@@ -81,11 +84,13 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "max_gpu_memory": ("SIZE", "another limit for GPU memory (default: --max-memory)"),
         "base": ("DIR", "local copy of a LoRA run's base model, or swarm to download it from peers"),
         "data": (
-            "FOLDER", "the only folder where a run that you join may read text files; peers with later parts of the "
+            "FOLDER",
+            "the only folder where a run that you join may read text files; peers with later parts of the "
             "model can read them, too. With --model: the file, folder or pattern to train on",
         ),
         "spare_disk": (
-            "SIZE", "disk limit for spare copies of fragments and for shared text (20MB of text are always allowed); "
+            "SIZE",
+            "disk limit for spare copies of fragments and for shared text (20MB of text are always allowed); "
             "0: no copies (default: a tenth of what is free, 20GB at most)",
         ),
         "listen": (_MADDR, "addresses to listen on (default: a free TCP port, kept for the next start)"),
@@ -93,12 +98,14 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "open_port": ("", "ask your router to forward the port while this peer runs (UPnP)"),
         "rendezvous": (_MADDR, "a rendezvous peer through which friends reach you if your router blocks connections"),
         "mailbox": (
-            "SIZE", "with --role rendezvous: keep the encrypted state and text of private runs in this much disk, so "
+            "SIZE",
+            "with --role rendezvous: keep the encrypted state and text of private runs in this much disk, so "
             "that friends can take turns",
         ),
         "mailbox_owners": ("ID", "keep only the runs of these peers in the mailbox (default: anybody's)"),
         "mdns": (
-            "WHEN", "find peers in your local network by multicast DNS: on, off, or auto, which is on in a terminal "
+            "WHEN",
+            "find peers in your local network by multicast DNS: on, off, or auto, which is on in a terminal "
             "and in a service, except in a container",
         ),
         "no_introductions": ("", "do not introduce peers behind routers to each other, or forward their links"),

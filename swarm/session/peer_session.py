@@ -111,8 +111,12 @@ class PeerSession:
         steering, peer = self._steering, self._peer
         steering.execute(request, finish=self._stop.ask, checkpoint=peer.write_checkpoint if peer else lambda: None)
         return {
-            **self._dashboard.document(), "lines": self._dashboard.lines(), "pid": os.getpid(),
-            "pause": steering.pause_reason(), "limits": steering.limits(), **(peer.diagnostics() if peer else {}),
+            **self._dashboard.document(),
+            "lines": self._dashboard.lines(),
+            "pid": os.getpid(),
+            "pause": steering.pause_reason(),
+            "limits": steering.limits(),
+            **(peer.diagnostics() if peer else {}),
         }
 
     def take_part(self, on_ready: Callable[[], object]) -> int:

@@ -47,7 +47,8 @@ def serve_as_rendezvous(config: PeerConfig, on_ready: Callable[[], object]) -> i
         option = "--rendezvous" if config.rendezvous else "--no-introductions"
         raise ConfigError(
             f"{option} is not for a rendezvous peer without a run",
-            why="its job is to be reachable itself and to connect others", do="leave it out",
+            why="its job is to be reachable itself and to connect others",
+            do="leave it out",
         )
     stop, bus = Stop(echo_s=_ECHO_S if config.restart else 0.0), Bus()
     stop.install()
@@ -109,10 +110,15 @@ class _RendezvousSession:
                 raise HomeError("cannot open the mailbox", why=str(error), do="check its permissions") from None
             whose = _counted(len(config.mailbox_owners), "owner") if config.mailbox_owners else "anyone"
             self._emit(Check("mailbox", f"keeps the private runs of {whose}; {self._mailbox_use()}", 0.0))
-        network.run(network.start_as_rendezvous(
-            folder=home.path, listen=listen, announce=config.announce, mailbox=self._mailbox,
-            mailbox_owners=config.mailbox_owners,
-        ))
+        network.run(
+            network.start_as_rendezvous(
+                folder=home.path,
+                listen=listen,
+                announce=config.announce,
+                mailbox=self._mailbox,
+                mailbox_owners=config.mailbox_owners,
+            )
+        )
         port = next((place[1] for place in map(host_and_port, network.maddrs) if place is not None), None)
         if port is not None and not config.listen:
             home.remember_listen_port(port)
@@ -143,13 +149,20 @@ class _RendezvousSession:
         maddrs = [maddr for maddr in maddrs if maddr_scope(maddr) == 3 or not is_public]
         if maddrs == self._maddrs:
             return
-        self._emit((NewAddress if self._maddrs else Ready)(
-            run_id="", peer_id=network.peer_id, maddrs=network.maddrs,
-            join=shlex.join(["python", "-m", "swarm.peer", "--new-swarm", "--rendezvous", *maddrs]),
-            to_add="It starts a run through this peer. They add --model MODEL --data FILE to train on their own text.",
-            note="" if is_public else "This machine has no public address. If it has one outside, as cloud machines "
-            "do, add --listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT.",
-        ))
+        self._emit(
+            (NewAddress if self._maddrs else Ready)(
+                run_id="",
+                peer_id=network.peer_id,
+                maddrs=network.maddrs,
+                join=shlex.join(["python", "-m", "swarm.peer", "--new-swarm", "--rendezvous", *maddrs]),
+                to_add="It starts a run through this peer. They add --model MODEL --data FILE to train on their own "
+                "text.",
+                note=""
+                if is_public
+                else "This machine has no public address. If it has one outside, as cloud machines "
+                "do, add --listen /ip4/0.0.0.0/tcp/PORT --announce /ip4/ADDRESS/tcp/PORT.",
+            )
+        )
         self._maddrs = maddrs
 
     def _mailbox_use(self) -> str:
@@ -170,9 +183,13 @@ class _RendezvousSession:
         if self._mailbox is not None:
             lines.append(f"mailbox: {self._mailbox_use()}")
         return {
-            "activity": {"state": activity.state, "text": activity.text}, "maddrs": self._maddrs, "pid": os.getpid(),
+            "activity": {"state": activity.state, "text": activity.text},
+            "maddrs": self._maddrs,
+            "pid": os.getpid(),
             "lines": [*lines, *self._maddrs],
-            "forwarded_bytes": self._forwarded_bytes, "pause": steering.pause_reason(), "limits": steering.limits(),
+            "forwarded_bytes": self._forwarded_bytes,
+            "pause": steering.pause_reason(),
+            "limits": steering.limits(),
         }
 
 

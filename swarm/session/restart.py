@@ -84,8 +84,9 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
         if pause_s is None:
             return code if code >= 0 else 128 - code  # the convention of shells
         print(
-            f"the peer has ended ({describe_exit(code)}); it is started again in {pause_s:.1f} s", file=sys.stderr,
-            flush=True
+            f"the peer has ended ({describe_exit(code)}); it is started again in {pause_s:.1f} s",
+            file=sys.stderr,
+            flush=True,
         )
         over = time.monotonic() + pause_s
         if sys.platform == "linux":  # on macOS a fork hangs once torch is loaded
@@ -159,6 +160,7 @@ def _fork(config: PeerConfig, live: PeerMain, ready: mmap.mmap) -> int:
 
 def end_with(parent: int) -> None:
     """Finish as after Ctrl+C when the process `parent`, which started this one, has ended."""
+
     def watch() -> None:
         while os.getppid() == parent:
             time.sleep(SUPERVISOR_POLL_S)

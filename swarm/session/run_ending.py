@@ -58,7 +58,8 @@ class RunEnding:
                 give_up_at = min(give_up_at, time.monotonic() + DISK_GRACE_S)
             if time.monotonic() >= give_up_at:
                 raise HomeError(
-                    "the newest weights were not saved", why=problem,
+                    "the newest weights were not saved",
+                    why=problem,
                     do="free some disk space; the same command resumes from the last checkpoint",
                 )
             time.sleep(DISK_RETRY_S)
@@ -91,11 +92,13 @@ class RunEnding:
             who = "this peer" if handover.is_owner else self._name(handover.owner)
             self._bus.emit(Check("result", f"{who} has the finished model", 0.0))
         if handover.tokens_elsewhere:
-            self._bus.emit(Warning(
-                f"this peer is behind: it has the model after {handover.result.tokens:,} tokens, and the run"
-                f" was stopped at about {handover.tokens_elsewhere:,}. To get the newer model, run"
-                f" `{self._command()}` again while a friend runs theirs with --stay"
-            ))
+            self._bus.emit(
+                Warning(
+                    f"this peer is behind: it has the model after {handover.result.tokens:,} tokens, and the run"
+                    f" was stopped at about {handover.tokens_elsewhere:,}. To get the newer model, run"
+                    f" `{self._command()}` again while a friend runs theirs with --stay"
+                )
+            )
         return handover.is_obsolete
 
     def _score(self, handover: Handover, scores: ScoreKeeper) -> None:

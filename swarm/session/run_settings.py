@@ -23,11 +23,19 @@ def _run_keys(cls: Any, at: str = "") -> dict[str, str]:
 
 
 ALL_RUN_KEYS = _run_keys(RunConfig) | {
-    "epochs": "train.total_tokens", "prompt_field": "sources.NAME.prompt_field", "batch_size": "train.batch_sequences",
-    "eval_data": "data.eval_files", "column": "sources.NAME.columns", "system_prompt": "sources.NAME.system_prompt",
+    "epochs": "train.total_tokens",
+    "prompt_field": "sources.NAME.prompt_field",
+    "batch_size": "train.batch_sequences",
+    "eval_data": "data.eval_files",
+    "column": "sources.NAME.columns",
+    "system_prompt": "sources.NAME.system_prompt",
     # the names that other trainers use
-    "max_steps": "train.total_tokens", "max_length": "train.sequence_length", "max_seq_length": "train.sequence_length",
-    "lora_alpha": "model.lora.alpha", "target_modules": "model.lora.targets", "warmup_steps": "train.warmup_tokens",
+    "max_steps": "train.total_tokens",
+    "max_length": "train.sequence_length",
+    "max_seq_length": "train.sequence_length",
+    "lora_alpha": "model.lora.alpha",
+    "target_modules": "model.lora.targets",
+    "warmup_steps": "train.warmup_tokens",
 }
 RUN_KEYS = {key: full for key, full in ALL_RUN_KEYS.items() if key not in (*PEER_FIELDS, "config", "help")}
 
@@ -35,7 +43,8 @@ RUN_KEYS = {key: full for key, full in ALL_RUN_KEYS.items() if key not in (*PEER
 def decided_by_the_swarm(name: str, asked: Any, *, origin: str, is_starting: bool = False) -> ConfigError:
     if is_starting:
         return ConfigError(
-            f"{origin} is a setting of the run file ({ALL_RUN_KEYS[name]})", why="it is not an option of this command",
+            f"{origin} is a setting of the run file ({ALL_RUN_KEYS[name]})",
+            why="it is not an option of this command",
             do=f"use --set {ALL_RUN_KEYS[name]}=VALUE, or set it in the file if you start with --run",
         )
     return ConfigError(

@@ -33,7 +33,8 @@ class Service:
         for word in (*command, str(folder), *_environment().values()):
             if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", word):  # a line break would begin another setting
                 raise SwarmError(
-                    "the service cannot be installed", why=f"{word!r} has a character that a service file cannot hold",
+                    "the service cannot be installed",
+                    why=f"{word!r} has a character that a service file cannot hold",
                     do="rename it, or install the service from another folder",
                 )
         self.remove()
@@ -45,7 +46,8 @@ class Service:
         except (OSError, subprocess.SubprocessError) as error:
             self.remove()
             raise SwarmError(
-                "the service cannot be installed", why=str(getattr(error, "stderr", "") or one_line(error)).strip(),
+                "the service cannot be installed",
+                why=str(getattr(error, "stderr", "") or one_line(error)).strip(),
                 do="without a service manager, as in a container: nohup swarm peer --restart &",
             ) from None
 
@@ -65,13 +67,17 @@ def service_of(home: Path, platform: str) -> Service:
     if platform == "darwin":
         file, domain = Path.home() / "Library/LaunchAgents" / f"{name}.plist", f"gui/{os.getuid()}"
         return Service(
-            file, lambda command, folder: _launch_agent(name, command, folder),
-            [["launchctl", "bootstrap", domain, str(file)]], ["launchctl", "bootout", domain, str(file)],
+            file,
+            lambda command, folder: _launch_agent(name, command, folder),
+            [["launchctl", "bootstrap", domain, str(file)]],
+            ["launchctl", "bootout", domain, str(file)],
         )
     file = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "systemd/user" / f"{name}.service"
     systemctl = ["systemctl", "--user"]
     return Service(
-        file, _systemd_unit, [[*systemctl, "daemon-reload"], [*systemctl, "enable", "--now", file.name]],
+        file,
+        _systemd_unit,
+        [[*systemctl, "daemon-reload"], [*systemctl, "enable", "--now", file.name]],
         [*systemctl, "disable", "--now", file.name],
     )
 
@@ -125,12 +131,19 @@ WantedBy=default.target
 
 
 def _launch_agent(label: str, command: list[str], folder: Path) -> bytes:
-    return plistlib.dumps({
-        "Label": label, "ProgramArguments": command, "WorkingDirectory": str(folder), "RunAtLoad": True,
-        "KeepAlive": {"SuccessfulExit": False}, "ThrottleInterval": SERVICE_RESTART_S, "ExitTimeOut": SERVICE_STOP_S,
-        "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
-        "EnvironmentVariables": {**_environment(), LAUNCHD_VARIABLE: "1"},
-    })
+    return plistlib.dumps(
+        {
+            "Label": label,
+            "ProgramArguments": command,
+            "WorkingDirectory": str(folder),
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": SERVICE_RESTART_S,
+            "ExitTimeOut": SERVICE_STOP_S,
+            "ProcessType": "Interactive",  # launchd throttles the processor and the disk of all other types
+            "EnvironmentVariables": {**_environment(), LAUNCHD_VARIABLE: "1"},
+        }
+    )
 
 
 def _call(command: list[str]) -> None:

@@ -34,6 +34,7 @@ def is_spoken_code(text: str) -> bool:
 
 def send_by_code(text: str, *, server: str, on_code: Callable[[str], None]) -> None:
     """Wait until someone has fetched `text` with the code that `on_code` gets. Raises SwarmError."""
+
     async def send(wormhole: Any) -> bytes:
         wormhole.allocate_code()
         on_code(await wormhole.get_code())
@@ -49,7 +50,8 @@ def receive_by_code(code: str, *, server: str | None) -> str:
         raise ConfigError("--wormhole needs a code, such as 7-guitarist-revenge", do="for a word, leave it out")
     if server is None:
         raise ConfigError(
-            "a spoken code needs --wormhole SERVER", why="swarm contacts no server that you have not named",
+            "a spoken code needs --wormhole SERVER",
+            why="swarm contacts no server that you have not named",
             do=f"add the server that the sender used: {_SERVER_HELP}",
         )
 
@@ -94,7 +96,8 @@ def _transfer(exchange: Callable[[Any], Awaitable[bytes]], server: str, timeout_
         return result.result(timeout_s)
     except WrongPasswordError:
         raise NetworkError(
-            "the code was wrong", why="it was mistyped, or someone else tried to guess it",
+            "the code was wrong",
+            why="it was mistyped, or someone else tried to guess it",
             do="a code allows one attempt: make a new one with swarm invite",
         ) from None
     except concurrent.futures.TimeoutError:

@@ -55,6 +55,7 @@ class Steering:
 
     def start(self) -> None:
         """Watch the machine's sensors until `close`."""
+
         def watch() -> None:
             while not self._closed.wait(SENSORS_EVERY_S):
                 self.read_sensors()
@@ -86,8 +87,11 @@ class Steering:
         """Execute a request from the control socket. `others`: the caller's own commands. Raises SwarmError, or
         KeyError for an unknown command."""
         commands: dict[str, Callable[[], object]] = {
-            "status": lambda: None, "pause": lambda: self.pause(request.get("seconds")), "resume": self.resume,
-            "limits": lambda: self.set_limits(dict(request["changes"])), **others,
+            "status": lambda: None,
+            "pause": lambda: self.pause(request.get("seconds")),
+            "resume": self.resume,
+            "limits": lambda: self.set_limits(dict(request["changes"])),
+            **others,
         }
         commands[request["command"]]()
 

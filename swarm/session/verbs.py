@@ -68,7 +68,8 @@ def line_arguments(line: str) -> list[str]:
     for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
         if flag not in _LINE_OPTIONS:
             raise ConfigError(
-                f"the line has the option {flag}", why="a join line may only name the run to join",
+                f"the line has the option {flag}",
+                why="a join line may only name the run to join",
                 do="remove it from the line, and give it as an option of your own if you want it",
             )
     return words

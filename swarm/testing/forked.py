@@ -31,8 +31,8 @@ class Forked:
     def __init__(
         self, main: Callable[[list[str]], int], arguments: Sequence[str], *, enter: Callable[[], object] = os.setsid
     ) -> None:
-        """`main`: what runs with `arguments` and returns an exit code. `enter`: what is done in the new process before.
-        """
+        """`main`: what runs with `arguments` and returns an exit code. `enter`: what is done in the new process
+        before."""
         (out, out_end), (err, err_end) = _context.Pipe(duplex=False), _context.Pipe(duplex=False)
         self._process = _context.Process(target=_run, args=(main, list(arguments), enter, out_end, err_end))
         self._process.start()
@@ -85,7 +85,10 @@ def peer(arguments: list[str]) -> int:
 
 
 def _run(
-    main: Callable[[list[str]], int], arguments: list[str], enter: Callable[[], object], out: Connection,
+    main: Callable[[list[str]], int],
+    arguments: list[str],
+    enter: Callable[[], object],
+    out: Connection,
     err: Connection,
 ) -> None:
     for end, number in ((out, 1), (err, 2)):

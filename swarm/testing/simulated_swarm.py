@@ -60,8 +60,15 @@ class Peer(peer.Peer):
         """`holds`: its fragments, by default all. `disk`: for spare copies of the other fragments."""
         everything = range(len(world.layouts))
         super().__init__(
-            world.around, key, peer.Disk(), name=f"p{len(world.peers)}", keep=FULL_RETENTION, tokens=100, every_s=1.0,
-            holds=tuple(everything if holds is None else holds), newcomer=True,
+            world.around,
+            key,
+            peer.Disk(),
+            name=f"p{len(world.peers)}",
+            keep=FULL_RETENTION,
+            tokens=100,
+            every_s=1.0,
+            holds=tuple(everything if holds is None else holds),
+            newcomer=True,
         )
         for parameter in self.parameters.values():
             parameter.requires_grad_()

@@ -149,7 +149,9 @@ class Dashboard:
             values.append(("counted_ratio", "Share of this peer's recent work that counted", status.counted_share))
         return "".join(
             f"# HELP swarm_{name} {text}\n# TYPE swarm_{name} {'counter' if name.endswith('_total') else 'gauge'}\n"
-            f"swarm_{name} {value}\n" for name, text, value in values if value is not None
+            f"swarm_{name} {value}\n"
+            for name, text, value in values
+            if value is not None
         )
 
 
@@ -169,8 +171,12 @@ class Curve:
 
 
 def page_data(
-    status: UiState, curve: list[tuple[float, float]], statuses: Mapping[str, PeerStatus],
-    contributors: Sequence[dict[str, Any]] = (), *, blocks: Sequence[tuple[int, int]] = (),
+    status: UiState,
+    curve: list[tuple[float, float]],
+    statuses: Mapping[str, PeerStatus],
+    contributors: Sequence[dict[str, Any]] = (),
+    *,
+    blocks: Sequence[tuple[int, int]] = (),
 ) -> dict[str, Any]:
     """The data that the page shows. `blocks`: the block range of each fragment, if known. A pure function."""
     now, ready = status.progress, status.ready
@@ -182,15 +188,19 @@ def page_data(
         return format_layers(found) if found else ""
 
     return {
-        "headline": headline(status), "activity": status.activity.as_json(),
-        "model": ready.model if ready else "", "trend": trend_of(status.validations),
+        "headline": headline(status),
+        "activity": status.activity.as_json(),
+        "model": ready.model if ready else "",
+        "trend": trend_of(status.validations),
         "can_invite": bool(ready and ready.can_invite),
-        "friend": friend_line(ready) if ready else None, "maddrs": ready.maddrs if ready else [],
+        "friend": friend_line(ready) if ready else None,
+        "maddrs": ready.maddrs if ready else [],
         "validations": [result.as_json() for result in status.validations],
         "held_out_age": age_of(status.validations[-1]) if status.validations else "",
         "counted": status.counted_share,
         "complete": status.complete and status.complete.as_json(),
-        "run_id": ready.run_id if ready else "", "left": status.left,
+        "run_id": ready.run_id if ready else "",
+        "left": status.left,
         "join": ready.join if ready and not ready.invite else "",
         "checks": [check.as_json() for check in status.checks if check.name not in SECRET_CHECKS],
         "progress": now.as_json() if now else None,

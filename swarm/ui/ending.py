@@ -23,8 +23,14 @@ def home_option(home: Home) -> str:
 
 
 def ending_of(
-    run: RunConfig, home: Home, *, tokens: int, swarm: Sequence[str] = (), stays: bool = False,
-    notes: Sequence[str] = (), scorecard: Scorecard | None = None,
+    run: RunConfig,
+    home: Home,
+    *,
+    tokens: int,
+    swarm: Sequence[str] = (),
+    stays: bool = False,
+    notes: Sequence[str] = (),
+    scorecard: Scorecard | None = None,
 ) -> Complete:
     """`swarm`: addresses to fetch the model from, if this peer holds only a part. `stays`: it keeps serving.
     `notes`: further lines of the summary."""

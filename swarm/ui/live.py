@@ -44,7 +44,11 @@ MARGIN = 2
 """columns beside the panel, where a terminal writes ^C: on the next line it would spoil the panel"""
 LABEL, MAX_WARNING_CHARS = 10, 120
 ROUTINE_CHECKS = {
-    "page": "", "network": "", "training": "", "reachable": "unknown", "state": "the initial model",
+    "page": "",
+    "network": "",
+    "training": "",
+    "reachable": "unknown",
+    "state": "the initial model",
     "access": "private",
 }
 """Names of checks, and how their texts begin when the panel says the same. Only -v prints those, so that the start fits

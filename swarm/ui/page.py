@@ -37,7 +37,9 @@ MAX_BROWSER_CONNECTIONS = 64
 BROWSER_POLL_S = 3.0
 """a visible page polls more often than this"""
 PAGE_HEADERS = {
-    "Cache-Control": "no-store", "Referrer-Policy": "same-origin", "X-Content-Type-Options": "nosniff",
+    "Cache-Control": "no-store",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
     "Content-Security-Policy": "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; "
     "connect-src 'self'; frame-ancestors 'none'",
 }
@@ -58,7 +60,12 @@ class Page:
     """Serves requests until it is closed."""
 
     def __init__(
-        self, port: int | None, dashboard: Dashboard, *, on_command: Callable[[dict[str, Any]], object], key: str,
+        self,
+        port: int | None,
+        dashboard: Dashboard,
+        *,
+        on_command: Callable[[dict[str, Any]], object],
+        key: str,
         phone: bool = False,
     ) -> None:
         """If `port` is None, use the first free one from `FIRST_PORT` on, or any. `on_command` handles the user's
@@ -110,7 +117,8 @@ def _listen(host: str, port: int | None, handler: type[BaseHTTPRequestHandler]) 
         with contextlib.suppress(OSError):
             return _Server((host, one), handler)
     raise ConfigError(
-        f"cannot show the page on port {port}", why="another program uses that port, or it is reserved",
+        f"cannot show the page on port {port}",
+        why="another program uses that port, or it is reserved",
         do="leave out --page for any free one, or --page off for none",
     )
 

@@ -12,7 +12,10 @@ if TYPE_CHECKING:
 def summarise_peer(status: Status) -> dict[str, Any]:
     """A peer's status as plain data."""
     return {
-        "name": status.name, "role": status.role, "loss": status.loss, "tokens_per_s": round(status.tokens_per_s, 1),
+        "name": status.name,
+        "role": status.role,
+        "loss": status.loss,
+        "tokens_per_s": round(status.tokens_per_s, 1),
         "leaving": status.leaving,
     }
 

@@ -168,12 +168,14 @@ def right_line(result: Validation) -> str:
 
 def sample_lines(result: Validation) -> list[str]:
     """One line for each sample answer that has a reward."""
+
     def short(text: str, chars: int) -> str:
         return printable(" ".join(text.split()), max_chars=chars)
 
     return [
         f"  reward {printable(one['reward'])}  {short(one['prompt'], 30)} -> {short(one['text'], 24)}"
-        for one in result.samples if "reward" in one
+        for one in result.samples
+        if "reward" in one
     ]
 
 

@@ -55,8 +55,13 @@ class WandbTracker:
 
         settings = wandb.Settings(console="off", silent=True, disable_git=True, save_code=False, x_disable_meta=True)
         self._run = wandb.init(  # without metadata, because the command line can contain a ticket
-            project=os.environ.get("WANDB_PROJECT", "swarm"), group=run.run_id, id=f"{run.run_id}-{peer_id[-8:]}",
-            resume="allow", dir=folder, config=dataclasses.asdict(run.train), settings=settings,
+            project=os.environ.get("WANDB_PROJECT", "swarm"),
+            group=run.run_id,
+            id=f"{run.run_id}-{peer_id[-8:]}",
+            resume="allow",
+            dir=folder,
+            config=dataclasses.asdict(run.train),
+            settings=settings,
         )
         self._run.define_metric("*", step_metric="tokens")
         self.location = self._run.url or f"offline, in {folder / 'wandb'}"
@@ -69,7 +74,8 @@ class WandbTracker:
 
 
 _TRACKERS: dict[str, Callable[[RunConfig, Path, str], Tracker]] = {
-    "tensorboard": TensorBoardTracker, "wandb": WandbTracker,
+    "tensorboard": TensorBoardTracker,
+    "wandb": WandbTracker,
 }
 
 
@@ -126,8 +132,11 @@ def metrics_of(event: Event) -> tuple[dict[str, float], int]:
     if isinstance(event, Progress):
         tokens = max(event.trained_tokens, event.swarm_tokens)
         metrics = {
-            "train/loss": event.loss, "train/tokens_per_second": event.tokens_per_s, "swarm/peers": event.peers,
-            "swarm/bytes_sent": event.bytes_sent, "swarm/bytes_received": event.bytes_received,
+            "train/loss": event.loss,
+            "train/tokens_per_second": event.tokens_per_s,
+            "swarm/peers": event.peers,
+            "swarm/bytes_sent": event.bytes_sent,
+            "swarm/bytes_received": event.bytes_received,
             "train/reward": event.reward,
         }
     elif isinstance(event, Validation):

@@ -62,8 +62,13 @@ def test_peers_are_told_how_much_they_may_take(tmp_path: Path) -> None:
 
 def test_the_table_has_time_and_memory() -> None:
     row = {
-        "topology": "t", "peers": 2, "encoded_bytes": 154e6, "bound_s": 13.6, "foretold_s": 40.3,
-        "seconds": tables.spread([84.2]), "memory": [{"plan": 8_800_000_000, "peak": 7_100_000_000, "table": ""}],
+        "topology": "t",
+        "peers": 2,
+        "encoded_bytes": 154e6,
+        "bound_s": 13.6,
+        "foretold_s": 40.3,
+        "seconds": tables.spread([84.2]),
+        "memory": [{"plan": 8_800_000_000, "peak": 7_100_000_000, "table": ""}],
     }
     text = large.table({"parameters": 303_000_000, "fragments": 8, "rounds": 1, "rows": [row]})
     assert "| t | 2 | 154 | 13.6 | 40.3 | 84.2 | 8.8 GB | 7.1 GB |" in text and "303 M parameters" in text

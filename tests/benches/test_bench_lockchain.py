@@ -25,10 +25,15 @@ from tests.swarm.support import GPTJ, write_run
 @pytest.fixture
 def run(tmp_path: Path) -> RunConfig:
     torch.set_num_threads(1)
-    return load_run(write_run(
-        tmp_path, fragments=4, model={"config": {**GPTJ, "n_layer": 4}}, train={"total_tokens": 8_000},
-        averaging={"tokens_per_round": 1_000},
-    ))
+    return load_run(
+        write_run(
+            tmp_path,
+            fragments=4,
+            model={"config": {**GPTJ, "n_layer": 4}},
+            train={"total_tokens": 8_000},
+            averaging={"tokens_per_round": 1_000},
+        )
+    )
 
 
 @pytest.fixture

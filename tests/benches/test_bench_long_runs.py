@@ -13,17 +13,29 @@ def log_of(*, leak=0, litter=0, agrees=True, digest="a"):
     log += [{"kind": "agreed", "at_s": 50}] * agrees
     for at_s in range(60, 3600, 15):
         peer = {
-            "number": 0, "ready_at_s": 0.0, "is_training": True, "memory": 5 * 10**8 + leak * at_s, "checkpoints": 9,
-            "left_histories": 1, "disk": {"logs": 500 * at_s, "other": 10**6 + litter * at_s},
+            "number": 0,
+            "ready_at_s": 0.0,
+            "is_training": True,
+            "memory": 5 * 10**8 + leak * at_s,
+            "checkpoints": 9,
+            "left_histories": 1,
+            "disk": {"logs": 500 * at_s, "other": 10**6 + litter * at_s},
         }
         log.append({"kind": "sample", "at_s": at_s, "cores": 0.2, "peers": [peer]})
     log.append({"kind": "amendment", "at_s": 3600, "text": "stopped"})
     return log + [{"kind": "final", "heads": [[7, one]], "amendments": [["stopped"]]} for one in ("a", digest)]
 
 
-@pytest.mark.parametrize(("changes", "failing"), [
-    ({}, None), ({"agrees": False}, 0), ({"digest": "b"}, 1), ({"leak": 10_000}, 2), ({"litter": 100}, 3),
-])
+@pytest.mark.parametrize(
+    ("changes", "failing"),
+    [
+        ({}, None),
+        ({"agrees": False}, 0),
+        ({"digest": "b"}, 1),
+        ({"leak": 10_000}, 2),
+        ({"litter": 100}, 3),
+    ],
+)
 def test_each_fault_fails_its_own_check(changes, failing):
     assert [finding.passed for finding in judge(log_of(**changes))[:4]] == [number != failing for number in range(4)]
 

@@ -29,15 +29,26 @@ from tests.swarm.support import write_run
 
 torch.set_num_threads(1)
 TINY = {
-    "model_type": "gptj", "n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 32,
-    "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 2,
+    "n_embd": 16,
+    "n_head": 2,
+    "rotary_dim": 4,
+    "n_positions": 32,
+    "vocab_size": 257,
+    "resid_pdrop": 0.0,
+    "embd_pdrop": 0.0,
+    "attn_pdrop": 0.0,
+    "bos_token_id": 256,
     "eos_token_id": 256,
 }
 
 
 def tiny(folder: Path, total: int = 4_096, **averaging: Any) -> RunConfig:
     file = write_run(
-        folder, model={"config": TINY}, averaging={"tokens_per_round": 512, "bits": 4, **averaging},
+        folder,
+        model={"config": TINY},
+        averaging={"tokens_per_round": 512, "bits": 4, **averaging},
         train={"sequence_length": 16, "batch_sequences": 4, "total_tokens": total, "warmup_tokens": 256},
     )
     return load_run(file)
@@ -231,8 +242,18 @@ def test_a_small_one_to_the_end_and_again_from_what_it_kept(
     tiny(tmp_path)
     out = tmp_path / "out.json"
     words = [
-        "loss", "--case", case, "--quick", "--run", str(tmp_path / "run.yaml"), "--peers", "2", "--ratios", "20",
-        "--out", str(out),
+        "loss",
+        "--case",
+        case,
+        "--quick",
+        "--run",
+        str(tmp_path / "run.yaml"),
+        "--peers",
+        "2",
+        "--ratios",
+        "20",
+        "--out",
+        str(out),
     ]
     assert bench.main(words) == 0
     said = capsys.readouterr().out
@@ -240,7 +261,7 @@ def test_a_small_one_to_the_end_and_again_from_what_it_kept(
     rows = result["rows"]
     bits = 2 if case == "cold" else 4
     names = [f"2 peers, 20x, {bits} bits", f"2 peers, 20x, {bits} bits, growing rounds"]
-    assert [row["name"] for row in rows] == names[:len(rows)]
+    assert [row["name"] for row in rows] == names[: len(rows)]
     assert len(rows) == (2 if case == "cold" else 1)
     for row in rows:
         assert row["rounds"]["median"] >= 3 and row["name"] in said
@@ -321,13 +342,22 @@ def test_the_table_shows_each_seeds_gap() -> None:
         return {"median": values[0], "min": min(values), "max": max(values), "values": list(values)}
 
     row = {
-        "name": "4 peers, 500x, 2 bits", "less_than_ddp": spread(504.0), "inner_steps": spread(79),
-        "rounds": spread(31), "bytes_sent_each": spread(1.5e7), "loss": spread(1.5, 1.6),
-        "gaps": [-0.21, 0.3], "median_gap_percent": 0.045,
+        "name": "4 peers, 500x, 2 bits",
+        "less_than_ddp": spread(504.0),
+        "inner_steps": spread(79),
+        "rounds": spread(31),
+        "bytes_sent_each": spread(1.5e7),
+        "loss": spread(1.5, 1.6),
+        "gaps": [-0.21, 0.3],
+        "median_gap_percent": 0.045,
     }
     result = {
-        "case": "checkpoint", "first_tokens": 2_000_000, "tokens": 5_000_000, "loss_of_checkpoint": [1.7, 1.71],
-        "alone": spread(1.49), "rows": [row],
+        "case": "checkpoint",
+        "first_tokens": 2_000_000,
+        "tokens": 5_000_000,
+        "loss_of_checkpoint": [1.7, 1.71],
+        "alone": spread(1.49),
+        "rows": [row],
     }
     lines = loss.table(result).splitlines()
     assert lines[2] == (

@@ -12,7 +12,13 @@ from benches.scale import many
 
 def peer(number: int, **more: Any) -> dict[str, Any]:
     return {
-        "number": number, "known": 1, "version": 2, "digest": "a", "tokens": 300, "pending": 50, "trained": 200,
+        "number": number,
+        "known": 1,
+        "version": 2,
+        "digest": "a",
+        "tokens": 300,
+        "pending": 50,
+        "trained": 200,
         "bytes_sent": 10,
     } | more
 
@@ -45,7 +51,12 @@ def test_what_is_wrong_is_seen() -> None:
 def test_its_table_has_no_figures_where_there_was_no_round() -> None:
     found = many.summary([peer(0), peer(1)], [[], []], since=0.0)
     more = {
-        "peers": 2, "met_s": 3.0, "least_known": 1, "bytes_sent_per_peer_s": 2500.0, "cores": 0.5, "memory_bytes": 4e9
+        "peers": 2,
+        "met_s": 3.0,
+        "least_known": 1,
+        "bytes_sent_per_peer_s": 2500.0,
+        "cores": 0.5,
+        "memory_bytes": 4e9,
     }
     assert "| 2 | 3 | 0 | 0 |  |  | 0 | 0 | 1 | 1 | 2.5 | 0.50 | 4.0 |" in many.table(found | more)
 

@@ -76,9 +76,7 @@ def test_a_stage_that_is_none_is_a_stated_error(nonsense: str) -> None:
 
 
 def test_adapters_and_the_shape_of_gpt_j_are_in_the_run() -> None:
-    run = run_from_dict(
-        memory.document(options(lora=True, width=4096, blocks=8, vocabulary=50400)), origin="test"
-    )
+    run = run_from_dict(memory.document(options(lora=True, width=4096, blocks=8, vocabulary=50400)), origin="test")
     assert run.model.lora is not None and run.model.lora.base == "nf4"
     assert run.model.config is not None
     assert run.model.config["n_head"] == 16 and run.model.config["vocab_size"] == 50400

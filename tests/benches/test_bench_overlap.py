@@ -48,7 +48,10 @@ def test_a_step_belongs_to_the_rounds_that_were_under_way_when_it_began() -> Non
     step(0.75)
     step(0.5)
     assert [(event["seconds"], event["rounds"], event["turns"], event["turning"]) for event in events] == [
-        (1.0, 0, 1, 0.25), (1.0, 1, 0, 0), (1.0, 1, 2, 0.25), (0.5, 1, 0, 0),
+        (1.0, 0, 1, 0.25),
+        (1.0, 1, 0, 0),
+        (1.0, 1, 2, 0.25),
+        (0.5, 1, 0, 0),
     ]
     assert {event["event"] for event in events} == {"step"}
 

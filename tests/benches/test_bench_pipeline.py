@@ -37,7 +37,11 @@ class Process:
 
 
 def life(
-    peer_id: str, lines: list[tuple[float, dict[str, Any]]], *, number: int = 0, began: float = 0.0,
+    peer_id: str,
+    lines: list[tuple[float, dict[str, Any]]],
+    *,
+    number: int = 0,
+    began: float = 0.0,
     ended: float | None = None,
 ) -> labpeer.Peer:
     ready = (began + 1.0, {"event": "ready", "peer_id": peer_id})
@@ -67,9 +71,7 @@ def bound(stages: list[StageSpec], *, hub: bool = False, line: float = LINE_BYTE
 
 
 def both(num_stages: int, *, hub: bool) -> tuple[list[int], list[int]]:
-    return (
-        pipeline_bound.activations_up(num_stages, hub=hub), pipeline_bound.activations_down(num_stages, hub=hub)
-    )
+    return (pipeline_bound.activations_up(num_stages, hub=hub), pipeline_bound.activations_down(num_stages, hub=hub))
 
 
 def test_a_chain_sends_2_activations_a_boundary_and_a_hub_5() -> None:
@@ -120,7 +122,8 @@ def test_the_hub_is_given_its_best_number_in_flight() -> None:
     per_s = {4: 4, 8: 9, 16: 7}
     lines = [
         {"at": 10 * index + at / rate, "credit": number}
-        for index, (number, rate) in enumerate(per_s.items()) for at in range(10 * rate)
+        for index, (number, rate) in enumerate(per_s.items())
+        for at in range(10 * rate)
     ]
     assert pipeline_bound.best_in_flight(lines) == (8, pytest.approx(9.0, rel=0.05))
     assert pipeline_bound.best_in_flight([]) == (0, 0.0)
@@ -161,17 +164,30 @@ def test_more_hosts_are_like_the_first() -> None:
 
 def speed_row(case: str, tokens_per_s: float, *, compute: float = 900.0, link: float = 700.0) -> dict[str, Any]:
     figures = {
-        "tokens_per_s": tokens_per_s, "bound_tokens_per_s": min(compute, link), "compute_bound_tokens_per_s": compute,
-        "link_bound_tokens_per_s": link, "share": tokens_per_s / min(compute, link), "in_flight": 8.0,
-        "up_bytes_per_microbatch": 6.5e6, "busiest_up_bytes_per_microbatch": 2.2e6, "cpu_cores": 0.9,
+        "tokens_per_s": tokens_per_s,
+        "bound_tokens_per_s": min(compute, link),
+        "compute_bound_tokens_per_s": compute,
+        "link_bound_tokens_per_s": link,
+        "share": tokens_per_s / min(compute, link),
+        "in_flight": 8.0,
+        "up_bytes_per_microbatch": 6.5e6,
+        "busiest_up_bytes_per_microbatch": 2.2e6,
+        "cpu_cores": 0.9,
     }
     return {"topology": "home-100", "case": case, "peers": 4, "failures": [], **tables.spreads([figures])}
 
 
 def test_the_table_says_what_the_chain_makes_of_the_hub_and_that_computing_is_emulated() -> None:
-    rows = [speed_row("chain", 630.0), speed_row("hub", 210.0), {
-        "topology": "home-100", "case": "chain, one slow stage", "peers": 4, "failures": ["did not finish: x"],
-    }]
+    rows = [
+        speed_row("chain", 630.0),
+        speed_row("hub", 210.0),
+        {
+            "topology": "home-100",
+            "case": "chain, one slow stage",
+            "peers": 4,
+            "failures": ["did not finish: x"],
+        },
+    ]
     text = pipeline_speed.table({"service_ms": 150.0, "hidden": HIDDEN, "rows": rows})
     assert "| home-100 | chain | 4 | 630 | 700 | link | 0.90 | 8 | 6.50 | 2.20 | 0.90 |" in text
     assert "home-100: chain is 3.00 times hub" in text
@@ -192,7 +208,7 @@ def test_a_stages_command_is_the_products_with_other_parts_in_it(tmp_path: Path)
     assert options.emulate and options.hub == [2, 4] and options.each_s == 5.0
     assert argv[-4:] == ["--fragments", "1:4", "--spare-disk", "0"] and "/ip4/10.0.0.1/tcp/1/p2p/x" in argv[split:]
     plain = Stages(system.specs, emulate=False).command(setup, 0, ["10.0.0.1", "10.0.0.2"], [])
-    assert "--hub" not in plain and "--emulate" not in plain and "--new-swarm" in plain[plain.index("--"):]
+    assert "--hub" not in plain and "--emulate" not in plain and "--new-swarm" in plain[plain.index("--") :]
 
 
 # ---- churn ----
@@ -245,7 +261,8 @@ def test_a_reroute_lasts_from_the_death_to_the_answer_of_another() -> None:
 
     lives = [
         life("P", [rerouted(10.3, 11.0), rerouted(10.1, 12.0), rerouted(9.9, 10.5), rerouted(50.0, 51.0, "R")]),
-        life("Q", [], number=1, ended=10.0), life("Q", [], number=1, began=12.0),
+        life("Q", [], number=1, ended=10.0),
+        life("Q", [], number=1, began=12.0),
     ]
     found = pipeline_churn.reroutes(lives)
     assert found["reroutes"] == 3 and found["reroutes_unexplained"] == 1
@@ -257,7 +274,9 @@ def test_a_reroute_lasts_from_the_death_to_the_answer_of_another() -> None:
 def test_capacity_is_that_of_the_scarcest_stage() -> None:
     parts = [(0, 1), (1, 2), (1, 2)]
     lives = [
-        life("P", [], number=0), life("Q", [], number=1, ended=15.0), life("R", [], number=2),
+        life("P", [], number=0),
+        life("Q", [], number=1, ended=15.0),
+        life("R", [], number=2),
         life("Q", [], number=1, began=18.0),  # ready at 19
     ]
     assert pipeline_churn.capacity(lives, parts, 10.0, 20.0) == pytest.approx((5 + 0.5 * 4 + 1) / 10)
@@ -265,10 +284,25 @@ def test_capacity_is_that_of_the_scarcest_stage() -> None:
 
 def test_the_churn_table_shows_one_number_where_all_fragments_have_it() -> None:
     row = {
-        "topology": "home-100", "peers": 6, "kills": 9, "every_s": 30.0, "start": "fork", "calm_tokens_per_s": 3000.0,
-        "stormy_tokens_per_s": 2700.0, "kept": 0.9, "capacity_kept": 0.8, "reroutes": 7, "reroutes_unexplained": 1,
-        "noticed_p50_s": 0.1, "noticed_p95_s": 0.2, "reroute_p50_s": 0.9, "reroute_p95_s": None,
-        "lost_tokens": [0, 0], "twice_tokens": [0, 0], "gone_tokens": [256, 512], "ended_by_themselves": ["peer 1: x"],
+        "topology": "home-100",
+        "peers": 6,
+        "kills": 9,
+        "every_s": 30.0,
+        "start": "fork",
+        "calm_tokens_per_s": 3000.0,
+        "stormy_tokens_per_s": 2700.0,
+        "kept": 0.9,
+        "capacity_kept": 0.8,
+        "reroutes": 7,
+        "reroutes_unexplained": 1,
+        "noticed_p50_s": 0.1,
+        "noticed_p95_s": 0.2,
+        "reroute_p50_s": 0.9,
+        "reroute_p95_s": None,
+        "lost_tokens": [0, 0],
+        "twice_tokens": [0, 0],
+        "gone_tokens": [256, 512],
+        "ended_by_themselves": ["peer 1: x"],
     }
     result = {"parts": [[0, 2], [2, 4]], "service_ms": 150.0, "calm_s": 120.0, "seconds": 300.0, "rows": [row]}
     text = pipeline.table({"churn": result})

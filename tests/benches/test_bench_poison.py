@@ -23,9 +23,7 @@ def small(tmp_path: Path, *, robust: bool = True) -> RunConfig:
 
 def swarm(run: RunConfig, attack: str, *, num_peers: int = 4, num_poisoners: int = 1) -> poison.PoisonedSwarm:
     tokens = torch.randint(0, 256, (4_000,), generator=torch.Generator().manual_seed(0))
-    found = poison.PoisonedSwarm(
-        run, num_peers=num_peers, tokens=tokens, attack=attack, num_poisoners=num_poisoners
-    )
+    found = poison.PoisonedSwarm(run, num_peers=num_peers, tokens=tokens, attack=attack, num_poisoners=num_poisoners)
     while found.tokens < run.train.total_tokens:
         found.step()
     found.finish()
@@ -69,7 +67,10 @@ def test_attacks_are_what_they_are_called() -> None:
 
 def test_the_baseline_is_the_plain_mean_of_honest_peers() -> None:
     assert poison.cases(["zeros"], only_robust=False) == [
-        ("none", False), ("none", True), ("zeros", True), ("zeros", False)
+        ("none", False),
+        ("none", True),
+        ("zeros", True),
+        ("zeros", False),
     ]
     assert poison.cases(["zeros"], only_robust=True) == [("none", False), ("none", True), ("zeros", True)]
 
@@ -78,13 +79,24 @@ def test_it_measures_and_shows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     monkeypatch.setattr(poison, "QUICK_TOKENS", 2_000)
     monkeypatch.setattr(poison, "QUICK_SEQUENCES", 4)
     options = argparse.Namespace(
-        run=str(write_run(tmp_path, averaging={"tokens_per_round": 32_000})), quick=True, swarms=["4:1"], seeds=3,
-        tokens=10**9, attacks=["x -10"], tokens_per_round=600, only_robust=False, set=[], seed=None,
+        run=str(write_run(tmp_path, averaging={"tokens_per_round": 32_000})),
+        quick=True,
+        swarms=["4:1"],
+        seeds=3,
+        tokens=10**9,
+        attacks=["x -10"],
+        tokens_per_round=600,
+        only_robust=False,
+        set=[],
+        seed=None,
     )
     result = poison.measure(options)
     assert result["tokens"] == 2_000 and result["seeds"] == 1 and result["tokens_per_round"] == 600
     assert [(row["attack"], row["robust"], row["poisoners"]) for row in result["rows"]] == [
-        ("none", False, 0), ("none", True, 0), ("x -10", True, 1), ("x -10", False, 1)
+        ("none", False, 0),
+        ("none", True, 0),
+        ("x -10", True, 1),
+        ("x -10", False, 1),
     ]
     assert result["rows"][0]["gap_percent"] == [0.0]
     defended, plain = (result["rows"][place]["gap_percent"][0] for place in (2, 3))

@@ -33,8 +33,10 @@ def document() -> dict[str, Any]:
 def evaluation(*rights: float, loss: float = 1.0) -> dict[str, Any]:
     names = ("p3", "ni", "cot")[: len(rights)]
     return {
-        "tasks": [{"name": name, "questions": 10 * (place + 1), "quasi_exact_match": right}
-                  for place, (name, right) in enumerate(zip(names, rights, strict=True))],
+        "tasks": [
+            {"name": name, "questions": 10 * (place + 1), "quasi_exact_match": right}
+            for place, (name, right) in enumerate(zip(names, rights, strict=True))
+        ],
         "held_out": [{"source": "p3", "objective": how, "nats_per_token": loss} for how in ("prefix", "causal")],
     }
 
@@ -123,7 +125,8 @@ def test_what_is_said_meanwhile_knows_peers_that_have_no_loss_yet() -> None:
 
 def test_the_outcome_sums_up_what_the_peers_said() -> None:
     peers = [
-        peer(0, swarm_tokens=1_000, tokens=700, bytes_sent=5_000), peer(1, swarm_tokens=900, tokens=300, bytes_sent=10),
+        peer(0, swarm_tokens=1_000, tokens=700, bytes_sent=5_000),
+        peer(1, swarm_tokens=900, tokens=300, bytes_sent=10),
     ]
     for one in peers:
         one.hear({"event": "round", "fragment": 0, "version": 3, "digest": "aa"})
@@ -139,13 +142,23 @@ def test_the_outcome_sums_up_what_the_peers_said() -> None:
 def result() -> dict[str, Any]:
     def run(rights: tuple[float, ...], loss: float) -> dict[str, Any]:
         return {
-            "tokens": 1_000_000, "seconds": 200.0, "tokens_per_s": 5_000, "rounds": 30, "digests_agree": True,
-            "trained": [400_000, 400_000, 100_000, 100_000], "bytes_sent": [10_000_000] * 4, "left": [""] * 4,
-            "warnings": [], "evaluation": evaluation(*rights, loss=loss),
+            "tokens": 1_000_000,
+            "seconds": 200.0,
+            "tokens_per_s": 5_000,
+            "rounds": 30,
+            "digests_agree": True,
+            "trained": [400_000, 400_000, 100_000, 100_000],
+            "bytes_sent": [10_000_000] * 4,
+            "left": [""] * 4,
+            "warnings": [],
+            "evaluation": evaluation(*rights, loss=loss),
         }
 
     return {
-        "tokens": 1_000_000, "parameters": 2_000_000, "parts": list(recipe.PARTS), "ddp_bytes_per_token": 500.0,
+        "tokens": 1_000_000,
+        "parameters": 2_000_000,
+        "parts": list(recipe.PARTS),
+        "ddp_bytes_per_token": 500.0,
         "start": evaluation(0.0, 0.0, 0.0, loss=5.75),
         "runs": {"recipe": run((0.9, 0.8, 0.7), 0.3), "causal only": run((0.4, 0.3, 0.2), 0.6)},
     }
@@ -173,8 +186,9 @@ def test_the_table_holds_bytes_against_ddp_and_hides_no_warning() -> None:
 
 
 def test_what_is_started_in_another_folder_is_this_program(tmp_path: Path) -> None:
-    text = recipe.output_of([sys.executable, "-c", "import os, swarm; print(swarm.__file__, os.getcwd())"], tmp_path,
-                            timeout_s=60.0)
+    text = recipe.output_of(
+        [sys.executable, "-c", "import os, swarm; print(swarm.__file__, os.getcwd())"], tmp_path, timeout_s=60.0
+    )
     file, folder = text.split()
     root = Path(__file__).resolve().parents[2]
     assert Path(file).parents[1] == root and Path(folder) == tmp_path

@@ -38,10 +38,27 @@ def test_friends_end_sooner_and_all_their_work_counts(tmp_path):
     for name in ("train.csv", "test.csv"):
         rows = "".join(f"Is {number} even?,{'is_odd' if number % 2 else 'is_even'}\n" for number in range(100))
         (tmp_path / "banking77" / name).write_text(f"text,category\n{rows}")
-    assert bench.main([
-        "speed-up", str(tmp_path), "--model", str(tmp_path / "model"), "--quick", "--baselines", "1:1", "--swarms", "1",
-        "4", "churn", "30:1:1", "--out", str(tmp_path / "out.json"),
-    ]) == 0
+    assert (
+        bench.main(
+            [
+                "speed-up",
+                str(tmp_path),
+                "--model",
+                str(tmp_path / "model"),
+                "--quick",
+                "--baselines",
+                "1:1",
+                "--swarms",
+                "1",
+                "4",
+                "churn",
+                "30:1:1",
+                "--out",
+                str(tmp_path / "out.json"),
+            ]
+        )
+        == 0
+    )
     curves = json.loads((tmp_path / "out.json").read_text())["result"]["curves"]
     plain, one, four, churn, unequal = (seeds[0][-1] for seeds in curves.values())
     assert 2 * four["seconds"] < one["seconds"] and four["seconds"] < churn["seconds"] < one["seconds"]

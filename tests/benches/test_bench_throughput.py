@@ -3,7 +3,11 @@
 from benches.throughput import compare
 
 RUN = {
-    "length": 256, "sequences": 1, "values": 10**8, "max_round_s": 60.0, "round_steps_alone": 100,
+    "length": 256,
+    "sequences": 1,
+    "values": 10**8,
+    "max_round_s": 60.0,
+    "round_steps_alone": 100,
     "round_steps_of_three": 10,
 }
 
@@ -28,9 +32,11 @@ def test_systems_take_turns_and_rounds_are_charged_as_often_as_they_are_due():
     assert order == ["peer", "trl"] * (compare.WARM_UP_STEPS + 3)
     # alone, the clock opens a round of 3 s after 30 steps; among three, tokens open one of 10 s after 10 steps
     assert (peer["steps"], peer["alone"], peer["of_three"], trl["steps"]) == (120.0, 114.3, 80.0, 50.0)
-    text = compare.table({
-        "steps": [{"weights": "all", "text": "chats", **row} for row in (peer, trl)],
-        "rounds": [{"weights": "all", "system": "peer", **rounds["peer"]}],
-    })
+    text = compare.table(
+        {
+            "steps": [{"weights": "all", "text": "chats", **row} for row in (peer, trl)],
+            "rounds": [{"weights": "all", "system": "peer", **rounds["peer"]}],
+        }
+    )
     assert "| all | chats | TRL packed | 50 (2.40) | 50 (2.29) | 50 (1.60) |" in text
     assert "| all | peer | 30 | 100 |" in text

@@ -33,11 +33,17 @@ def test_hopeless_ideas_are_stopped_and_nothing_is_measured_twice(tmp_path, caps
     assert bench.main(command(tmp_path, IDEAS)) == 0 and capsys.readouterr().out == said
 
 
-@pytest.mark.parametrize("ideas, said", [
-    ("a: {ratio: 9, peers: 3}", "cannot share a step"), ("a: {ratio: 9, averaging: {bitz: 1}}", "bitz"),
-    ("a: {peers: 2}", "ratio"), ("a: {ratio: 0}", "ratio"), ("- a", "ideas.yaml"),
-    ("a: {ratio: 9, lora: true}", "--model"),
-])
+@pytest.mark.parametrize(
+    "ideas, said",
+    [
+        ("a: {ratio: 9, peers: 3}", "cannot share a step"),
+        ("a: {ratio: 9, averaging: {bitz: 1}}", "bitz"),
+        ("a: {peers: 2}", "ratio"),
+        ("a: {ratio: 0}", "ratio"),
+        ("- a", "ideas.yaml"),
+        ("a: {ratio: 9, lora: true}", "--model"),
+    ],
+)
 def test_a_mistake_in_the_list_shows_before_anything_runs(tmp_path, capsys, ideas, said):
     assert bench.main(command(tmp_path, ideas)) == 2
     assert said in capsys.readouterr().err and not (tmp_path / "out.kept").exists()

@@ -46,7 +46,11 @@ def a_round(
     at: float, version: int, seconds: float, *, fragment: int = 0, contributors: int = 2, digest: str = "d"
 ) -> tuple[float, dict[str, Any]]:
     return at, {
-        "event": "round", "fragment": fragment, "version": version, "seconds": seconds, "contributors": contributors,
+        "event": "round",
+        "fragment": fragment,
+        "version": version,
+        "seconds": seconds,
+        "contributors": contributors,
         "digest": digest,
     }
 
@@ -164,6 +168,7 @@ def test_a_peer_remembers_what_it_said(tmp_path: Path) -> None:
 
 def test_a_process_in_the_lab_has_a_group_of_its_own_in_our_session() -> None:
     """Its group, so that Ctrl+C does not reach it; our session, or niceness would not count between peers."""
+
     class Here:
         def command(self, host: str, argv: list[str]) -> list[str]:
             return argv
@@ -173,7 +178,11 @@ def test_a_process_in_the_lab_has_a_group_of_its_own_in_our_session() -> None:
 
     code = "import os; print(os.getsid(0), os.getpgrp(), os.getpid(), os.environ['SWARM_HOST'])"
     started = labpeer.popen(
-        Here(), "a", [sys.executable, "-c", code], stdout=subprocess.PIPE, text=True,  # type: ignore[arg-type]
+        Here(),
+        "a",
+        [sys.executable, "-c", code],
+        stdout=subprocess.PIPE,
+        text=True,  # type: ignore[arg-type]
     )
     session, group, pid, host = started.communicate(timeout=60)[0].split()
     assert int(session) == os.getsid(0) and group == pid != str(os.getpid()) and host == "a"
@@ -238,8 +247,15 @@ def test_usage_is_what_came_between_two_snapshots() -> None:
 
 def test_the_wan_table_has_reasons_where_there_are_no_figures() -> None:
     figures = {
-        "seconds": 90.0, "efficiency": 0.9, "tokens_per_s": 9000.0, "alone_tokens_per_s": 10000.0, "loss": 2.0,
-        "up_bytes_per_s": 5e5, "cpu_cores": 1.9, "emulator_cores": 0.02, "overrun_packets": 0,
+        "seconds": 90.0,
+        "efficiency": 0.9,
+        "tokens_per_s": 9000.0,
+        "alone_tokens_per_s": 10000.0,
+        "loss": 2.0,
+        "up_bytes_per_s": 5e5,
+        "cpu_cores": 1.9,
+        "emulator_cores": 0.02,
+        "overrun_packets": 0,
     }
     rows = [
         {"topology": "t", "peers": 2, "system": "swarm", "failures": [], **tables.spreads([figures]), "loss": 2.0},
@@ -259,7 +275,10 @@ def test_ddp_sends_a_ring_of_gradients_each_step(tmp_path: Path) -> None:
 def test_the_traffic_table_compares_with_the_calculation() -> None:
     figures = {"loss": 2.02, "bytes_per_token": 10.0, "less_than_ddp": 78.0, "gap_percent": 1.0}
     place = {
-        "topology": "t", "peers": 4, "ddp_bytes_per_token": 780.0, "control_bytes_per_s": 2500.0,
+        "topology": "t",
+        "peers": 4,
+        "ddp_bytes_per_token": 780.0,
+        "control_bytes_per_s": 2500.0,
         "reference_loss": tables.spread([2.0]),
         "rows": [{"system": "swarm", "failures": [], **tables.spreads([figures])}],
     }
@@ -321,7 +340,13 @@ def test_the_parts_of_joining_add_up() -> None:
     lines += [a_round(12.0, 8, 0.1, contributors=2), a_round(13.0, 9, 0.1, contributors=3)]
     took = join.parts(life(lines), 3)
     assert took == {
-        "import": 3.0, "network": 1.5, "state": 2.5, "text": 2.0, "trains": 2.0, "counts": 2.0, "total": 13.0,
+        "import": 3.0,
+        "network": 1.5,
+        "state": 2.5,
+        "text": 2.0,
+        "trains": 2.0,
+        "counts": 2.0,
+        "total": 13.0,
         "download": 1.5,
     }
     assert join.counted_at(life(lines[:-1]), 3) is None
@@ -344,9 +369,7 @@ def test_a_schedule_is_seeded_and_never_takes_too_many() -> None:
 
 
 def test_a_first_peer_with_a_helper_is_spared() -> None:
-    found = faults.schedule(
-        seed=1, seconds=3600, per_hour=600, kinds=churn.KILLED_ONLY, num_peers=3, spare_first=True
-    )
+    found = faults.schedule(seed=1, seconds=3600, per_hour=600, kinds=churn.KILLED_ONLY, num_peers=3, spare_first=True)
     assert {number for fault in found for number in fault.numbers} == {1, 2}
 
 
@@ -369,12 +392,23 @@ def test_books_find_what_was_counted_twice() -> None:
 
 def test_the_churn_table_says_when_digests_disagree() -> None:
     figures = {
-        "num_faults": 5, "kept": 0.8, "participation": 0.95, "lost_tokens": 0.0, "counted_twice_tokens": 0.0,
-        "longest_stall_s": 4.0, "calm_longest_stall_s": 1.0, "num_ended_by_themselves": 1, "equal_weights": 3,
+        "num_faults": 5,
+        "kept": 0.8,
+        "participation": 0.95,
+        "lost_tokens": 0.0,
+        "counted_twice_tokens": 0.0,
+        "longest_stall_s": 4.0,
+        "calm_longest_stall_s": 1.0,
+        "num_ended_by_themselves": 1,
+        "equal_weights": 3,
         "heads_agree": 0,
     }
     row = {
-        "topology": "t", "peers": 4, "system": "swarm", "failures": [], **tables.spreads([figures]),
+        "topology": "t",
+        "peers": 4,
+        "system": "swarm",
+        "failures": [],
+        **tables.spreads([figures]),
         "details": [{"faults": [], "ended_by_themselves": ["peer 1: code 1; oh"]}],
     }
     text = churn.table({"seconds": 60.0, "faults_per_hour": 60.0, "systems": {}, "rows": [row]})

@@ -85,8 +85,7 @@ def test_what_an_origin_says_is_done_is_added_up_once_by_each_peer_of_the_path(t
     holders = [[peer for peer, a, b in line["path"] for _ in range(a, b)] for line in done]
     assert all(found == [first, second, second] for found in holders)
     committed = Counter(
-        (line["origin"], line["number"], line["start"], line["end"])
-        for peer in peers for line in peer.of("committed")
+        (line["origin"], line["number"], line["start"], line["end"]) for peer in peers for line in peer.of("committed")
     )
     assert committed == Counter((first, line["number"], a, b) for line in done for _, a, b in line["path"])
     # one stage computes at a time what it is given, and a microbatch takes it no less than the time that was set
@@ -109,7 +108,8 @@ def test_a_hub_drives_each_stage_itself_and_tries_several_numbers_in_flight(tmp_
         counts = [len(peer.of("progress")) for peer in peers]
         wait_until(
             lambda: all(len(peer.of("progress")) > count for peer, count in zip(peers, counts, strict=True)),
-            timeout_s=LIMIT_S, what="more progress",
+            timeout_s=LIMIT_S,
+            what="more progress",
         )
         after = [peer.of("progress")[-1] for peer in peers]
     # of joining: nothing. Bytes a second, since peers that draw no text speak seldom, and not when the hub does

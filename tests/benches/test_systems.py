@@ -53,7 +53,7 @@ def test_commands_name_the_run_the_peer_and_its_own_address(name: str, tmp_path:
         assert second[second.index("--initial-peers") + 1] == JOIN[0] and "--run" not in second
     else:
         assert Path(second[1]).is_file()
-        options = second[second.index("--number"):]
+        options = second[second.index("--number") :]
         assert options[1] == "1" and options[2:5] == ["--ips", *IPS]
         assert str(system.weights(setup, 1)) in options
 

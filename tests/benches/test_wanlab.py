@@ -47,7 +47,12 @@ def test_ready_made_eight_countries():
 def test_ready_made_nat():
     topology = load("nat")
     assert {host.name: host.nat for host in topology.hosts} == {
-        "p1": "", "p2": "", "p3": "", "c1": "cone", "c2": "cone", "s1": "symmetric",
+        "p1": "",
+        "p2": "",
+        "p3": "",
+        "c1": "cone",
+        "c2": "cone",
+        "s1": "symmetric",
     }
     assert topology.public_ip("c1") == "192.52.193.4"
     assert rtt_s(topology, "p1", "s1") == pytest.approx(0.08)

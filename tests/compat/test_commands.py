@@ -9,8 +9,14 @@ import yaml
 from tests.compat.released import ROOT, run_in
 
 PROGRAMS = (
-    ("-m", "swarm.peer"), ("-m", "swarm.plan"), ("-m", "swarm.evaluate"), ("-m", "swarm.chat"), ("scripts/export.py",),
-    ("scripts/monitor.py",), ("scripts/local_swarm.py",), ("scripts/quickstart.py",),
+    ("-m", "swarm.peer"),
+    ("-m", "swarm.plan"),
+    ("-m", "swarm.evaluate"),
+    ("-m", "swarm.chat"),
+    ("scripts/export.py",),
+    ("scripts/monitor.py",),
+    ("scripts/local_swarm.py",),
+    ("scripts/quickstart.py",),
 )
 PEER = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 THIS_MACHINE = (
@@ -45,10 +51,8 @@ print(json.dumps({file: load_run(file).run_id for file in sys.argv[1:]}))
 def settings(folder, *calls):
     """Of each call, (arguments, variables): option -> (value, where it is from), as --print-config says."""
     return [
-        {
-            key: tuple(rest.rsplit("  # ", 1))
-            for key, rest in (line.split(": ", 1) for line in text.splitlines())
-        } for text in json.loads(run_in(folder, "-c", PRINT_CONFIGS, json.dumps(calls)))
+        {key: tuple(rest.rsplit("  # ", 1)) for key, rest in (line.split(": ", 1) for line in text.splitlines())}
+        for text in json.loads(run_in(folder, "-c", PRINT_CONFIGS, json.dumps(calls)))
     ]
 
 

@@ -54,7 +54,8 @@ def joined(released, run_file, tmp_path_factory) -> Meeting:
         new.participant.join()
         new.participant.start()
         swarm.wait_for(
-            lambda: {fragment for fragment, _ in shared_rounds(events)} == {0, 1}, timeout_s=PATIENCE_S,
+            lambda: {fragment for fragment, _ in shared_rounds(events)} == {0, 1},
+            timeout_s=PATIENCE_S,
             what="a round of each fragment by both",
         )
         new.participant.leave()
@@ -79,7 +80,8 @@ def started(released, run_file, tmp_path_factory) -> Meeting:
         swarm.wait_for(lambda: "ready" in old.newest, timeout_s=PATIENCE_S, what="the released peer")
         new.participant.start_training()
         swarm.wait_for(
-            lambda: bool(shared_rounds(events)) and spare_version(old.home) > 0, timeout_s=PATIENCE_S,
+            lambda: bool(shared_rounds(events)) and spare_version(old.home) > 0,
+            timeout_s=PATIENCE_S,
             what="a round by both, and a spare copy",
         )
         new.participant.leave()
@@ -130,7 +132,8 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
     run = write_run(tmp_path, format=None, averaging={"tokens_per_round": 8000})
     with (
         LocalSwarm(tmp_path / "released", folder=released, on_event=hear) as old,
-        LocalSwarm(tmp_path / "today", on_event=hear) as today, peers_in_process() as make,
+        LocalSwarm(tmp_path / "today", on_event=hear) as today,
+        peers_in_process() as make,
     ):
         first = old.start_peer("--new-swarm", "--run", str(run))
         old.wait_for(lambda: "ready" in first.newest, timeout_s=PATIENCE_S, what="the first peer")
@@ -158,10 +161,11 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
             """Of the rounds up to the last one with a released peer, and of those after it."""
             last = max(n for n, commit in enumerate(of_fragment) if released_ids & commit.contributions.keys())
             found = [commit.opening.format for commit in of_fragment]
-            return found[:last + 1], found[last + 1:]
+            return found[: last + 1], found[last + 1 :]
 
         today.wait_for(
-            lambda: all(len(formats(of_fragment)[1]) >= 3 for of_fragment in commits()), timeout_s=PATIENCE_S,
+            lambda: all(len(formats(of_fragment)[1]) >= 3 for of_fragment in commits()),
+            timeout_s=PATIENCE_S,
             what="three more rounds of each fragment",
         )
         for together, after in map(formats, commits()):

@@ -59,7 +59,8 @@ def problems(where, node, now):
         if isinstance(member, ast.FunctionDef) and member.name == "__init__":
             found += call_problems(where, member, now.__init__)
     old_fields = [
-        member.target.id for member in node.body
+        member.target.id
+        for member in node.body
         if isinstance(member, ast.AnnAssign) and "ClassVar" not in ast.unparse(member.annotation)
     ]
     if fields and [name for name in fields if name in old_fields] != old_fields:
@@ -72,11 +73,12 @@ def call_problems(where, node, now):
     now = getattr(now, "__func__", now)
     arguments = node.args
     positional = [argument.arg for argument in (*arguments.posonlyargs, *arguments.args)]
-    needed = positional[:len(positional) - len(arguments.defaults)]
+    needed = positional[: len(positional) - len(arguments.defaults)]
     named = dict(zip([argument.arg for argument in arguments.kwonlyargs], arguments.kw_defaults, strict=True))
     found = []
     for names, keywords in (
-        (positional, named), (needed, [name for name, default in named.items() if default is None])
+        (positional, named),
+        (needed, [name for name, default in named.items() if default is None]),
     ):
         try:
             bound = inspect.signature(now).bind(*names, **dict.fromkeys(keywords))

@@ -42,7 +42,8 @@ def train_together(release: Path, folder: Path, *, released_starts: bool) -> Mee
         assert new.participant.run.format == 2
         swarm.wait_for(
             lambda: all(sum(index == fragment for index, _ in shared_rounds(events)) >= 2 for fragment in (0, 1)),
-            timeout_s=PATIENCE_S, what="two rounds of each fragment by both",
+            timeout_s=PATIENCE_S,
+            what="two rounds of each fragment by both",
         )
         new.participant.leave()
         swarm.finish()
@@ -91,8 +92,17 @@ def test_a_home_folder_goes_to_this_version_and_back(second_release, joined, tmp
         tokens = peer.participant.swarm_tokens()
     assert list(home.glob(f"runs/*/{PAUSED_FOLDER}/*")), "files that the release does not know"
     said = run_in(
-        second_release, "-m", "swarm.peer", "--home", str(home), "--ui", "json", "--device", "cpu",
-        "--until-tokens", str(tokens + 1),
+        second_release,
+        "-m",
+        "swarm.peer",
+        "--home",
+        str(home),
+        "--ui",
+        "json",
+        "--device",
+        "cpu",
+        "--until-tokens",
+        str(tokens + 1),
     )
     events = [json.loads(line) for line in said.splitlines()]
     assert run_id(events) == ready["run_id"] and events[-1]["event"] == "left"

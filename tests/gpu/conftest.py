@@ -13,7 +13,10 @@ import pytest
 from swarm.testing.gpu.launch import active
 
 collect_ignore_glob = {
-    "cuda": ["apple/*", "intel/*"], "mps": ["test_*", "intel/*"], "xpu": ["test_*", "apple/*"], None: ["*"],
+    "cuda": ["apple/*", "intel/*"],
+    "mps": ["test_*", "intel/*"],
+    "xpu": ["test_*", "apple/*"],
+    None: ["*"],
 }[active() and active().kind]
 
 

@@ -16,8 +16,15 @@ from swarm.train.optim.inner import InnerOptimizer
 from tests.swarm.support import peers_in_process, wait_until, write_run
 
 LLAMA = {
-    "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 32, "intermediate_size": 64, "num_attention_heads": 4,
-    "num_key_value_heads": 2, "vocab_size": 1024, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "llama",
+    "num_hidden_layers": 2,
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "vocab_size": 1024,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 BATCH = Batch(torch.randint(1024, (2, 32), generator=torch.Generator().manual_seed(0)))
 

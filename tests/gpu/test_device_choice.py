@@ -29,6 +29,7 @@ def break_operator(monkeypatch, broken, dtypes):
 
 def set_seconds(monkeypatch, float32, bfloat16, float16):
     """None: the device lacks that type."""
+
     def product_seconds(device, dtype, vocabulary):
         if (seconds := {torch.float32: float32, torch.bfloat16: bfloat16, torch.float16: float16}[dtype]) is None:
             raise RuntimeError("not implemented")
@@ -37,14 +38,17 @@ def set_seconds(monkeypatch, float32, bfloat16, float16):
     monkeypatch.setattr(device_check, "product_seconds", product_seconds)
 
 
-@pytest.mark.parametrize("seconds, hip, half", [
-    pytest.param((1, 0.3, 0.28), None, torch.bfloat16, id="both types are fast"),
-    pytest.param((1, 1.5, 0.2), None, torch.float16, id="T4"),
-    pytest.param((1, 1.5, 4), None, None, id="GTX 16"),
-    pytest.param((1, 0.95, 0.9), None, None, id="too little gain"),
-    pytest.param((1, None, 0.5), "7.2", torch.float16, id="AMD without bfloat16"),
-    pytest.param((1, 0.3, 0.3), "7.2", torch.bfloat16, id="AMD with bfloat16"),
-])
+@pytest.mark.parametrize(
+    "seconds, hip, half",
+    [
+        pytest.param((1, 0.3, 0.28), None, torch.bfloat16, id="both types are fast"),
+        pytest.param((1, 1.5, 0.2), None, torch.float16, id="T4"),
+        pytest.param((1, 1.5, 4), None, None, id="GTX 16"),
+        pytest.param((1, 0.95, 0.9), None, None, id="too little gain"),
+        pytest.param((1, None, 0.5), "7.2", torch.float16, id="AMD without bfloat16"),
+        pytest.param((1, 0.3, 0.3), "7.2", torch.bfloat16, id="AMD with bfloat16"),
+    ],
+)
 def test_timing_chooses_the_precision(meter, monkeypatch, seconds, hip, half):
     meter.capability = 7
     monkeypatch.setattr(torch.version, "hip", hip)
@@ -106,6 +110,8 @@ def test_the_doctor_checks_and_times_the_gpu(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(device_benchmark, "TIMED_S", 0.0)
     assert doctor.main(["--benchmark", "--home", str(tmp_path)]) == 0
     report = capsys.readouterr().out
-    assert "correct    yes" in report and report.count("tokens/s") == 2 and "products in bfloat16" in " ".join(
-        report.split()
+    assert (
+        "correct    yes" in report
+        and report.count("tokens/s") == 2
+        and "products in bfloat16" in " ".join(report.split())
     )

@@ -34,10 +34,16 @@ def test_launches_and_bytes_are_counted(meter):
     assert used.launches == {"add": 1, "_foreach_mul_": 1} and used.traffic["add"] == 3 * 1024 and not used.waits
 
 
-@pytest.mark.parametrize("work, waits", [
-    (lambda values: values.sum().item(), 1), (lambda values: values.cpu(), 1), (lambda values: values[values > 0], 1),
-    (lambda values: torch.ones(2).cuda(), 1), (lambda values: torch.ones(2).to("cuda", non_blocking=True), 0),
-])
+@pytest.mark.parametrize(
+    "work, waits",
+    [
+        (lambda values: values.sum().item(), 1),
+        (lambda values: values.cpu(), 1),
+        (lambda values: values[values > 0], 1),
+        (lambda values: torch.ones(2).cuda(), 1),
+        (lambda values: torch.ones(2).to("cuda", non_blocking=True), 0),
+    ],
+)
 def test_waits_are_counted(meter, work, waits):
     values = torch.ones(4, device="cuda")
     with meter.measure() as used:

@@ -20,13 +20,16 @@ def exact_gradient(run):
     return gradient_of(prepared(run, "cpu")[1])
 
 
-@pytest.mark.parametrize("capability, lora, description, bound", [
-    (8, True, "fp32 adapters on bfloat16, 32-bit moments", 0.03),
-    slow(8, False, "fp32 weights, 32-bit moments, products in bfloat16", 0.02),
-    (7, False, "fp32 weights, 32-bit moments, products in float16 with loss scaling", 0.003),
-    slow(7, True, "fp32 weights, 32-bit moments, products in float16 with loss scaling", 0.003),
-    slow(6, False, "fp32 weights, 32-bit moments", 1e-5),
-])
+@pytest.mark.parametrize(
+    "capability, lora, description, bound",
+    [
+        (8, True, "fp32 adapters on bfloat16, 32-bit moments", 0.03),
+        slow(8, False, "fp32 weights, 32-bit moments, products in bfloat16", 0.02),
+        (7, False, "fp32 weights, 32-bit moments, products in float16 with loss scaling", 0.003),
+        slow(7, True, "fp32 weights, 32-bit moments, products in float16 with loss scaling", 0.003),
+        slow(6, False, "fp32 weights, 32-bit moments", 1e-5),
+    ],
+)
 def test_each_generation_of_cards_gets_its_fastest_precision(meter, capability, lora, description, bound):
     meter.capability, run = capability, tiny_run(lora=lora)
     _, inner, mode = prepared(run, "cuda")
@@ -35,10 +38,15 @@ def test_each_generation_of_cards_gets_its_fastest_precision(meter, capability, 
     assert error(gradient, exact_gradient(run)) < bound
 
 
-@pytest.mark.parametrize("capability, options, segments", [
-    (8, {"lora": True}, (((1, 20), (1, 12)),) * 2), (7, {"embedding_epsilon": 1.0}, None),
-    slow(8, {"lora": True}, None), slow(8, {"optimizer": "muon"}, (((4, 20), (4, 12)),) * 2),
-])
+@pytest.mark.parametrize(
+    "capability, options, segments",
+    [
+        (8, {"lora": True}, (((1, 20), (1, 12)),) * 2),
+        (7, {"embedding_epsilon": 1.0}, None),
+        slow(8, {"lora": True}, None),
+        slow(8, {"optimizer": "muon"}, (((4, 20), (4, 12)),) * 2),
+    ],
+)
 def test_a_step_waits_for_the_gpu_once(meter, capability, options, segments):
     meter.capability = capability
     _, inner, _ = prepared(tiny_run(**options), "cuda")
@@ -128,7 +136,8 @@ def test_running_out_of_memory_leads_to_the_next_mode_with_the_same_gradient(met
     with meter.limited(int(0.9 * (one_sequence.peak_bytes - meter.allocated_bytes))):
         assert error(gradient_of(inner, batch), exact) < 0.01
     assert [text.partition("continuing with ")[2] for text in said] == [
-        "1 of a microbatch's sequences at once", "activation recomputation"
+        "1 of a microbatch's sequences at once",
+        "activation recomputation",
     ]
     with meter.limited(0), pytest.raises(torch.OutOfMemoryError):
         inner.forward_backward(batch)

@@ -1,6 +1,6 @@
 """A home, its router and a friend, as network namespaces that lead nowhere else. Peers there get no flag for addresses.
 
-    home eth0 --- lan router wan --- eth0 friend
+home eth0 --- lan router wan --- eth0 friend
 """
 
 import ctypes
@@ -91,4 +91,6 @@ class Homes(LocalSwarm):
 
     def _launch(self, arguments):
         at = arguments.index("--listen")
-        return Forked(peer, arguments[:at] + arguments[at + 2:], enter=functools.partial(enter, self.names[self._host]))
+        return Forked(
+            peer, arguments[:at] + arguments[at + 2 :], enter=functools.partial(enter, self.names[self._host])
+        )

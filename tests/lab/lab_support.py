@@ -21,7 +21,8 @@ __all__ = ["Lab", "Topology", "load", "machine", "namespaces", "parse"]  # from 
 
 LACKING = missing() + [program for program in ("iperf3", "ping") if shutil.which(program) is None]
 needs_a_lab = [
-    pytest.mark.lab, pytest.mark.skipif(bool(LACKING), reason=f"no WAN lab here: it lacks {', '.join(LACKING)}"),
+    pytest.mark.lab,
+    pytest.mark.skipif(bool(LACKING), reason=f"no WAN lab here: it lacks {', '.join(LACKING)}"),
 ]
 NAME = f"t{os.getpid()}"
 ATTEMPTS = 3

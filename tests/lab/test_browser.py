@@ -34,7 +34,8 @@ def test_a_swarm_fits_a_phone_and_no_text_is_html(browser, count):
     made = make_page(statuses=dict.fromkeys(names, peer(HTML)), credit=(dict.fromkeys(names, 5), names))
     with contextlib.closing(made) as page, browser.new_page(viewport={"width": 360, "height": 700}) as tab:
         for event in (
-            Progress(1, 2, 3.0, 0.0, count, trained_tokens=25, total_tokens=100), Warning(HTML),
+            Progress(1, 2, 3.0, 0.0, count, trained_tokens=25, total_tokens=100),
+            Warning(HTML),
             Activity("waiting", "for a peer with layers 3-4"),
             Validation(0, 5.0, samples=[{"prompt": HTML, "text": HTML}]),
         ):
@@ -63,7 +64,9 @@ def test_the_keyboard_does_it_all(browser):
         tab.goto(page.url)
         expect(tab.locator("#samples")).to_have_text("words")
         for keys, place, text in [
-            ("Tab Enter", "#state", "paused"), ("Enter", "#state", "training"), ("Tab Enter", "#state", "leaving"),
+            ("Tab Enter", "#state", "paused"),
+            ("Enter", "#state", "training"),
+            ("Tab Enter", "#state", "leaving"),
             ("Tab ArrowLeft", "#samples", "xqz"),
         ]:
             for key in keys.split():
@@ -98,7 +101,8 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
     made = make_page(
         statuses={peer_id: peer(name) for peer_id, name in list(names.items())[:-1]},
         credit=(dict.fromkeys(names, 5), names),
-        home=Home.open(folder, exclusive=False), run=run,
+        home=Home.open(folder, exclusive=False),
+        run=run,
     )
     samples = [{"prompt": "What comes after 512? " * 9, "text": "After 512 comes 513."}] * 3
     with contextlib.closing(made) as page, browser.new_page(viewport={"width": 1280, "height": 800}) as tab:
@@ -107,8 +111,11 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
         for event in (
             Ready(run.run_id, "12D3KooW0", [], "", invite="swarm invite", model="some/model-135M"),
             Progress(1, 2, 3.0, 900.0, count - 1, trained_tokens=25, total_tokens=100, seconds_left=720.0),
-            Activity("training"), Warning("something to know"), Validation(0, 5.0, 0, 50, samples),
-            Validation(9_000, 1.0, 30, 50), Validation(20_000, 0.5, 41, 50, samples),
+            Activity("training"),
+            Warning("something to know"),
+            Validation(0, 5.0, 0, 50, samples),
+            Validation(9_000, 1.0, 30, 50),
+            Validation(20_000, 0.5, 41, 50, samples),
         ):
             page.dashboard(event)
         tab.goto(page.url)
@@ -141,7 +148,8 @@ def test_the_result_the_friends_and_an_invitation_fit_a_laptop(browser, tmp_path
 def test_another_site_neither_reads_nor_steers_even_with_the_link(browser):
     commands = []
     with (
-        contextlib.closing(make_page(on_command=commands.append)) as page, contextlib.closing(make_page()) as site,
+        contextlib.closing(make_page(on_command=commands.append)) as page,
+        contextlib.closing(make_page()) as site,
         browser.new_page(bypass_csp=True) as tab,
     ):
         tab.goto(site.url)

@@ -38,11 +38,14 @@ class Friends(LocalSwarm):
 
     def _launch(self, arguments):
         at = arguments.index("--listen")
-        common, own = arguments[:at] + arguments[at + 2:at + 4], arguments[at + 4:]
+        common, own = arguments[:at] + arguments[at + 2 : at + 4], arguments[at + 4 :]
         if own[0].startswith("--"):
             return Forked(peer, common + own, enter=self.entering(self._host))
         return subprocess.Popen(
-            self.command(self._host, *own, *common), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
+            self.command(self._host, *own, *common),
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
             env=environment(),
         )
 
@@ -68,6 +71,7 @@ def usage(processes):
 
 def test_two_friends_follow_their_owner_from_run_to_run(folder, capsys):
     with Lab(lab_support.NAME, parse(TOPOLOGY)) as lab, Friends(lab, folder) as friends:
+
         def report(text):
             with capsys.disabled():
                 print(text, flush=True)

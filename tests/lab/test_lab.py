@@ -38,12 +38,14 @@ def lab():
         yield lab
 
 
-@pytest.mark.parametrize(("sender", "receiver", "bits_per_s"), [("a", "b", 40e6), ("b", "a", 20e6), ("a", "c", 10e6),
-                                                                ("b", "c", 5e6)])
+@pytest.mark.parametrize(
+    ("sender", "receiver", "bits_per_s"), [("a", "b", 40e6), ("b", "a", 20e6), ("a", "c", 10e6), ("b", "c", 5e6)]
+)
 def test_rate(lab, sender, receiver, bits_per_s):
     """Limited by nothing but the access links (40), by the uplink (20), by the downlink (10), by the pair (5)."""
     same(
-        f"{sender}->{receiver} Mbit/s", bits_per_s / 1e6,
+        f"{sender}->{receiver} Mbit/s",
+        bits_per_s / 1e6,
         lambda: support.tcp_rate(lab, sender, receiver) / support.MSS_OF_MTU / 1e6,
     )
     assert all(counters.get("overrun", 0) == 0 for counters in lab.stats().values())
@@ -51,9 +53,7 @@ def test_rate(lab, sender, receiver, bits_per_s):
 
 @pytest.mark.parametrize(("one", "other", "rtt_ms"), [("a", "b", 20), ("a", "c", 80), ("n", "b", 20)])
 def test_latency(lab, one, other, rtt_ms):
-    same(
-        f"{one}-{other} RTT ms", rtt_ms, lambda: 1e3 * statistics.median(pings(lab, one, lab.public_ip(other), 20))
-    )
+    same(f"{one}-{other} RTT ms", rtt_ms, lambda: 1e3 * statistics.median(pings(lab, one, lab.public_ip(other), 20)))
 
 
 def datagrams_lost(lab: Lab) -> float:
@@ -116,9 +116,7 @@ def test_a_crash_is_heard_and_a_power_failure_is_not(lab, verb, heard):
 
 def test_who_is_behind_nat_calls_out_under_the_routers_address(lab):
     with running(program(lab, "a", support.SERVE, 5001)):
-        called = subprocess.Popen(
-            program(lab, "n", support.CALL, lab.ip("a"), 5001), stdout=subprocess.PIPE, text=True
-        )
+        called = subprocess.Popen(program(lab, "n", support.CALL, lab.ip("a"), 5001), stdout=subprocess.PIPE, text=True)
         assert called.communicate(timeout=20)[0] == f"{lab.public_ip('n')}\nsilence\n"
     assert lab.public_ip("n") != lab.ip("n")
 

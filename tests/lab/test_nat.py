@@ -51,7 +51,8 @@ def test_all_six_train_and_average(tmp_path: Path, folder: Path) -> None:
             assert f"others reach it at {lab.ip(host)}" in situations[host]
         for one, other in (CONE, CONE[::-1]):  # one end is established a moment before the other
             swarm.wait(
-                lambda one=one, other=other: lab.public_ip(other) in established(lab, one), timeout_s=60,
+                lambda one=one, other=other: lab.public_ip(other) in established(lab, one),
+                timeout_s=60,
                 what="a hole through both routers",
             )
         swarm.wait(lambda: peers["s1"].last("progress", "peers") == 6, timeout_s=60, what="forwarded links")

@@ -31,7 +31,7 @@ class HomesWithRendezvous(LocalSwarm):
     def _launch(self, arguments):
         at, host = arguments.index("--listen"), self._lab.hosts[len(self.peers)]
         namespace = f"{self._lab.name}.{host}"
-        return Forked(peer, arguments[:at] + arguments[at + 2:], enter=functools.partial(enter, namespace))
+        return Forked(peer, arguments[:at] + arguments[at + 2 :], enter=functools.partial(enter, namespace))
 
     def line_of(self, one):
         """The options of the command that this peer prints for others."""
@@ -46,10 +46,16 @@ class HomesWithRendezvous(LocalSwarm):
 
 
 def homes_behind(nat, *homes):
-    return support.Lab(support.NAME, support.parse({
-        "network": "192.52.193.0/24", "defaults": {"up": "100mbit", "down": "100mbit", "latency": "20ms"},
-        "hosts": {"public": None, **{name: {"nat": nat} for name in homes}},
-    }))
+    return support.Lab(
+        support.NAME,
+        support.parse(
+            {
+                "network": "192.52.193.0/24",
+                "defaults": {"up": "100mbit", "down": "100mbit", "latency": "20ms"},
+                "hosts": {"public": None, **{name: {"nat": nat} for name in homes}},
+            }
+        ),
+    )
 
 
 def test_a_run_behind_routers_that_change_ports_completes(folder):

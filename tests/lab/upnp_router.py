@@ -14,17 +14,23 @@ URN = "urn:schemas-upnp-org"
 
 class Gateway(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.answer("".join(
-            f"<service><serviceType>{URN}:service:{name}:1</serviceType><controlURL>/do</controlURL></service>"
-            for name in ("WANCommonInterfaceConfig", "WANIPConnection")
-        ))
+        self.answer(
+            "".join(
+                f"<service><serviceType>{URN}:service:{name}:1</serviceType><controlURL>/do</controlURL></service>"
+                for name in ("WANCommonInterfaceConfig", "WANIPConnection")
+            )
+        )
 
     def do_POST(self):
         request = self.rfile.read(int(self.headers["Content-Length"])).decode()
         if "PortMapping" in request:
-            rule = "-F PREROUTING" if "Delete" in request else (
-                "-A PREROUTING -i wan -p tcp --dport {ExternalPort} -j DNAT --to {InternalClient}:{InternalPort}"
-            ).format(**dict(re.findall(r"<New(\w+)>([^<]*)", request)))
+            rule = (
+                "-F PREROUTING"
+                if "Delete" in request
+                else (
+                    "-A PREROUTING -i wan -p tcp --dport {ExternalPort} -j DNAT --to {InternalClient}:{InternalPort}"
+                ).format(**dict(re.findall(r"<New(\w+)>([^<]*)", request)))
+            )
             subprocess.run(["iptables", "-t", "nat", *rule.split()], check=True)
         values = {"NewConnectionStatus": "Connected", "NewUptime": 1, "NewExternalIPAddress": OUTSIDE}
         self.answer("".join(f"<{name}>{value}</{name}>" for name, value in values.items()))

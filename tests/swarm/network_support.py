@@ -106,9 +106,7 @@ class Nets:
 def start_directory(network, *, run=RUN, role="trainer", name="peer"):
     async def start():
         maddrs = network.maddrs[:8]
-        network.start_directory(
-            run_id=run.run_id, my_status=lambda: status(name, role, run=run, maddrs=maddrs)
-        )
+        network.start_directory(run_id=run.run_id, my_status=lambda: status(name, role, run=run, maddrs=maddrs))
 
     network.run(start())
 

@@ -22,8 +22,17 @@ from swarm.testing.forked import Forked, peer
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "
 
 GPTJ: dict[str, object] = {
-    "model_type": "gptj", "n_layer": 2, "n_embd": 48, "n_head": 2, "rotary_dim": 8, "n_positions": 64,
-    "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 2,
+    "n_embd": 48,
+    "n_head": 2,
+    "rotary_dim": 8,
+    "n_positions": 64,
+    "vocab_size": 257,
+    "resid_pdrop": 0.0,
+    "embd_pdrop": 0.0,
+    "attn_pdrop": 0.0,
+    "bos_token_id": 256,
     "eos_token_id": 256,
 }
 
@@ -78,10 +87,14 @@ class Swarm(LocalSwarm):
     NICENESS = 5
 
     def __init__(
-        self, home: Path, *, on_event: Callable[[LocalPeer, dict[str, Any]], None] = lambda *_: None,
+        self,
+        home: Path,
+        *,
+        on_event: Callable[[LocalPeer, dict[str, Any]], None] = lambda *_: None,
         forked: bool = True,
     ) -> None:
         """`forked`: peers need not import anything; else they are started as people start them."""
+
         def hear(peer: LocalPeer, event: dict[str, Any]) -> None:
             if event["event"] == "ready":
                 self._give_way(peer)

@@ -44,10 +44,16 @@ def enter(nets, name, *, run=INVITED_RUN, ticket=None, initial_peers=(), **more)
     network = nets.make(name)
     network.membership.ticket = encode(ticket or (OWNERS if name == "owner" else ticket_of(name)))
     network.membership.enter(run)
-    network.run(network.start(
-        folder=nets._folder, listen=LOOPBACK, announce=[], initial_peers=list(initial_peers),
-        join_timeout_s=PATIENCE_S, **more,
-    ))
+    network.run(
+        network.start(
+            folder=nets._folder,
+            listen=LOOPBACK,
+            announce=[],
+            initial_peers=list(initial_peers),
+            join_timeout_s=PATIENCE_S,
+            **more,
+        )
+    )
     network.run(network.enter(run))
     start_directory(network, run=run, name=name)
     return network
@@ -88,18 +94,24 @@ def test_the_dht_answers_and_stores_for_people_of_the_run_only(nets):
     soon = time.time() + 60.5
     assert store(owner, value=sealed(expires=soon), expires=soon) == [False]
     stranger = nets.start("stranger")
-    stranger.run(stranger._daemon.p2p._client.connect(
-        PeerID.from_base58(owner.peer_id), [without_peer_id(owner.maddrs[0], owner.peer_id)]
-    ))
+    stranger.run(
+        stranger._daemon.p2p._client.connect(
+            PeerID.from_base58(owner.peer_id), [without_peer_id(owner.maddrs[0], owner.peer_id)]
+        )
+    )
     stranger.run(stranger.dht.add_to_routing_table(owner.peer_id))
     assert not stranger.dht.knows(owner.peer_id) and not owner.dht.knows(stranger.peer_id)
-    assert stranger.run(stranger.dht._node.protocol.call_find(
-        PeerID.from_base58(owner.peer_id), [stranger.dht._node.node_id]
-    )) is None
+    assert (
+        stranger.run(
+            stranger.dht._node.protocol.call_find(PeerID.from_base58(owner.peer_id), [stranger.dht._node.node_id])
+        )
+        is None
+    )
 
 
-@pytest.mark.parametrize("run", [INVITED_RUN, dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id))],
-                         ids=["invite", "open"])
+@pytest.mark.parametrize(
+    "run", [INVITED_RUN, dataclasses.replace(RUN, access=AccessConfig(owner=OWNER.peer_id))], ids=["invite", "open"]
+)
 def test_whom_the_owner_removes_is_out_and_knows_it_also_when_he_comes_back(nets, run):
     owner, friend, other = swarm(nets, "owner", "friend", "other", run=run)
     assert owner.run(owner.notices.remove(OWNER, friend.peer_id)) >= 1

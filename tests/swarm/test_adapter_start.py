@@ -19,8 +19,12 @@ def test_a_friend_trains_on_from_the_adapted_model(folder):
     chat_model(folder / "base", tie_word_embeddings=True)
     expected = peft_adapter(folder / "adapter", folder / "base")
     config = PeerConfig(
-        new_swarm=True, model=str(folder / "adapter"), data=chat_rows(folder / "rows.jsonl"), lora=True,
-        share_text=True, home=str(folder / "first"),
+        new_swarm=True,
+        model=str(folder / "adapter"),
+        data=chat_rows(folder / "rows.jsonl"),
+        lora=True,
+        share_text=True,
+        home=str(folder / "first"),
     )
     with Home.open(folder / "first") as home:
         file = write_run_file(config, home, print).run

@@ -38,14 +38,16 @@ def calm(peers: list[InProcessPeer]) -> None:
     def settled() -> bool:
         return all(
             stage_trainer(peer)._serving.compute.in_flight == 0
-            and peer.participant.averager is not None and not any(peer.participant.averager.pending())
+            and peer.participant.averager is not None
+            and not any(peer.participant.averager.pending())
             for peer in peers
         )
 
     wait_until(settled, timeout_s=PATIENCE_S, what="the last rounds")
     wait_until(
         lambda: len({(f, *tip) for peer in peers for f, tip in tips_of(peer).items()}) == 4,
-        timeout_s=PATIENCE_S, what="equal versions",
+        timeout_s=PATIENCE_S,
+        what="equal versions",
     )
 
 
@@ -57,7 +59,10 @@ def tips_of(peer: InProcessPeer) -> dict[int, tuple[int, str]]:
 def swarm(make: Any, folder: Path, stages: list[str], *, bits: int) -> list[InProcessPeer]:
     """After some training together."""
     run = write_run(
-        folder, fragments=4, model={"config": {**GPTJ, "n_layer": 4}}, pipeline={"activation_bits": bits},
+        folder,
+        fragments=4,
+        model={"config": {**GPTJ, "n_layer": 4}},
+        pipeline={"activation_bits": bits},
         averaging={"bits": 32, "tokens_per_round": 1_000, "max_round_s": 2.0},
     )
     peers: list[InProcessPeer] = []
@@ -67,7 +72,9 @@ def swarm(make: Any, folder: Path, stages: list[str], *, bits: int) -> list[InPr
         peers[-1].participant.join()
         peers[-1].participant.start()
     wait_until(
-        lambda: peers[0].participant.swarm_tokens() > 3_000, timeout_s=PATIENCE_S, what="3,000 tokens in rounds",
+        lambda: peers[0].participant.swarm_tokens() > 3_000,
+        timeout_s=PATIENCE_S,
+        what="3,000 tokens in rounds",
     )
     return peers
 

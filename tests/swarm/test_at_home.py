@@ -104,7 +104,7 @@ def test_the_end_leads_on_and_the_same_command_trains_no_more(tmp_path, monkeypa
     ending = first.newest["complete"]
     assert again.newest["complete"] == ending and not again.tips and "held-out" in ending["summary"][1]
     words = shlex.split(ending["next_steps"]["export it"])
-    assert export.main(words[words.index("export") + 1:]) == 0 and Path("tiny-model/config.json").is_file()
+    assert export.main(words[words.index("export") + 1 :]) == 0 and Path("tiny-model/config.json").is_file()
 
 
 def test_a_peer_with_a_part_says_for_whom_it_waits_and_can_stay_for_an_export(tmp_path):

@@ -26,8 +26,14 @@ def run_file(tmp_path: Path) -> Path:
     """As `--model model --data cows.jsonl --chat --lora` writes it."""
     torch.manual_seed(3)
     config = LlamaConfig(
-        vocab_size=257, hidden_size=64, intermediate_size=128, num_hidden_layers=2, num_attention_heads=2,
-        max_position_embeddings=64, bos_token_id=256, eos_token_id=256,
+        vocab_size=257,
+        hidden_size=64,
+        intermediate_size=128,
+        num_hidden_layers=2,
+        num_attention_heads=2,
+        max_position_embeddings=64,
+        bos_token_id=256,
+        eos_token_id=256,
     )
     model = LlamaForCausalLM(config)
     model.lm_head.weight.data *= 10  # it stays frozen, and as it is drawn it cannot make any token likely

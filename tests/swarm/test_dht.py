@@ -140,9 +140,7 @@ def test_a_flood_of_records_is_bounded_and_pushes_nobody_out(nets, monkeypatch):
     one.run(one.dht.publish(KEY, "mine", ttl_s=60))
     soon = time.time() + 60.5
     monkeypatch.setattr(dht, "MAX_KEYS_STORED", 3)
-    stored = [
-        store(one, value=sealed(at=f"key {n}", expires=soon), expires=soon, at=f"key {n}") for n in range(5)
-    ]
+    stored = [store(one, value=sealed(at=f"key {n}", expires=soon), expires=soon, at=f"key {n}") for n in range(5)]
     assert stored == [[True], [True], [False], [False], [False]] and len(storage) == 3
     monkeypatch.setattr(dht, "MAX_BYTES_OF_KEY", 1_000)
     accepted = [
@@ -193,9 +191,8 @@ def test_records_of_a_large_swarm_are_spread_over_keys(nets, monkeypatch):
     networks = [nets.start("n0")]
     networks += [nets.start(f"n{n}", initial_peers=networks[0].maddrs) for n in range(1, 5)]
     trees = {
-        network: RecordTree(
-            KEY, me=network.peer_id, entries=network.dht.entries, publish=network.dht.publish
-        ) for network in networks
+        network: RecordTree(KEY, me=network.peer_id, entries=network.dht.entries, publish=network.dht.publish)
+        for network in networks
     }
     for _ in range(3):
         for network, tree in trees.items():
@@ -208,6 +205,6 @@ def test_records_of_a_large_swarm_are_spread_over_keys(nets, monkeypatch):
         found = network.run(network.dht.entries(tree.key_at(tree.depth)))
         there = [peer_id for peer_id, payload in found.items() if payload == "settled"]
         assert network.peer_id in there and len(there) <= 2
-        assert all(hash_bits(peer_id)[:tree.depth] == hash_bits(network.peer_id)[:tree.depth] for peer_id in there)
+        assert all(hash_bits(peer_id)[: tree.depth] == hash_bits(network.peer_id)[: tree.depth] for peer_id in there)
     first = networks[0]
     assert trees[first] is not first.dht.peer_records(RUN.run_id) is first.dht.peer_records(RUN.run_id)

@@ -323,6 +323,7 @@ def test_hearsay_does_not_move_a_live_peer():
 @pytest.mark.parametrize("has_sent_status", [True, False])
 def test_where_the_user_says_that_a_peer_is_it_is_dialled(has_sent_status):
     """As from the address book, where a peer that is alone looks for the others."""
+
     async def test():
         directory, peer, given = directory_alone(), key_of("a"), ["/ip4/127.0.0.1/tcp/1", "/dns4/a.example/tcp/2"]
         if has_sent_status:
@@ -370,9 +371,7 @@ def test_where_many_are_each_is_told_less_often_and_may_be_silent_for_longer():
         few, many = peer_table.FEW, 3 * peer_table.FEW
         for count, heartbeat_s, alive_s in ((few, 1.5, 4.5), (many, 8.3, 13.5), (20 * few, 12.0, 18.0)):
             for n in range(count):
-                directory._hear(
-                    key_of(f"heard {n}"), heartbeat(maddrs=["/ip4/127.0.0.1/tcp/1"])
-                )
+                directory._hear(key_of(f"heard {n}"), heartbeat(maddrs=["/ip4/127.0.0.1/tcp/1"]))
             heard_at = now[0]
             for seconds, due in ((heartbeat_s, True), (alive_s, False)):
                 now[0] = heard_at + seconds - 0.1

@@ -88,7 +88,8 @@ def train_together(folder: Path, run_file: Path, stages: list[str]) -> Together:
                 sum(bool(s.heads) for s in p.participant.network.directory.alive().values()) == len(stages) - 1
                 for p in peers
             ),
-            timeout_s=30, what="everybody to know everybody",
+            timeout_s=30,
+            what="everybody to know everybody",
         )
         for peer in reversed(peers):
             peer.participant.start_training()
@@ -108,8 +109,10 @@ def as_one_process(losses: dict[str, list[float]], run: RunConfig) -> None:
 def sync_run(folder: Path, stages: list[str], **changes: object) -> Path:
     tokens = sum(map(draws, stages)) * BATCH_TOKENS
     return write_run(
-        folder, averaging={"mode": "sync", "bits": 32, "tokens_per_round": tokens, "max_round_s": 60.0},
-        train={"clip_norm": 0.0, "total_tokens": 10_000}, **changes,
+        folder,
+        averaging={"mode": "sync", "bits": 32, "tokens_per_round": tokens, "max_round_s": 60.0},
+        train={"clip_norm": 0.0, "total_tokens": 10_000},
+        **changes,
     )
 
 

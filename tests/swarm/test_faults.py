@@ -52,9 +52,7 @@ def start(swarm: LocalSwarm, run: Path, number: int) -> None:
     for _ in range(number - 1):
         swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"))
     swarm.wait_for(lambda: all("ready" in p.newest for p in swarm.peers), timeout_s=60, what="the others")
-    swarm.wait_for(
-        lambda: all(full_rounds[p.number] >= 2 for p in swarm.peers), timeout_s=60, what="rounds of all"
-    )
+    swarm.wait_for(lambda: all(full_rounds[p.number] >= 2 for p in swarm.peers), timeout_s=60, what="rounds of all")
 
 
 def kill(peer: LocalPeer) -> list[psutil.Process]:
@@ -73,7 +71,8 @@ def assert_gone(children: list[psutil.Process]) -> None:
 def rounds_go_on(swarm: LocalSwarm, watch: Watch, *, by: int = 2) -> None:
     before = dict(watch.newest)
     swarm.wait_for(
-        lambda: all(watch.newest[f] >= version + by for f, version in before.items()), timeout_s=ROUND_DEADLINE_S,
+        lambda: all(watch.newest[f] >= version + by for f, version in before.items()),
+        timeout_s=ROUND_DEADLINE_S,
         what=f"rounds after {before}",
     )
 

@@ -106,7 +106,8 @@ def test_links_are_bounded_in_number_and_places_come_back(nets, monkeypatch):
     three = hidden(nets, "three", public)
     call(one, two, "echo")
     for where, name, text in (
-        (forwarder, "MAX_ASKED_BY_PEER", "for one peer"), (public.forwarder, "_capacity", "its limit"),
+        (forwarder, "MAX_ASKED_BY_PEER", "for one peer"),
+        (public.forwarder, "_capacity", "its limit"),
     ):
         with monkeypatch.context() as patch, pytest.raises(PeerGone, match=text):
             patch.setattr(where, name, 1)
@@ -115,9 +116,9 @@ def test_links_are_bounded_in_number_and_places_come_back(nets, monkeypatch):
         patch.setattr(forwarded_links, "MAX_ACCEPTED_OF_FORWARDER", 1)
         call(three, two, "echo")
     monkeypatch.setattr(forwarder, "ATTACH_S", 2.0)
-    answer, _ = three.run(three.rendezvous.endpoint.call(
-        public.peer_id, "forward", {"peer_id": one.peer_id}, deadline_s=PATIENCE_S
-    ))
+    answer, _ = three.run(
+        three.rendezvous.endpoint.call(public.peer_id, "forward", {"peer_id": one.peer_id}, deadline_s=PATIENCE_S)
+    )
 
     async def attach_with_the_token_of_others():
         reader, writer, _ = await open_stream(two.endpoint.p2p, public.peer_id, [], forwarder.FORWARD_PROTOCOL)

@@ -19,8 +19,14 @@ from tests.unit.inference.export.chat_models import chat_model, chat_rows
 @pytest.mark.parametrize("lora", [True, False])
 def test_a_friend_never_asks_the_hub(folder, monkeypatch, lora):
     config = PeerConfig(
-        new_swarm=True, model="ada/tiny", data=chat_rows(folder / "rows.jsonl"), lora=lora, private=True,
-        share_text=True, share_model=True, home=str(folder / "first"),
+        new_swarm=True,
+        model="ada/tiny",
+        data=chat_rows(folder / "rows.jsonl"),
+        lora=lora,
+        private=True,
+        share_text=True,
+        share_model=True,
+        home=str(folder / "first"),
     )
     with small_hub(folder, monkeypatch) as hub, peers_in_process() as make:
         chat_model(hub.add("models", "ada/tiny"), tie_word_embeddings=True)

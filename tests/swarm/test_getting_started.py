@@ -24,7 +24,8 @@ class Shell:
     def __init__(self, folder):
         self.folder = folder
         self.environ = {name: value for name, value in os.environ.items() if not name.startswith("SWARM_")} | {
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}", "PYTHONPATH": str(ROOT),
+            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PYTHONPATH": str(ROOT),
             "SWARM_HOME": str(folder / "home"),
         }
 

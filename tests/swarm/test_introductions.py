@@ -84,9 +84,15 @@ def test_a_knock_that_nobody_answers_ends_by_itself(nets, monkeypatch):
 
 
 PLACES = [
-    {}, {"host": "127.0.0.1"}, {"host": "evil.example", "port": 5000}, {"host": "127.0.0.1", "port": 22},
-    {"host": "127.0.0.1", "port": 65536}, {"host": "127.0.0.1", "port": True}, {"host": "224.0.0.1", "port": 5000},
-    {"host": "0.0.0.0", "port": 5000}, {"host": ["127.0.0.1"], "port": 5000},
+    {},
+    {"host": "127.0.0.1"},
+    {"host": "evil.example", "port": 5000},
+    {"host": "127.0.0.1", "port": 22},
+    {"host": "127.0.0.1", "port": 65536},
+    {"host": "127.0.0.1", "port": True},
+    {"host": "224.0.0.1", "port": 5000},
+    {"host": "0.0.0.0", "port": 5000},
+    {"host": ["127.0.0.1"], "port": 5000},
 ]
 
 
@@ -98,12 +104,21 @@ def test_nobody_knocks_at_places_that_are_none(nets):
         assert not one.hole_puncher._forwarding, place
 
 
-@pytest.mark.parametrize(("host", "seen", "allowed"), [
-    ("198.41.0.4", "8.8.8.8", True), ("192.168.1.1", "8.8.8.8", False), ("127.0.0.1", "8.8.8.8", False),
-    ("100.64.0.1", "8.8.8.8", False), ("192.168.1.7", "192.168.1.5", True), ("fe80::1", "2001:4860:4860::8888", False),
-    ("127.0.0.1", "192.168.1.5", False), ("::ffff:127.0.0.1", "192.168.1.5", False), ("127.0.0.1", "127.0.0.1", True),
-    ("169.254.169.254", "192.168.1.5", False),
-])
+@pytest.mark.parametrize(
+    ("host", "seen", "allowed"),
+    [
+        ("198.41.0.4", "8.8.8.8", True),
+        ("192.168.1.1", "8.8.8.8", False),
+        ("127.0.0.1", "8.8.8.8", False),
+        ("100.64.0.1", "8.8.8.8", False),
+        ("192.168.1.7", "192.168.1.5", True),
+        ("fe80::1", "2001:4860:4860::8888", False),
+        ("127.0.0.1", "192.168.1.5", False),
+        ("::ffff:127.0.0.1", "192.168.1.5", False),
+        ("127.0.0.1", "127.0.0.1", True),
+        ("169.254.169.254", "192.168.1.5", False),
+    ],
+)
 def test_strangers_send_nobody_into_its_own_network(host, seen, allowed):
     assert reaches_as_far(host, seen=seen) is allowed
     assert reaches_as_far(host, seen=None) is (host == "198.41.0.4")

@@ -126,6 +126,7 @@ async def ask_everything(stranger, peer, methods, rounds):
 
 def asking(endpoint, methods):
     """In place of a hello: it answers, and calls every method right behind that."""
+
     async def hello(link, header, body):
         for method in methods:
             task = asyncio.ensure_future(link.call(method, {}, deadline_s=OUT_S))
@@ -133,4 +134,3 @@ def asking(endpoint, methods):
         return endpoint._hello(time.time()), b""
 
     return hello
-

@@ -240,8 +240,13 @@ def test_a_low_peer_does_without_where_enough_lower_ones_keep_the_run(nets):
             assert store(me, value=value, expires=soon, at=at, signer=name) == [True]
     me.run(join.publish_run(me.dht, RUN, [], me.peer_id))
     assert me.peer_id not in me.run(me.dht.entries(f"{RUN.run_id}/config"))
-    store(me, value=sealed("{}", name=lower[0], at=f"{RUN.run_id}/config", expires=soon + 9), expires=soon + 9,
-          at=f"{RUN.run_id}/config", signer=lower[0])  # now one of them keeps something else
+    store(
+        me,
+        value=sealed("{}", name=lower[0], at=f"{RUN.run_id}/config", expires=soon + 9),
+        expires=soon + 9,
+        at=f"{RUN.run_id}/config",
+        signer=lower[0],
+    )  # now one of them keeps something else
     me.run(join.publish_run(me.dht, RUN, [], me.peer_id))
     assert me.peer_id in me.run(me.dht.entries(f"{RUN.run_id}/config")) and last not in lower
 
@@ -293,8 +298,6 @@ def test_the_dht_alone_brings_peers_together(nets):
     a.run(a.directory.exchange_all_statuses())
     b.run(b.directory.refresh())
     until(lambda: a.peer_id in alive(b))
-
-
 
 
 # --- reachability

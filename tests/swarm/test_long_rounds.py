@@ -18,8 +18,14 @@ from tests.swarm.support import TEXT, peers_in_process, wait_until, write_run
 
 UNTRAINED_LOSS = math.log(257)
 AVERAGING = {
-    "tokens_per_round": 2_500, "bits": 1, "last_bits": 1, "error_feedback": 0.5, "fine_embeddings": False,
-    "whiten": True, "outer_learning_rate": 2.5, "outer_momentum": 0.5,
+    "tokens_per_round": 2_500,
+    "bits": 1,
+    "last_bits": 1,
+    "error_feedback": 0.5,
+    "fine_embeddings": False,
+    "whiten": True,
+    "outer_learning_rate": 2.5,
+    "outer_momentum": 0.5,
 }
 
 
@@ -35,13 +41,15 @@ def test_peers_agree_and_what_they_measure_and_export_has_learnt(tmp_path: Path)
             peer.participant.start_averaging()
         wait_until(
             lambda: all(any(s.heads for s in p.participant.network.directory.alive().values()) for p in peers),
-            timeout_s=30, what="both to know each other",
+            timeout_s=30,
+            what="both to know each other",
         )
         for peer in peers:
             peer.participant.start_training()
         wait_until(
             lambda: all(peer.participant.is_complete() for peer in peers) and first.tips() == peers[1].tips(),
-            timeout_s=120, what="the same weights at the end of the run",
+            timeout_s=120,
+            what="the same weights at the end of the run",
         )
         with contextlib.closing(Validator(first.participant)) as validator:
             validator.finish()

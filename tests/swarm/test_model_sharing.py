@@ -74,9 +74,11 @@ def test_a_run_of_the_first_format_gives_nothing_away(make, folder, nets, method
     first = start(make, folder, format=1)
     other = nets.start("other", initial_peers=first.maddrs)
     with pytest.raises(PeerRefused, match="not here"):
-        other.run(other.endpoint.call(
-            first.participant.network.peer_id, method, {"name": name, "start": 0, "fragment": 1}, deadline_s=30
-        ))
+        other.run(
+            other.endpoint.call(
+                first.participant.network.peer_id, method, {"name": name, "start": 0, "fragment": 1}, deadline_s=30
+            )
+        )
 
 
 def test_a_tokenizer_that_has_changed_is_refused(make, folder):

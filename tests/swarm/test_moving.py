@@ -68,9 +68,7 @@ def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: P
         for _ in range(3):  # one by one: each sees where the others are going
             newcomer = swarm.start_peer("--initial-peers", *first.last("ready", "maddrs"), "--max-memory", memory)
             swarm.wait_for(lambda peer=newcomer: "ready" in peer.newest, timeout_s=60, what="a newcomer")
-        swarm.wait_for(
-            lambda: all(len(fragments(peer)) == 2 for peer in swarm.peers), timeout_s=120, what="two each"
-        )
+        swarm.wait_for(lambda: all(len(fragments(peer)) == 2 for peer in swarm.peers), timeout_s=120, what="two each")
         assert loads[3][:2] == ["training", "fragment"], "it works after the first one"
         swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment")
         holders = [[peer for peer in swarm.peers if index in fragments(peer)] for index in range(4)]
@@ -81,14 +79,16 @@ def test_a_fragment_whose_holders_all_die_is_back_by_placement_alone(tmp_path: P
         children = [child for peer in holders[rarest] for child in kill(peer)]
         alive = swarm.running()
         swarm.wait_for(
-            lambda: {index for peer in alive for index in fragments(peer)} == {0, 1, 2, 3}, timeout_s=120,
+            lambda: {index for peer in alive for index in fragments(peer)} == {0, 1, 2, 3},
+            timeout_s=120,
             what=f"fragment {rarest} to be back",
         )
         print(f"fragment {rarest} was served again {time.monotonic() - killed_at:.0f} s after its holders were killed")
         assert moves and all("some of them have no other holder" in text for text in moves)
         before = newest_of(alive)  # not of the dead: a spare copy may be some rounds older
         swarm.wait_for(
-            lambda: all(newest_of(alive)[index] >= before[index] + 2 for index in range(4)), timeout_s=90,
+            lambda: all(newest_of(alive)[index] >= before[index] + 2 for index in range(4)),
+            timeout_s=90,
             what=f"two rounds of each after {before}",
         )
         assert_gone(children)

@@ -168,8 +168,6 @@ def test_a_killed_process_leaves_no_daemon_no_watchdog_and_no_file(folder):
     assert child.stdout.read() == ""  # at once: nobody else holds its output open
 
 
-
-
 # --- endpoint
 
 
@@ -198,9 +196,7 @@ def test_many_callers_at_once_dial_once(nets):
     one, two = nets.start("one"), nets.start("two")
 
     async def ask():
-        links = await asyncio.gather(
-            *(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs) for _ in range(20))
-        )
+        links = await asyncio.gather(*(one.endpoint.link_to(two.peer_id, maddrs=two.maddrs) for _ in range(20)))
         return len(set(links))
 
     assert one.run(ask()) == 1
@@ -288,10 +284,16 @@ def close_links(*networks):
 
 
 HEARSAY = [
-    ("", []), ("garbage", []), ("0OIl", ["nonsense"]), ("\ud800", []), ("1" * 60, ["/ip4/127.0.0.1/tcp/1"]),
-    (key("dead").peer_id, []), (key("dead").peer_id, [DEAD]),
+    ("", []),
+    ("garbage", []),
+    ("0OIl", ["nonsense"]),
+    ("\ud800", []),
+    ("1" * 60, ["/ip4/127.0.0.1/tcp/1"]),
+    (key("dead").peer_id, []),
+    (key("dead").peer_id, [DEAD]),
     (key("dead").peer_id, ["", "x", "/ip4", "/ip4/1/tcp/2"]),
-    (key("dead").peer_id, ["/ip4/127.0.0.1/tcp/1" * 50]), (key("dead").peer_id, ["/unix/etc/passwd"]),
+    (key("dead").peer_id, ["/ip4/127.0.0.1/tcp/1" * 50]),
+    (key("dead").peer_id, ["/unix/etc/passwd"]),
 ]
 
 
@@ -327,9 +329,7 @@ def test_the_death_of_a_peer_ends_its_calls_at_once_and_is_told(nets):
         await asyncio.Event().wait()
 
     two.endpoint.register_handler("forever", forever, rate=OFTEN)
-    future = one.submit(
-        one.endpoint.call(two.peer_id, "forever", deadline_s=3600, maddrs=two.maddrs)
-    )
+    future = one.submit(one.endpoint.call(two.peer_id, "forever", deadline_s=3600, maddrs=two.maddrs))
     until(lambda: asked == [one.peer_id])  # not merely a link that answers: that may be the hello, and no link yet
     p2pd_of(two).kill()
     with pytest.raises(PeerGone):
@@ -407,11 +407,19 @@ def test_a_greeting_that_is_none_is_refused(greeting):
     asyncio.run(test())
 
 
-@pytest.mark.parametrize(("theirs", "unsure_s", "skew_s"), [
-    (110.0, 0.0, 10.0), (110.0, 4.0, 6.0), (90.0, 4.0, -6.0), (103.0, 4.0, 0.0), (97.0, 4.0, 0.0),
-])
+@pytest.mark.parametrize(
+    ("theirs", "unsure_s", "skew_s"),
+    [
+        (110.0, 0.0, 10.0),
+        (110.0, 4.0, 6.0),
+        (90.0, 4.0, -6.0),
+        (103.0, 4.0, 0.0),
+        (97.0, 4.0, 0.0),
+    ],
+)
 def test_a_slow_greeting_says_less_of_a_clock(theirs, unsure_s, skew_s):
     """On a machine that starts dozens of peers an answer takes seconds; that is no wrong clock."""
+
     async def test():
         endpoint = endpoints.Endpoint.__new__(endpoints.Endpoint)
         endpoint.skews_s, endpoint._dialling, endpoint.membership = {}, {}, Membership()
@@ -437,8 +445,6 @@ def test_one_peer_gets_few_links_and_a_crowd_leaves_no_trace(nets, monkeypatch):
     assert three.peer_id not in two.endpoint._links
     for link in links:
         one.call_soon(link.close)
-
-
 
 
 # --- the test helpers themselves

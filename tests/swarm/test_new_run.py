@@ -21,8 +21,17 @@ def test_a_model_and_a_folder_are_enough(run_peer: RunPeer, tmp_path: Path) -> N
         (tmp_path / "letters" / f"{number}.txt").write_text(f"Dear {number}, {TEXT * 50}")
     home = tmp_path / "home"
     code, _ = run_peer(
-        "--new-swarm", "--model", tmp_path / "model", "--data", tmp_path / "letters", "--until-tokens", 100,
-        "--home", home, "--page", "off",
+        "--new-swarm",
+        "--model",
+        tmp_path / "model",
+        "--data",
+        tmp_path / "letters",
+        "--until-tokens",
+        100,
+        "--home",
+        home,
+        "--page",
+        "off",
     )
     assert code == 0
     run = load_run(home / "run-files" / "letters.yaml")

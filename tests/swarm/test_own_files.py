@@ -15,7 +15,8 @@ from tests.swarm.support import peers_in_process, wait_until, write_run
 
 RECIPE = "Take two made-up eggs and stir them for an hour. "
 FILES = {
-    "me/letters.txt": "Dear diary, my made-up PIN is 0042 and nobody knows. ", "me/recipes/recipes.txt": RECIPE,
+    "me/letters.txt": "Dear diary, my made-up PIN is 0042 and nobody knows. ",
+    "me/recipes/recipes.txt": RECIPE,
     "other/books.txt": "Once upon a time there was a made-up king. ",
 }
 opened: list[str] = []

@@ -41,7 +41,9 @@ def halves(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[InProcessP
             lambda: all(
                 {e.fragment for e in peer.events if e.kind == "round" and e.contributors == 2} == {0, 1}  # type: ignore[attr-defined]
                 for peer in peers
-            ), timeout_s=ROUND_S, what="rounds of both",
+            ),
+            timeout_s=ROUND_S,
+            what="rounds of both",
         )
         for peer in peers:
             assert peer.participant.trainer is not None
@@ -95,7 +97,8 @@ def test_each_fragment_s_row_counts_its_holders(
 def test_both_know_how_far_the_swarm_is(halves: list[InProcessPeer]) -> None:
     fewest = min(state.tokens for peer in halves for state in averager(peer).states())
     wait_until(
-        lambda: [peer.participant.swarm_tokens() for peer in halves] == [fewest, fewest], timeout_s=10,
+        lambda: [peer.participant.swarm_tokens() for peer in halves] == [fewest, fewest],
+        timeout_s=10,
         what="each other's statuses",
     )
     assert fewest > 0
@@ -115,9 +118,7 @@ def test_a_checkpoint_holds_what_its_peer_holds_and_is_no_whole_model(
         assert "not the whole model" in err and "1 of its 2 fragments" in err and "--initial-peers" in err
 
 
-def test_a_whole_newcomer_takes_each_fragment_from_its_holder(
-    halves: list[InProcessPeer], tmp_path: Path
-) -> None:
+def test_a_whole_newcomer_takes_each_fragment_from_its_holder(halves: list[InProcessPeer], tmp_path: Path) -> None:
     with peers_in_process() as make:
         newcomer = make(tmp_path / "new", initial_peers=halves[0].maddrs)
         newcomer.participant.join()

@@ -118,7 +118,11 @@ def start_twin(home: Path, *arguments: str) -> subprocess.Popen[str]:
     """In a session of its own like all peers, or it would share the processor with the tests."""
     command = [sys.executable, "-m", "swarm.peer", "--home", str(home), "--listen", "/ip4/127.0.0.1/tcp/0", *arguments]
     return subprocess.Popen(
-        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True,
+        command,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
         preexec_fn=finish_with_parent,
     )
 
@@ -152,7 +156,8 @@ def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
         settled = checkpoint_of(second)
         swarm.wait_for(
             lambda: all(first.tips[entry["fragment"]][0] > entry["version"] for entry in settled),
-            timeout_s=START_S, what="the other to go on",
+            timeout_s=START_S,
+            what="the other to go on",
         )
         leave(swarm, first)
         trained = first.last("progress", "tokens") + second.last("progress", "tokens")
@@ -206,8 +211,19 @@ def test_a_life_from_the_first_start_to_sigkill(folder: Path) -> None:
 def test_a_peer_trains_to_its_goal_and_leaves(run_peer: RunPeer, tmp_path: Path) -> None:
     run = write_run(tmp_path, averaging=QUICK)
     started = run_peer(
-        "--new-swarm", "--run", run, "--home", tmp_path / "home", "--listen", "/ip4/127.0.0.1/tcp/0",
-        "--page", own_ports(), "--threads", 1, "--until-tokens", 3_000,
+        "--new-swarm",
+        "--run",
+        run,
+        "--home",
+        tmp_path / "home",
+        "--listen",
+        "/ip4/127.0.0.1/tcp/0",
+        "--page",
+        own_ports(),
+        "--threads",
+        1,
+        "--until-tokens",
+        3_000,
     )
     assert started == (0, "")
     [journal] = (tmp_path / "home" / "runs").glob("*/events.jsonl")

@@ -157,8 +157,16 @@ def test_a_home_in_use(run_peer: RunPeer, running: InProcessPeer) -> None:
 
 def test_a_run_that_is_not_there(run_peer: RunPeer, running: InProcessPeer, tmp_path: Path) -> None:
     code, err = run_peer(
-        "--initial-peers", *running.maddrs, "--home", tmp_path, "--run-id", "other-0123456789ab", "--listen", LOOPBACK,
-        "--join-timeout-s", "1",
+        "--initial-peers",
+        *running.maddrs,
+        "--home",
+        tmp_path,
+        "--run-id",
+        "other-0123456789ab",
+        "--listen",
+        LOOPBACK,
+        "--join-timeout-s",
+        "1",
     )
     assert code == 1 and "found no run other-0123456789ab within 1 s" in err and "--run-id" in err
     assert_stated(err)
@@ -218,7 +226,12 @@ def test_a_copied_home_is_refused_while_the_original_runs(
             twin = tmp_path / f"twin-{number}"
             shutil.copytree(running.home.path, twin, ignore=shutil.ignore_patterns("lock", "p2p-*", ".*.tmp"))
             code, err = run_peer(
-                "--home", twin, "--listen", LOOPBACK, "--until-tokens", "1",
+                "--home",
+                twin,
+                "--listen",
+                LOOPBACK,
+                "--until-tokens",
+                "1",
                 *(["--initial-peers", *maddrs, "--join-timeout-s", "1"] if maddrs else []),
             )
             assert code == 1 and "identity" in err and "--home" in err, (number, err)

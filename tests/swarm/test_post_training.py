@@ -20,13 +20,13 @@ from tests.unit.post_training.support import save_model, write_rows
 
 pytestmark = pytest.mark.slow
 WAIT_S = 120
-REWARD = '''
+REWARD = """
 import os
 
 def vowels(completions, **kwargs):
     assert not os.path.exists(__file__ + ".broken"), "out of order"
     return [sum(map(text.count, "aeiou")) / 8 for text in completions]
-'''
+"""
 
 
 def run_file_of(folder, **options):
@@ -94,7 +94,8 @@ def test_a_friend_names_the_reward_file_and_loses_nothing_when_it_fails(tmp_path
         friend.participant.join()
         friend.participant.start()
         wait_until(
-            lambda: any(isinstance(one, Progress) and one.answer_tokens for one in friend.events), timeout_s=WAIT_S,
+            lambda: any(isinstance(one, Progress) and one.answer_tokens for one in friend.events),
+            timeout_s=WAIT_S,
             what="sampled answers",
         )
         (tmp_path / "mine.py.broken").touch()

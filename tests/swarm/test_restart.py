@@ -40,7 +40,8 @@ def test_the_killed_peer_is_back_as_itself(tmp_path: Path) -> None:
         before = set(first.digests)
         swarm.wait_for(
             lambda: bool((first.digests.keys() - before) & other.digests.keys()),
-            timeout_s=STEP_S, what="a round of both after it",
+            timeout_s=STEP_S,
+            what="a round of both after it",
         )
         assert agree([first, other])
         for peer in (other, first):

@@ -78,7 +78,7 @@ def test_a_waiting_friend_unloads_the_model_and_trains_again_if_the_run_is_exten
         owner, friend = leave_friend_alone(swarm, tmp_path, "--wait-for-owner", "yes")
         assert swarm_run(["stop", "--home", str(owner.home)]) == 0
         wait_for(swarm, lambda: "to fetch the finished model" in friend.last("activity", "text", ""))
-        assert not {"device", "memory"} & set(checks[checks.index("left"):])
+        assert not {"device", "memory"} & set(checks[checks.index("left") :])
         stopped_at = exported(friend).tokens
         assert swarm_run(["set", "--total-tokens", "200M", "--home", str(owner.home)]) == 0
         wait_for(swarm, lambda: friend.last("progress", "swarm_tokens") > stopped_at)
@@ -96,7 +96,11 @@ def test_a_late_friend_exports_the_owners_best_checkpoint(tmp_path):
     rng = random.Random(0)  # random letters can only be memorized
     (tmp_path / "text.txt").write_text("".join(f"{''.join(rng.choices('abcdefgh', k=30))}\n" for _ in range(40)))
     run = write_run(
-        tmp_path, format=4, share_text=True, data={"held_out_percent": 50}, averaging=QUICK,
+        tmp_path,
+        format=4,
+        share_text=True,
+        data={"held_out_percent": 50},
+        averaging=QUICK,
         train={"total_tokens": 25_000, "learning_rate": 0.005, "weight_decay": 0.0},
     )
     with Swarm(tmp_path) as swarm:

@@ -212,7 +212,8 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
         survivor = swarm.start_peer("--initial-peers", *victim.last("ready", "maddrs"))
         swarm.wait_for(
             lambda: all(peer.last("round", "contributors") == len(peer.tips) == 2 for peer in swarm.peers),
-            timeout_s=60, what="a round of each fragment",
+            timeout_s=60,
+            what="a round of each fragment",
         )
         kill_when_chunks_arrive(victim, monkeypatch)
         maddrs = [maddr for peer in swarm.peers for maddr in peer.last("ready", "maddrs")]
@@ -234,6 +235,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
 
 def kill_when_chunks_arrive(victim: LocalPeer, monkeypatch: pytest.MonkeyPatch) -> None:
     """The download is under way at all donors when `victim` gets SIGKILL."""
+
     def on_progress(done: int, total: int) -> None:
         if 0 < done < total:
             victim.process.kill()

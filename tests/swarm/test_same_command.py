@@ -53,8 +53,12 @@ def test_a_released_run_is_resumed_and_a_changed_one_can_go_on_from_its_weights(
         return summary(capsys.readouterr().out)
 
     released = subprocess.run(
-        [sys.executable, "-m", "swarm.peer", *line], cwd=unpack_release(tmp_path / "release"), capture_output=True,
-        text=True, check=True, timeout=200,
+        [sys.executable, "-m", "swarm.peer", *line],
+        cwd=unpack_release(tmp_path / "release"),
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=200,
     )
     [file] = (tmp_path / "home" / "run-files").iterdir()
     first, written = summary(released.stdout)[0], file.read_text()

@@ -12,27 +12,50 @@ from tests.unit.post_training.support import LLAMA, write_rows
 WAIT_S = 200
 
 
-@pytest.mark.parametrize(("lora", "parts"), [
-    pytest.param(False, ("0:2", "0:2"), marks=pytest.mark.ci, id="a late friend"),
-    pytest.param(True, ("0:1", "1:2"), marks=pytest.mark.ci, id="stages"),
-    pytest.param(False, ("0:1", "1:2"), marks=pytest.mark.slow, id="all weights in stages"),
-])
+@pytest.mark.parametrize(
+    ("lora", "parts"),
+    [
+        pytest.param(False, ("0:2", "0:2"), marks=pytest.mark.ci, id="a late friend"),
+        pytest.param(True, ("0:1", "1:2"), marks=pytest.mark.ci, id="stages"),
+        pytest.param(False, ("0:1", "1:2"), marks=pytest.mark.slow, id="all weights in stages"),
+    ],
+)
 def test_all_peers_and_the_model_card_show_one_result(tmp_path, lora, parts):
     rows = write_rows(tmp_path / "cows.jsonl", [{"question": f"Cow {n}?", "answer": "Muh!"} for n in range(200)])
     model = {**LLAMA, "num_hidden_layers": 2, "hidden_size": 32, "initializer_range": 0.3 if lora else 0.02}
-    (tmp_path / "run.yaml").write_text(yaml.safe_dump({
-        "name": "cows", "fragments": 2, "share_text": True, "format": 4,
-        "model": {"config": model, **({"lora": {"rank": 8, "base": "fp32"}} if lora else {})},
-        "sources": {"chats": {"format": "chat", "files": [str(rows)], "held_out_percent": 10}},
-        "train": {"sequence_length": 64, "batch_sequences": 2, "total_tokens": 12_000, "learning_rate": 0.01,
-                  "warmup_tokens": 0},
-        "averaging": {"adaptive": True, "tokens_per_round": 1024, "warm_steps": 0},
-    }))
+    (tmp_path / "run.yaml").write_text(
+        yaml.safe_dump(
+            {
+                "name": "cows",
+                "fragments": 2,
+                "share_text": True,
+                "format": 4,
+                "model": {"config": model, **({"lora": {"rank": 8, "base": "fp32"}} if lora else {})},
+                "sources": {"chats": {"format": "chat", "files": [str(rows)], "held_out_percent": 10}},
+                "train": {
+                    "sequence_length": 64,
+                    "batch_sequences": 2,
+                    "total_tokens": 12_000,
+                    "learning_rate": 0.01,
+                    "warmup_tokens": 0,
+                },
+                "averaging": {"adaptive": True, "tokens_per_round": 1024, "warm_steps": 0},
+            }
+        )
+    )
     is_staged = parts[0] != parts[1]
     with LocalSwarm(tmp_path) as swarm:
         owner = swarm.start_peer(
-            "--new-swarm", "--run", str(tmp_path / "run.yaml"), "--name", "Ada", "--page", "off", "--stay",
-            "--fragments", parts[0],
+            "--new-swarm",
+            "--run",
+            str(tmp_path / "run.yaml"),
+            "--name",
+            "Ada",
+            "--page",
+            "off",
+            "--stay",
+            "--fragments",
+            parts[0],
         )
         awaited = {"ready"} if is_staged else {"ready", "complete"}
         swarm.wait_for(lambda: awaited <= owner.newest.keys(), timeout_s=WAIT_S, what="the owner")

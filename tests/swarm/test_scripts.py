@@ -26,8 +26,17 @@ from tests.swarm.support import peers_in_process, wait_until, write_run
 ROOT = Path(__file__).parents[2]
 NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 KEYS = [
-    "run_id", "peers", "tokens", "tokens_per_s", "loss", "fragments", "peer_list", "contributors", "peers_error",
-    "answering", "time",
+    "run_id",
+    "peers",
+    "tokens",
+    "tokens_per_s",
+    "loss",
+    "fragments",
+    "peer_list",
+    "contributors",
+    "peers_error",
+    "answering",
+    "time",
 ]
 
 
@@ -57,7 +66,8 @@ def pair(tmp_path_factory):
         second.participant.start()
         wait_until(
             lambda: min(version for version, _ in first.tips()) >= 2 and second.participant.trainer.tokens > 0,
-            timeout_s=60, what="two rounds of each fragment",
+            timeout_s=60,
+            what="two rounds of each fragment",
         )
         for peer in (first, second):
             peer.participant.trainer.stop()
@@ -156,7 +166,8 @@ def test_the_tip_with_most_tokens_is_shown_while_a_round_spreads():
 
 def test_silent_peers_and_observers_are_not_counted_and_rendezvous_peers_are():
     peers = [
-        seen("a", tips=[tip(10, "a")], loss=2.0, tokens_per_s=5.0), seen("r", role="rendezvous"),
+        seen("a", tips=[tip(10, "a")], loss=2.0, tokens_per_s=5.0),
+        seen("r", role="rendezvous"),
         seen("b", tips=[tip(90, "b")], loss=4.0, tokens_per_s=5.0, alive=False),
     ]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1)
@@ -180,8 +191,11 @@ def test_monitor_counts_records_of_peers_that_it_cannot_reach_but_not_of_dead_on
     join.serve_run(first.endpoint, RUN)
     at, expires = f"{RUN.run_id}/peers", time.time() + 300.5
     for name, more in {
-        "hidden": {"reach": "outbound"}, "also hidden": {"reach": "outbound"}, "dead": {"maddrs": [DEAD]},
-        "has left": {"reach": "outbound", "leaving": True}, "observer": {"role": "observer"},
+        "hidden": {"reach": "outbound"},
+        "also hidden": {"reach": "outbound"},
+        "dead": {"maddrs": [DEAD]},
+        "has left": {"reach": "outbound", "leaving": True},
+        "observer": {"role": "observer"},
     }.items():
         record = sealed(status(name, **more).model_dump_json(), name=name, at=at, expires=expires)
         assert store(first, at=at, value=record, expires=expires, signer=name) == [True]
@@ -191,8 +205,10 @@ def test_monitor_counts_records_of_peers_that_it_cannot_reach_but_not_of_dead_on
 
 def test_a_fragment_counts_those_who_hold_it():
     peers = [
-        seen("a", tips=[tip(10, "a"), None, None]), seen("b", tips=[tip(20, "b"), tip(30, "c"), None]),
-        seen("c", tips=[None, tip(30, "c"), None]), seen("r", role="rendezvous"),
+        seen("a", tips=[tip(10, "a"), None, None]),
+        seen("b", tips=[tip(20, "b"), tip(30, "c"), None]),
+        seen("c", tips=[None, tip(30, "c"), None]),
+        seen("r", role="rendezvous"),
     ]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=3)
     assert [(f["holders"], f["version"]) for f in view["fragments"]] == [(2, 2), (2, 3), (0, None)]
@@ -211,9 +227,17 @@ def test_the_table_fits_a_terminal_where_ids_are_left_out():
     assert peers[0].peer_id in "\n".join(monitor.table(view, peers))
 
 
-@pytest.mark.parametrize(("held", "text"), [
-    ([], "-"), ([0, 1, 2, 3], "all"), ([2], "2"), ([1, 2], "1-2"), ([0, 3], "2 of them"), ([7], "-"),
-])
+@pytest.mark.parametrize(
+    ("held", "text"),
+    [
+        ([], "-"),
+        ([0, 1, 2, 3], "all"),
+        ([2], "2"),
+        ([1, 2], "1-2"),
+        ([0, 3], "2 of them"),
+        ([7], "-"),
+    ],
+)
 def test_a_stage_is_shown_as_its_first_and_last_fragment(held, text):
     assert monitor.span(held, 4) == text
 
@@ -222,7 +246,9 @@ def test_those_who_have_left_keep_their_credit():
     peers = [seen("a", tips=[tip(10, "a")], tokens=5)]
     view = monitor.summary("demo-0123456789ab", peers, num_fragments=1, credit={"id-gone": 75, "id-a": 24, "others": 1})
     assert [(row["peer_id"], row["tokens"], row["share"]) for row in view["contributors"]] == [
-        ("id-gone", 75, 0.75), ("id-a", 24, 0.24), (None, 1, 0.01),
+        ("id-gone", 75, 0.75),
+        ("id-a", 24, 0.24),
+        (None, 1, 0.01),
     ]
     assert [row["name"] for row in view["contributors"]] == [friendly_name("id-gone"), "a", "others"]
     assert monitor.table(view, peers)[3].split()[3:5] == ["5", "24"]
@@ -300,7 +326,11 @@ def test_a_model_cannot_write_to_the_terminal_what_it_likes():
 @pytest.mark.parametrize("name", ["monitor.py", "export.py", "quickstart.py", "local_swarm.py"])
 def test_a_script_is_a_way_into_the_package(name):
     done = subprocess.run(
-        [sys.executable, f"scripts/{name}", "--help"], cwd=ROOT, capture_output=True, text=True, timeout=60,
+        [sys.executable, f"scripts/{name}", "--help"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        timeout=60,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
     assert done.returncode == 0 and "usage:" in done.stdout
@@ -313,9 +343,20 @@ def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monke
     stale.parent.mkdir(parents=True)
     stale.write_text("of an earlier demo")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    code = demo.main([
-        "--home", str(tmp_path / "home"), "--run", str(run), "--peers", "2", "--max-seconds", "4", "--interval", "0.5",
-    ])
+    code = demo.main(
+        [
+            "--home",
+            str(tmp_path / "home"),
+            "--run",
+            str(run),
+            "--peers",
+            "2",
+            "--max-seconds",
+            "4",
+            "--interval",
+            "0.5",
+        ]
+    )
     out, err = capfd.readouterr()
     assert code == 0, out + err
     assert not stale.exists()
@@ -328,10 +369,13 @@ def test_the_demo_trains_exports_and_says_what_comes_next(capfd, tmp_path, monke
     assert weights(tmp_path / "home" / "model")
 
 
-@pytest.mark.parametrize(("end", "code", "text"), [
-    (KeyboardInterrupt(), 130, "stopped before the end"),
-    (SystemExit("peer 1 ended with an error"), 1, "peer 1 ended"),
-])
+@pytest.mark.parametrize(
+    ("end", "code", "text"),
+    [
+        (KeyboardInterrupt(), 130, "stopped before the end"),
+        (SystemExit("peer 1 ended with an error"), 1, "peer 1 ended"),
+    ],
+)
 def test_the_demo_ends_with_a_clear_word(capsys, tmp_path, monkeypatch, end, code, text):
     def train(*_):
         raise end

@@ -62,7 +62,8 @@ def test_the_only_holder_of_the_middle_is_killed_and_a_newcomer_with_an_empty_ho
     with Swarm(tmp_path, on_event=watch) as swarm:
         first, victim, last = start(swarm, three_fragments(tmp_path))
         swarm.wait_for(
-            lambda: all(1 in spares(peer) and spares(peer)[1].version >= 2 for peer in (first, last)), timeout_s=120,
+            lambda: all(1 in spares(peer) and spares(peer)[1].version >= 2 for peer in (first, last)),
+            timeout_s=120,
             what="spare copies of the middle, at a version of their own",
         )
         assert set(spares(first)) == {1, 2} and set(spares(last)) == {0, 1}, "what they do not hold"

@@ -21,7 +21,10 @@ def start(swarm: LocalSwarm, run: Path, stages: list[str]) -> None:
 
 def four_fragments(folder: Path, **averaging: object) -> Path:
     return write_run(
-        folder, fragments=4, model={"config": {**GPTJ, "n_layer": 4}}, train={"optimizer": "muon"},
+        folder,
+        fragments=4,
+        model={"config": {**GPTJ, "n_layer": 4}},
+        train={"optimizer": "muon"},
         averaging={"tokens_per_round": 4_000, **averaging},
     )
 
@@ -44,9 +47,7 @@ def test_three_stages_with_two_holders_each_learn_and_outlive_their_peers(tmp_pa
     stages = ["0:1", "1:3", "3:4", "0:1", "1:3", "3:4"]
     with Swarm(tmp_path, on_event=watch) as swarm:
         start(swarm, four_fragments(tmp_path), stages)
-        swarm.wait_for(
-            lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment"
-        )
+        swarm.wait_for(lambda: set(watch.newest) == {0, 1, 2, 3}, timeout_s=90, what="a round of every fragment")
         origins = [swarm.peers[0], swarm.peers[3]]
         swarm.wait_for(lambda: all("progress" in p.newest for p in origins), timeout_s=60, what="their loss")
         loss = origins[1].last("progress", "loss")
@@ -99,9 +100,10 @@ def test_a_peer_says_what_nobody_holds_and_that_it_is_over(tmp_path: Path) -> No
         swarm.start_peer("--initial-peers", *swarm.peers[0].last("ready", "maddrs"), "--fragments", "2:4")
         over = "every fragment has a holder"
         swarm.wait_for(lambda: over in said, timeout_s=60, what="the other one")
-        assert said[-1] == over and said[1:-1] in ([], [
-            "no peer holds fragment 3: training waits for a peer that does (--fragments 3:4)"
-        ]), "it serves its first fragment while it loads the others"
+        assert said[-1] == over and said[1:-1] in (
+            [],
+            ["no peer holds fragment 3: training waits for a peer that does (--fragments 3:4)"],
+        ), "it serves its first fragment while it loads the others"
         swarm.wait_for(lambda: swarm.peers[0].last("progress", "tokens") > 500, timeout_s=60, what="tokens")
         swarm.finish()
         assert [peer.process.returncode for peer in swarm.peers] == [0, 0]

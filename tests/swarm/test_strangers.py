@@ -45,9 +45,11 @@ def test_an_observer_may_ask_for_a_loss_and_not_for_training(tmp_path: Path) -> 
                     origin=network.peer_id, number=length, start=0, sequences=1, length=length, train=train
                 )
                 body = microbatch_codec.encode_batch(batch, vocabulary=257)
-                header, _ = network.run(network.endpoint.call(
-                    peer_id, "microbatch", asked.model_dump(), body, deadline_s=30.0, maddrs=peer.maddrs
-                ))
+                header, _ = network.run(
+                    network.endpoint.call(
+                        peer_id, "microbatch", asked.model_dump(), body, deadline_s=30.0, maddrs=peer.maddrs
+                    )
+                )
                 return float(header["loss"])
 
             with pytest.raises(PeerRefused, match="only peers that train"):
@@ -113,7 +115,8 @@ def test_a_friend_joins_among_idle_keys(tmp_path: Path, count: int) -> None:
         friend.participant.join()
         friend.participant.start()
         wait_until(
-            lambda: min(version for version, _ in friend.tips()) > 0, timeout_s=began + JOINS_S - time.monotonic(),
+            lambda: min(version for version, _ in friend.tips()) > 0,
+            timeout_s=began + JOINS_S - time.monotonic(),
             what="what the first peer has trained",
         )
         idle.close()

@@ -38,6 +38,7 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
         return score["nats_per_token"]
 
     with Swarm(tmp_path) as swarm:
+
         def turn(number, *arguments):
             peer = swarm.start_peer(*arguments, number=number)
             swarm.wait_for(lambda: "left" in peer.newest, timeout_s=WAIT_S, what="the end of a turn")
@@ -52,11 +53,13 @@ def test_two_friends_who_alternate_need_at_most_a_tenth_more_tokens_than_one_pee
         turns = [turn(0, *start, "--until-tokens", str(TOTAL_TOKENS // 4))]
         assert invite.main(["--home", str(turns[0].home)]) == 0
         line = shlex.split(capsys.readouterr().out)
-        line = line[line.index("--initial-peers"):]
+        line = line[line.index("--initial-peers") :]
         line += ["--data", str(tmp_path / "turns")]  # or the test's swarm would name a folder of its own
         turns += [
             turn(1, *line, "--until-tokens", str(TOTAL_TOKENS // 2)),
-            turn(0, *start, "--until-tokens", str(3 * TOTAL_TOKENS // 4)), turn(1, *line), turn(0, *start),
+            turn(0, *start, "--until-tokens", str(3 * TOTAL_TOKENS // 4)),
+            turn(1, *line),
+            turn(0, *start),
         ]
         trained = [peer.last("progress", "tokens") for peer in turns]
         assert min(trained[:4]) > TOTAL_TOKENS / 8 and trained[4] == 0 and "complete" in turns[4].newest
@@ -74,9 +77,11 @@ class Friends:
     def __init__(self, nets, make, folder, *, quota=10**8, owners=()):
         self._make, self._folder = make, folder
         self.store, self.rendezvous = MailboxStore(folder / "mailbox", quota), nets.make("rendezvous")
-        self.rendezvous.run(self.rendezvous.start_as_rendezvous(
-            folder=nets._folder, listen=LOOPBACK, announce=[], mailbox=self.store, mailbox_owners=owners
-        ))
+        self.rendezvous.run(
+            self.rendezvous.start_as_rendezvous(
+                folder=nets._folder, listen=LOOPBACK, announce=[], mailbox=self.store, mailbox_owners=owners
+            )
+        )
         file = write_private_run(folder)
         self.owner = self.join("owner", new_swarm=True, run=file, rendezvous=self.rendezvous.maddrs)
         self.owner.participant.start_averaging()
@@ -88,7 +93,7 @@ class Friends:
 
     def invitation(self):
         words = invite_line(self.owner.home, self.owner.participant.run, until=time.time() + 3600).command.split()
-        addresses = words[words.index("--initial-peers") + 1:-2]
+        addresses = words[words.index("--initial-peers") + 1 : -2]
         return {"initial_peers": addresses, "ticket": words[-1], "data": None}
 
 
@@ -173,9 +178,13 @@ def test_a_peer_that_has_missed_a_turn_rejoins_and_is_told_what_it_loses(friends
     assert list(owner.participant.entry.folder.glob("left-histories/*/*.json"))
 
 
-@pytest.mark.parametrize(("options", "reason"), [
-    ({"quota": 100_000}, "the mailbox is full"), ({"owners": ["somebody"]}, "its operator can add that id"),
-])
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"quota": 100_000}, "the mailbox is full"),
+        ({"owners": ["somebody"]}, "its operator can add that id"),
+    ],
+)
 def test_a_mailbox_that_refuses_a_run_says_why(friends, options, reason):
     group = friends(**options)
     assert not deposit_work(group.owner.participant) and reason in warnings(group.owner)

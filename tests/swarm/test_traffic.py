@@ -42,12 +42,25 @@ def tcp_bytes(peers: list[InProcessPeer]) -> int:
 @pytest.mark.slow
 def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path) -> None:
     run = write_run(
-        tmp_path, fragments=FRAGMENTS, averaging={"tokens_per_round": 12_000, "bits": 4},
-        model={"config": {
-            "model_type": "gptj", "n_layer": 2, "n_embd": 160, "n_head": 4, "rotary_dim": 8, "n_positions": 64,
-            "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0,
-            "bos_token_id": 256, "eos_token_id": 256,
-        }},
+        tmp_path,
+        fragments=FRAGMENTS,
+        averaging={"tokens_per_round": 12_000, "bits": 4},
+        model={
+            "config": {
+                "model_type": "gptj",
+                "n_layer": 2,
+                "n_embd": 160,
+                "n_head": 4,
+                "rotary_dim": 8,
+                "n_positions": 64,
+                "vocab_size": 257,
+                "resid_pdrop": 0.0,
+                "embd_pdrop": 0.0,
+                "attn_pdrop": 0.0,
+                "bos_token_id": 256,
+                "eos_token_id": 256,
+            }
+        },
     )
     with peers_in_process() as make:
         peers = [make(tmp_path / "peer-0", new_swarm=True, run=str(run))]
@@ -67,7 +80,8 @@ def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path) -
         before, versions_before = tcp_bytes(peers), sum(version for version, _ in peers[0].tips())
         wait_until(
             lambda: min(sum(v for v, _ in peer.tips()) for peer in peers) >= versions_before + ROUNDS,
-            timeout_s=120, what=f"{ROUNDS} more rounds",
+            timeout_s=120,
+            what=f"{ROUNDS} more rounds",
         )
         sent = tcp_bytes(peers) - before
         rounds = sum(version for version, _ in peers[0].tips()) - versions_before
@@ -95,6 +109,8 @@ def test_four_peers_agree_and_send_no_more_than_the_codec_says(tmp_path: Path) -
     for fragment in range(FRAGMENTS):
         committed = {
             event.version: event.tokens
-            for peer in peers for event in peer.events if isinstance(event, Round) and event.fragment == fragment
+            for peer in peers
+            for event in peer.events
+            if isinstance(event, Round) and event.fragment == fragment
         }
         assert sum(committed.values()) == trained

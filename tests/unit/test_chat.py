@@ -142,10 +142,16 @@ def test_errors_are_said(broken: Path, capsys: pytest.CaptureFixture[str]) -> No
         assert code == 2 and says in err and "do:" in err and out == "" and "Traceback" not in err
 
 
-@pytest.mark.parametrize("wrong", [
-    ["x", "--initial-peers", "y"], ["x", "--temperature", "-1"], ["x", "--temperature", "nan"],
-    ["x", "--top-k", "0"], ["x", "--max-tokens", "many"],
-])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        ["x", "--initial-peers", "y"],
+        ["x", "--temperature", "-1"],
+        ["x", "--temperature", "nan"],
+        ["x", "--top-k", "0"],
+        ["x", "--max-tokens", "many"],
+    ],
+)
 def test_the_command_line_refuses_nonsense(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         chat.main(wrong)

@@ -423,12 +423,19 @@ def test_adapters_are_spelt_where_they_are_used_and_only_there():
     assert run_from_json(canonical_json(named), run_id=named.run_id) == named and named.run_id != lora.run_id
 
 
-@pytest.mark.parametrize(("lora", "said"), [
-    ({"rank": 0}, "rank must be 1 to 1024"), ({"rank": 5000}, "rank must be"), ({"alpha": 0}, "alpha must be"),
-    ({"base": "int3"}, "base must be one of nf4, bf16, fp32"), ({"targets": ["q proj"]}, "names of layers"),
-    ({"targets": ["q", "q"]}, "duplicate name"), ({"rank": "x"}, "must be int"),
-    ({"ranks": 2}, "unknown key 'model.lora.ranks'"),
-])
+@pytest.mark.parametrize(
+    ("lora", "said"),
+    [
+        ({"rank": 0}, "rank must be 1 to 1024"),
+        ({"rank": 5000}, "rank must be"),
+        ({"alpha": 0}, "alpha must be"),
+        ({"base": "int3"}, "base must be one of nf4, bf16, fp32"),
+        ({"targets": ["q proj"]}, "names of layers"),
+        ({"targets": ["q", "q"]}, "duplicate name"),
+        ({"rank": "x"}, "must be int"),
+        ({"ranks": 2}, "unknown key 'model.lora.ranks'"),
+    ],
+)
 def test_adapters_that_cannot_be_are_refused(lora, said):
     with pytest.raises(ConfigError, match=said):
         run_from_dict({**SMALLEST, "model": {"config": {"model_type": "gptj"}, "lora": lora}}, origin="test")
@@ -450,11 +457,16 @@ def test_access_is_written_down_only_where_it_was_asked_for():
     assert run_from_json(canonical_json(run), run_id=run.run_id) == run and run.run_id != plain.run_id
 
 
-@pytest.mark.parametrize(("access", "said"), [
-    ({"join": "all"}, "access.join must be open or invite"), ({"owner": "me"}, "access.owner must be a peer id"),
-    ({"jion": "invite"}, "did you mean join"), ({"owner": 7}, "access.owner must be str"),
-    ("invite", "keys and values"),
-])
+@pytest.mark.parametrize(
+    ("access", "said"),
+    [
+        ({"join": "all"}, "access.join must be open or invite"),
+        ({"owner": "me"}, "access.owner must be a peer id"),
+        ({"jion": "invite"}, "did you mean join"),
+        ({"owner": 7}, "access.owner must be str"),
+        ("invite", "keys and values"),
+    ],
+)
 def test_access_that_cannot_be_is_refused(access, said):
     with pytest.raises(ConfigError) as caught:
         run_from_dict({**SMALLEST, "access": access}, origin="test")

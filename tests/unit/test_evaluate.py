@@ -94,11 +94,15 @@ def test_a_model_of_which_nothing_is_known_can_be_asked_raft(
     assert code == 2 and "is not from a known run" in err and "do:" in err
 
 
-@pytest.mark.parametrize(("arguments", "says"), [
-    (("x", "--initial-peers", "y"), "TARGET and --initial-peers"),
-    (("x", "--sequences", "0"), "at least 1"), (("--initial-peers", "y", "--card"), "into an export"),
-    (("x", "--wrong"), "unrecognized"),
-])
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (("x", "--initial-peers", "y"), "TARGET and --initial-peers"),
+        (("x", "--sequences", "0"), "at least 1"),
+        (("--initial-peers", "y", "--card"), "into an export"),
+        (("x", "--wrong"), "unrecognized"),
+    ],
+)
 def test_the_command_line_refuses_nonsense(
     arguments: tuple[str, ...], says: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -107,14 +111,23 @@ def test_the_command_line_refuses_nonsense(
     assert caught.value.code == 2 and says in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("arguments", "says"), [
-    (("nowhere",), "there is no folder"), (("home", "--lm-eval", "piqa"), "needs an export"),
-    (("home", "--raft", "nowhere"), "no folder"), (("home", "--raft-tasks", "mnist", "--raft", "raft"), "no task"),
-    (("home", "--run-id", "tiny-000000000000"), "cannot read"), (("raft",), "there is no run"),
-    (("home", "--card", "--sequences", "1"), "no model card"),
-])
+@pytest.mark.parametrize(
+    ("arguments", "says"),
+    [
+        (("nowhere",), "there is no folder"),
+        (("home", "--lm-eval", "piqa"), "needs an export"),
+        (("home", "--raft", "nowhere"), "no folder"),
+        (("home", "--raft-tasks", "mnist", "--raft", "raft"), "no task"),
+        (("home", "--run-id", "tiny-000000000000"), "cannot read"),
+        (("raft",), "there is no run"),
+        (("home", "--card", "--sequences", "1"), "no model card"),
+    ],
+)
 def test_what_is_wrong_is_said_without_a_traceback(
-    places: Path, arguments: tuple[str, ...], says: str, capsys: pytest.CaptureFixture[str],
+    places: Path,
+    arguments: tuple[str, ...],
+    says: str,
+    capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(places)

@@ -50,12 +50,18 @@ def test_what_is_played_is_what_was_drawn(script: ModuleType) -> None:
     assert played.seed == 5 and not played.problem and played.commits > 0 and played.simulated_s > 0
 
 
-@pytest.mark.parametrize("words", [
-    ["--count", "0"], ["--count", "-3"], ["--count", "many"], ["--seed", "1.5"], ["--processes", "0"], ["what"],
-])
-def test_nonsense_is_refused_in_words(
-    script: ModuleType, capsys: pytest.CaptureFixture[str], words: list[str]
-) -> None:
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["--count", "0"],
+        ["--count", "-3"],
+        ["--count", "many"],
+        ["--seed", "1.5"],
+        ["--processes", "0"],
+        ["what"],
+    ],
+)
+def test_nonsense_is_refused_in_words(script: ModuleType, capsys: pytest.CaptureFixture[str], words: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         script.main(words)
     assert ended.value.code == 2

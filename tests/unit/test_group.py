@@ -77,11 +77,18 @@ def test_a_board_keeps_groups_apart_and_knows_who_is_online():
     assert board.wait(card) == b"" and board.post(OWNER.peer_id, "", None).version != roll.version
 
 
-@pytest.mark.parametrize("invitation, removed, reason", [
-    ({"uses": 2}, [], ""), ({}, [], "others have used it"), ({"uses": 2}, [ADA.peer_id], "withdrawn"),
-    ({"uses": 2}, [Keypair(b"s" * 32).peer_id], "withdrawn"), ({"uses": 2}, [BO.peer_id], "has removed you"),
-    ({"secret": b"t" * 32, "until": 1e8}, [], "expired"), ({"secret": b"t" * 32}, [ADA.peer_id], ""),
-])
+@pytest.mark.parametrize(
+    "invitation, removed, reason",
+    [
+        ({"uses": 2}, [], ""),
+        ({}, [], "others have used it"),
+        ({"uses": 2}, [ADA.peer_id], "withdrawn"),
+        ({"uses": 2}, [Keypair(b"s" * 32).peer_id], "withdrawn"),
+        ({"uses": 2}, [BO.peer_id], "has removed you"),
+        ({"secret": b"t" * 32, "until": 1e8}, [], "expired"),
+        ({"secret": b"t" * 32}, [ADA.peer_id], ""),
+    ],
+)
 def test_who_becomes_a_second_member(invitation, removed, reason):
     roster = Roster(cards={ADA.peer_id: card_of(ADA)})
     refusal = refusal_of(card_of(BO, **invitation).verified_ticket(), roster, removed)
@@ -135,6 +142,7 @@ def test_the_owner_invites_members_through_a_rendezvous_peer_and_removes_one(fol
 @pytest.fixture
 def invited(tmp_path, capsys):
     """Makes invitations, as options of `swarm peer`."""
+
     def make(*options, seed=b"\1" * 32):
         folder, _ = make_home(tmp_path / f"owner-{seed[0]}", seed=seed)
         with Home.open(folder) as home:
@@ -158,10 +166,15 @@ def test_options_are_remembered_for_one_owner_only(invited, tmp_path):
     assert follow.main([*home, "--leave"]) == 0 and load_following(tmp_path / "ada") is None
 
 
-@pytest.mark.parametrize("kind, options, message", [
-    (["--group"], ["--reward", "mine.py:score"], "never runs code"), ([], [], "for one run only"),
-    (["--group"], ["--until-tokens", "5"], "about one run"), (["--group"], ["--data", "/no/such"], "there is no"),
-])
+@pytest.mark.parametrize(
+    "kind, options, message",
+    [
+        (["--group"], ["--reward", "mine.py:score"], "never runs code"),
+        ([], [], "for one run only"),
+        (["--group"], ["--until-tokens", "5"], "about one run"),
+        (["--group"], ["--data", "/no/such"], "there is no"),
+    ],
+)
 def test_what_cannot_be_followed(invited, tmp_path, kind, options, message):
     with pytest.raises(ConfigError, match=message):
         follow.prepare(invited(*kind), ["--home", str(tmp_path / "ada"), *options])

@@ -28,35 +28,51 @@ FORWARDED = through(f"/ip4/203.0.113.7/tcp/4001/p2p/{RENDEZVOUS.peer_id}", OWNER
 ROOT = Ticket(run_id="my-chats-0123456789ab", owner=OWNER.peer_id)
 TICKET = encode(ROOT.grant(OWNER, "member", SECRET.peer_id, date=2e9, uses=1), b"\5" * 32)
 DELEGATED = encode(
-    ROOT.grant(OWNER, "delegate", DELEGATE.peer_id, date=2e9, uses=3).grant(DELEGATE, "peer", FRIEND.peer_id, date=1e9)
-    .grant(FRIEND, "member", SECRET.peer_id, date=2e9, uses=50_000), b"\5" * 32,
+    ROOT.grant(OWNER, "delegate", DELEGATE.peer_id, date=2e9, uses=3)
+    .grant(DELEGATE, "peer", FRIEND.peer_id, date=1e9)
+    .grant(FRIEND, "member", SECRET.peer_id, date=2e9, uses=50_000),
+    b"\5" * 32,
 )
 WORD = encode_invitation(Invitation([DIRECT, FORWARDED], TICKET, "ada"))
 
 
-@pytest.mark.parametrize("invitation, length", [
-    (Invitation([DIRECT]), 60), (Invitation([DIRECT], TICKET), 225), (Invitation([DIRECT, FORWARDED], TICKET), 285),
-    (Invitation([FORWARDED, f"/ip6/2001:db8::7/tcp/1/p2p/{FRIEND.peer_id}"], DELEGATED, "--Zo\u00eb's PC"), 610),
-    (Invitation([through(f"/dns4/me.example.org/tcp/9/p2p/Qm{'a' * 44}", OWNER.peer_id), DIRECT]), 190),
-])
+@pytest.mark.parametrize(
+    "invitation, length",
+    [
+        (Invitation([DIRECT]), 60),
+        (Invitation([DIRECT], TICKET), 225),
+        (Invitation([DIRECT, FORWARDED], TICKET), 285),
+        (Invitation([FORWARDED, f"/ip6/2001:db8::7/tcp/1/p2p/{FRIEND.peer_id}"], DELEGATED, "--Zo\u00eb's PC"), 610),
+        (Invitation([through(f"/dns4/me.example.org/tcp/9/p2p/Qm{'a' * 44}", OWNER.peer_id), DIRECT]), 190),
+    ],
+)
 def test_a_word_holds_the_whole_invitation(invitation, length):
     word = encode_invitation(invitation)
     assert decode_invitation(word) == invitation and re.fullmatch("1[A-Za-z0-9]+", word) and len(word) <= length
     assert shortened(shlex.join(["swarm", "join", *invitation.arguments()])) == f"swarm join {word}"
 
 
-@pytest.mark.parametrize("pasted", [
-    [WORD], ["swarm", "join", WORD], [f"swarm join {WORD}"], [f"\u201c{WORD}\u201d"], [f"`{WORD}`."],
-    [WORD[:70], WORD[70:]], [f"{WORD[:70]}\n{WORD[70:99]}\u200b{WORD[99:]}"],
-])
+@pytest.mark.parametrize(
+    "pasted",
+    [
+        [WORD],
+        ["swarm", "join", WORD],
+        [f"swarm join {WORD}"],
+        [f"\u201c{WORD}\u201d"],
+        [f"`{WORD}`."],
+        [WORD[:70], WORD[70:]],
+        [f"{WORD[:70]}\n{WORD[70:99]}\u200b{WORD[99:]}"],
+    ],
+)
 def test_join_reads_a_word_as_chat_programs_deliver_it(pasted):
     config = join_config([*pasted, "--hours", "1-2"])
     assert (config.initial_peers, config.ticket, config.name) == ([DIRECT, FORWARDED], TICKET, "ada")
     assert config.hours == "1-2" and join_config([*pasted, "--name", "bo"]).name == "bo"
 
 
-@pytest.mark.parametrize("word", [WORD[:-1], WORD[:80], WORD + "a", WORD.lower(), "2" + WORD[1:], "1" + "z" * 20_000],
-                         ids=range(6))
+@pytest.mark.parametrize(
+    "word", [WORD[:-1], WORD[:80], WORD + "a", WORD.lower(), "2" + WORD[1:], "1" + "z" * 20_000], ids=range(6)
+)
 def test_a_damaged_word_is_refused(word):
     with pytest.raises(ConfigError, match="copy the whole word again"):
         line_arguments(word)
@@ -65,7 +81,7 @@ def test_a_damaged_word_is_refused(word):
 def test_malformed_records_with_a_right_checksum_raise_only_config_errors():
     data, refused = b58decode(WORD[1:])[:-3], 0
     for index in range(len(data)):
-        for changed in (data[:index], data[:index] + b"\xff" + data[index + 1:], data[:index] + b"\0" + data[index:]):
+        for changed in (data[:index], data[:index] + b"\xff" + data[index + 1 :], data[:index] + b"\0" + data[index:]):
             try:
                 decode_invitation("1" + b58encode(changed + invitation_word._checksum(changed)).decode())
             except ConfigError:
@@ -88,11 +104,14 @@ def test_a_terminal_gets_the_word_and_a_pipe_the_long_form(tmp_path, capsys, mon
     assert decode(config.ticket)[0].run_id == run.run_id
 
 
-@pytest.mark.parametrize("arguments, message", [
-    (["7-guitarist-revenge"], "contacts no server that you have not named"),
-    (["7-guitarist-revenge", "--wormhole", "localhost"], "must be a ws://"),
-    ([WORD, "--wormhole", "ws://127.0.0.1:1/v1"], "needs a code"),
-])
+@pytest.mark.parametrize(
+    "arguments, message",
+    [
+        (["7-guitarist-revenge"], "contacts no server that you have not named"),
+        (["7-guitarist-revenge", "--wormhole", "localhost"], "must be a ws://"),
+        ([WORD, "--wormhole", "ws://127.0.0.1:1/v1"], "needs a code"),
+    ],
+)
 def test_a_code_is_used_only_with_a_named_server(arguments, message):
     with pytest.raises(ConfigError, match=message):
         join_config(arguments)
@@ -126,7 +145,10 @@ def test_a_spoken_code_passes_the_invitation_once(tmp_path):
 
     assert "cannot use the wormhole server" in receive("7-guitarist-revenge")[1]
     with python(
-        "-m", "twisted", "wormhole-mailbox", f"--port=tcp:{port}:interface=127.0.0.1",
+        "-m",
+        "twisted",
+        "wormhole-mailbox",
+        f"--port=tcp:{port}:interface=127.0.0.1",
         f"--channel-db={tmp_path / 'channels.sqlite'}",
     ):
         wait_until(is_listening, timeout_s=60, what="the wormhole server")

@@ -117,7 +117,8 @@ def test_a_friend_s_peer_makes_its_ticket_once(tmp_path, capsys):
         for keypair, word, at, why in (
             (key("another"), encode(ticket), now, "for another peer"),
             (key("another"), words[-1], now + 1e7, "expired"),
-            (friend, words[-1][:-9], now, "damaged"), (friend, "", now, "damaged"),
+            (friend, words[-1][:-9], now, "damaged"),
+            (friend, "", now, "damaged"),
         ):
             with pytest.raises(ConfigError, match="--ticket cannot be used") as caught:
                 accept_ticket(word, home, keypair, now=at)
@@ -195,8 +196,14 @@ def test_what_is_no_saved_identity_is_refused(tmp_path, capsys):
     assert identity.main(["export", str(file), "--home", str(one)]) == 0
     good = json.loads(file.read_text())
     for wrong in (
-        {**good, "key": "00" * 32}, {**good, "key": "00"}, {**good, "key": None}, {**good, "tickets": ["x"]}, [], 7,
-        {**good, "swarm_identity": 2}, {},
+        {**good, "key": "00" * 32},
+        {**good, "key": "00"},
+        {**good, "key": None},
+        {**good, "tickets": ["x"]},
+        [],
+        7,
+        {**good, "swarm_identity": 2},
+        {},
     ):
         file.write_text(json.dumps(wrong))
         assert "is not an identity file" in refused(capsys, identity, "import", file, "--home", tmp_path / "two")

@@ -36,15 +36,18 @@ def test_the_version_is_that_of_the_package(monkeypatch, capsys):
     assert started(monkeypatch, capsys, "--version") == (0, f"swarm {__version__}\n")
 
 
-@pytest.mark.parametrize(("words", "hint"), [
-    (["moniter"], "did you mean monitor?"),
-    (["train"], "did you mean start?"),
-    (["start", "m", "d", "--rnak", "8"], "did you mean --rank?"),
-    (["nonsense"], "swarm --help"),
-    (["monitor", "--inital-peers", "x"], "did you mean --initial-peers?"),
-    (["plan", "--run", "x", "--topolgy", "y"], "did you mean --topology?"),
-    (["peer", "--inital-peers", "x"], "did you mean --initial-peers?"),
-])
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        (["moniter"], "did you mean monitor?"),
+        (["train"], "did you mean start?"),
+        (["start", "m", "d", "--rnak", "8"], "did you mean --rank?"),
+        (["nonsense"], "swarm --help"),
+        (["monitor", "--inital-peers", "x"], "did you mean --initial-peers?"),
+        (["plan", "--run", "x", "--topolgy", "y"], "did you mean --topology?"),
+        (["peer", "--inital-peers", "x"], "did you mean --initial-peers?"),
+    ],
+)
 def test_a_typo_is_answered_with_what_was_meant(monkeypatch, capsys, words, hint):
     code, text = started(monkeypatch, capsys, *words)
     assert code == 2 and hint in text
@@ -65,7 +68,10 @@ print(*sys.modules, file=sys.stderr)
 
 def test_the_help_of_each_command_fits_a_terminal_and_loads_nothing_heavy():
     done = subprocess.run(
-        [sys.executable, "-c", ALL_HELP], capture_output=True, text=True, timeout=60,
+        [sys.executable, "-c", ALL_HELP],
+        capture_output=True,
+        text=True,
+        timeout=60,
         env={**os.environ, "COLUMNS": "80"},
     )
     assert done.returncode == 0, done.stderr

@@ -16,11 +16,19 @@ from swarm.session.peer_options import EXAMPLE_PEER, parse_peer_config
 A, B = (f"/{host}/tcp/31337{EXAMPLE_PEER}" for host in ("ip4/203.0.113.7", "ip6/2001:db8::5"))
 
 
-@pytest.mark.parametrize("line", [
-    f"—initial-peers {A} {B}", f"–initial-peers “{A}” ‘{B}’", f"--initial-peers ‹{A}› «{B}».",
-    f"--initial-peers '{A} {B}'", f"--initial-peers “{A} {B}”", f"--initial-peers '{A[:70]}\r\n  {A[70:]}' {B}",
-    f"--initial-peers {A[:16]} {A[16:]}, {B}", f"--initial-peers\u00a0{A}\u00a0{B}\u200b",
-])
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"—initial-peers {A} {B}",
+        f"–initial-peers “{A}” ‘{B}’",
+        f"--initial-peers ‹{A}› «{B}».",
+        f"--initial-peers '{A} {B}'",
+        f"--initial-peers “{A} {B}”",
+        f"--initial-peers '{A[:70]}\r\n  {A[70:]}' {B}",
+        f"--initial-peers {A[:16]} {A[16:]}, {B}",
+        f"--initial-peers\u00a0{A}\u00a0{B}\u200b",
+    ],
+)
 def test_a_pasted_line_is_read(line):
     assert parse_peer_config(shlex.split(line), {}).initial_peers == [A, B]
     assert monitor.make_parser().parse_args(shlex.split(line)).initial_peers == [A, B]
@@ -40,22 +48,34 @@ def test_a_line_that_was_cut_is_named():
     assert parse_peer_config(["--initial-peers", A, "—ticket", "“ab\ncd”"], {}).ticket == "abcd"
 
 
-@pytest.mark.parametrize(("remote", "begins"), [
-    ("https://a:key@git.example/ada/swarm.git\n", "git clone https://git.example/ada/swarm.git my-swarm; my-swarm/"),
-    ("git@git.example:ada/swarm", "git clone https://git.example/ada/swarm my-swarm; my-swarm/"),
-    ("/home/ada/swarm", ""), ("https://git.example/a;reboot", ""), ("", ""),
-])
+@pytest.mark.parametrize(
+    ("remote", "begins"),
+    [
+        (
+            "https://a:key@git.example/ada/swarm.git\n",
+            "git clone https://git.example/ada/swarm.git my-swarm; my-swarm/",
+        ),
+        ("git@git.example:ada/swarm", "git clone https://git.example/ada/swarm my-swarm; my-swarm/"),
+        ("/home/ada/swarm", ""),
+        ("https://git.example/a;reboot", ""),
+        ("", ""),
+    ],
+)
 def test_the_line_brings_its_installation(monkeypatch, remote, begins):
     monkeypatch.setattr(installation, "_origin", lambda: remote)
     line = installation.install_and_join(join_command([A], ticket="abc"))
     assert line == f"{begins}scripts/install join --initial-peers {A} --ticket abc"
 
 
-@pytest.mark.parametrize(("more", "note"), [
-    ({}, "only on this machine"), ({"wl9": "192.168.1.23"}, "--open-port"),
-    ({"tailscale9": "100.100.1.2", "wl9": "192.168.1.23"}, "own network or VPN"),
-    ({"en9": "2a02:8071:10::5", "wl9": "192.168.1.23"}, "needs IPv6"),
-])
+@pytest.mark.parametrize(
+    ("more", "note"),
+    [
+        ({}, "only on this machine"),
+        ({"wl9": "192.168.1.23"}, "--open-port"),
+        ({"tailscale9": "100.100.1.2", "wl9": "192.168.1.23"}, "own network or VPN"),
+        ({"en9": "2a02:8071:10::5", "wl9": "192.168.1.23"}, "needs IPv6"),
+    ],
+)
 def test_the_line_has_each_network_but_none_of_containers(monkeypatch, more, note):
     own = {"lo": "127.0.0.1", "lo6": "::1", "docker0": "172.17.0.1", "br-1a2b3c": "172.18.0.1", **more}
     for module in (interfaces, first_contact):
@@ -67,10 +87,14 @@ def test_the_line_has_each_network_but_none_of_containers(monkeypatch, more, not
     assert first_contact.lacks_network([A]) == (not more) and not first_contact.lacks_network(named)
 
 
-@pytest.mark.parametrize(("mode", "more", "note"), [
-    ("nat", {}, "mirrored networking"), ("mirrored", {}, "--open-port"),
-    ("nat", {"tailscale9": "100.100.1.2"}, "own network or VPN"),
-])
+@pytest.mark.parametrize(
+    ("mode", "more", "note"),
+    [
+        ("nat", {}, "mirrored networking"),
+        ("mirrored", {}, "--open-port"),
+        ("nat", {"tailscale9": "100.100.1.2"}, "own network or VPN"),
+    ],
+)
 def test_a_line_from_wsl2_says_who_can_use_it(tmp_path, monkeypatch, mode, more, note):
     (tmp_path / "wslinfo").write_text(f"#!/bin/sh\necho {mode}\n")
     (tmp_path / "wslinfo").chmod(0o755)

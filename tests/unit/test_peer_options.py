@@ -97,13 +97,15 @@ def test_a_list_is_replaced_by_the_stronger_source_not_added_to(config_file):
 
 def test_variables_take_commas_and_truths_and_empty_means_not_set():
     assert parse_peer_config([], {"SWARM_INITIAL_PEERS": f"{GOOD}, {OTHER},"}).initial_peers == [GOOD, OTHER]
-    assert parse_peer_config([], {"SWARM_VERBOSE": "1"}).verbose and parse_peer_config(
-        [], {"SWARM_NEW_SWARM": "true"}
-    ).new_swarm
+    assert (
+        parse_peer_config([], {"SWARM_VERBOSE": "1"}).verbose
+        and parse_peer_config([], {"SWARM_NEW_SWARM": "true"}).new_swarm
+    )
     assert not parse_peer_config([], {"SWARM_VERBOSE": "no"}).verbose
-    assert parse_peer_config(
-        [], {"SWARM_HOME": "", "SWARM_INITIAL_PEERS": "", "SWARM_SOMETHING_ELSE": "x"}
-    ) == PeerConfig()
+    assert (
+        parse_peer_config([], {"SWARM_HOME": "", "SWARM_INITIAL_PEERS": "", "SWARM_SOMETHING_ELSE": "x"})
+        == PeerConfig()
+    )
 
 
 def test_a_variable_set_to_no_beats_the_file(config_file):
@@ -112,9 +114,10 @@ def test_a_variable_set_to_no_beats_the_file(config_file):
 
 @pytest.mark.parametrize("key", ["initial-peers", "initial_peers"])
 def test_file_keys_take_dashes_and_underscores_one_value_or_many(config_file, key):
-    assert parse_peer_config(
-        ["--config", config_file(f"{key}:\n  - {GOOD}\n  - {OTHER}\n")], {}
-    ).initial_peers == [GOOD, OTHER]
+    assert parse_peer_config(["--config", config_file(f"{key}:\n  - {GOOD}\n  - {OTHER}\n")], {}).initial_peers == [
+        GOOD,
+        OTHER,
+    ]
     assert parse_peer_config(["--config", config_file(f"{key}: {GOOD}")], {}).initial_peers == [GOOD]
 
 

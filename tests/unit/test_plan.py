@@ -47,11 +47,19 @@ def spans(machine: dict[str, Any]) -> list[list[int]]:
     return [peer["fragments"] for peer in machine["peers"]]
 
 
-@pytest.mark.parametrize(("changes", "useful", "words"), [
-    ({}, 48, "more stand by and take turns"), ({"format": 2}, 200, "a round has no step for each"),
-    ({"averaging": {"tokens_per_round": 5 * 2048 * 16}}, 5, "stand by and take turns\n  rounds are then at least 10"),
-    ({"averaging": {"adaptive": True, "seats": 9}}, 9, "5.0 times as fast as one"),
-])
+@pytest.mark.parametrize(
+    ("changes", "useful", "words"),
+    [
+        ({}, 48, "more stand by and take turns"),
+        ({"format": 2}, 200, "a round has no step for each"),
+        (
+            {"averaging": {"tokens_per_round": 5 * 2048 * 16}},
+            5,
+            "stand by and take turns\n  rounds are then at least 10",
+        ),
+        ({"averaging": {"adaptive": True, "seats": 9}}, 9, "5.0 times as fast as one"),
+    ],
+)
 def test_it_says_how_many_peers_a_run_can_use(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], changes: dict[str, Any], useful: int, words: str
 ) -> None:
@@ -96,7 +104,10 @@ def test_a_small_gpu_holds_gpt_j_with_adapters(tmp_path: Path, capsys: pytest.Ca
 
 def test_traffic_is_codec_arithmetic(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(
-        tmp_path, model={"config": SMALL}, fragments=4, train={"sequence_length": 64, "total_tokens": 1_000_000},
+        tmp_path,
+        model={"config": SMALL},
+        fragments=4,
+        train={"sequence_length": 64, "total_tokens": 1_000_000},
         averaging={"tokens_per_round": 100_000, "bits": 32},
     )
     two = planned("--run", file, "--memory", "1GB", "--replicas", "2", capsys=capsys)
@@ -111,7 +122,10 @@ def test_traffic_is_codec_arithmetic(tmp_path: Path, capsys: pytest.CaptureFixtu
 
 def test_stages_send_hidden_states_on_and_gradients_back(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = run_file(
-        tmp_path, model={"config": {**SMALL, "n_embd": 256}}, fragments=4, averaging={"bits": 4},
+        tmp_path,
+        model={"config": {**SMALL, "n_embd": 256}},
+        fragments=4,
+        averaging={"bits": 4},
         train={"sequence_length": 64, "batch_sequences": 4, "total_tokens": 1_000_000},
     )
     found = planned("--run", file, "--memory", "870MB", "--replicas", "1", capsys=capsys)
@@ -162,11 +176,14 @@ def test_nonsense_for_memory_is_refused(text: str) -> None:
     assert "6GB+12GB" in caught.value.do
 
 
-@pytest.mark.parametrize(("arguments", "said"), [
-    (["--run", "/nonexistent.yaml"], "cannot read the run config"),
-    (["--run", "RUN", "--replicas", "0"], "--replicas must be 1 or more"),
-    (["--run", "RUN", "--memory", "much"], "--memory much is not valid"),
-])
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["--run", "/nonexistent.yaml"], "cannot read the run config"),
+        (["--run", "RUN", "--replicas", "0"], "--replicas must be 1 or more"),
+        (["--run", "RUN", "--memory", "much"], "--memory much is not valid"),
+    ],
+)
 def test_mistakes_end_with_a_stated_error(
     arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -192,16 +209,35 @@ def test_known_shapes_leave_the_rest_of_a_run_alone(tmp_path: Path) -> None:
 
 
 def small(folder: Path, **changes: Any) -> str:
-    return run_file(folder, **{
-        "model": {"config": SMALL}, "fragments": 4, "train": {"sequence_length": 64, "total_tokens": 1_000_000},
-        "averaging": {"tokens_per_round": 100_000, "max_round_s": 3600.0}, **changes,
-    })
+    return run_file(
+        folder,
+        **{
+            "model": {"config": SMALL},
+            "fragments": 4,
+            "train": {"sequence_length": 64, "total_tokens": 1_000_000},
+            "averaging": {"tokens_per_round": 100_000, "max_round_s": 3600.0},
+            **changes,
+        },
+    )
 
 
 def test_lines_bring_speed_rounds_days_and_money(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     found = planned(
-        "--run", small(tmp_path), "--memory", "2GB", "--line", "20/100/30ms", "--flops", "0.1T", "--watts", "50",
-        "--price-kwh", "0.5", "--price-gpu-hour", "2", capsys=capsys,
+        "--run",
+        small(tmp_path),
+        "--memory",
+        "2GB",
+        "--line",
+        "20/100/30ms",
+        "--flops",
+        "0.1T",
+        "--watts",
+        "50",
+        "--price-kwh",
+        "0.5",
+        "--price-gpu-hour",
+        "2",
+        capsys=capsys,
     )
     outlook = found["machines"][0]["outlook"]
     assert found["replicas"] == outlook["machines"] == 4 and outlook["bound_by"] == "computing"
@@ -225,9 +261,7 @@ def test_a_topology_has_lines_too_and_as_many_peers(tmp_path: Path, capsys: pyte
     one, other = (found["machines"][0]["outlook"] for found in (home, same))
     assert one["round_s"] == pytest.approx(other["round_s"]) and one["chains"] == other["chains"]
     assert one["seconds"] == pytest.approx(other["seconds"]) and one["sent_bytes"] == pytest.approx(other["sent_bytes"])
-    two = planned(
-        "--run", file, "--memory", "2GB", "--line", "20/100/80ms", "--line", "1/100/80ms", capsys=capsys
-    )
+    two = planned("--run", file, "--memory", "2GB", "--line", "20/100/80ms", "--line", "1/100/80ms", capsys=capsys)
     assert two["replicas"] == 2
     assert two["machines"][0]["outlook"]["sending_s"] > 2 * home["machines"][0]["outlook"]["sending_s"]
     mine = tmp_path / "mine.yaml"
@@ -264,23 +298,26 @@ def test_with_lines_people_read_what_bounds_the_swarm(tmp_path: Path, capsys: py
     assert "a single peer has nothing to average" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize(("arguments", "said"), [
-    (["--line=-20/100/30ms"], "--line -20/100/30ms is not valid"),
-    (["--line", "20/100"], "20/100/30ms"),
-    (["--topology", "mars"], "home-100, home-asym"),
-    (["--topology", "home-100", "--line", "1/1/1ms"], "cannot be used together"),
-    (["--topology", "home-100", "--replicas", "5"], "5 peers for each fragment need a line each"),
-    (["--line", "1/1/1ms", "--line", "1/1/1ms", "--replicas", "3"], "there are 2"),
-    (["--line", "1/1/1ms", "--gpu", "voodoo"], "unknown GPU 'voodoo'"),
-    (["--gpu", "rtx-3060", "h100", "--memory", "2GB"], "--memory cannot be used with several GPUs"),
-    (["--flops", "much"], "--flops much is not valid"),
-    (["--flops=-1T"], "--flops must be over 0"),
-    (["--utilisation", "2"], "--utilisation must be"),
-    (["--watts=-5"], "--watts must not be negative"),
-    (["--price-kwh=-1"], "--price-kwh must not be negative"),
-    (["--price-gpu-hour", "nan"], "--price-gpu-hour must not be negative"),
-    (["--cores", "0"], "--cores must be over 0"),
-])
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["--line=-20/100/30ms"], "--line -20/100/30ms is not valid"),
+        (["--line", "20/100"], "20/100/30ms"),
+        (["--topology", "mars"], "home-100, home-asym"),
+        (["--topology", "home-100", "--line", "1/1/1ms"], "cannot be used together"),
+        (["--topology", "home-100", "--replicas", "5"], "5 peers for each fragment need a line each"),
+        (["--line", "1/1/1ms", "--line", "1/1/1ms", "--replicas", "3"], "there are 2"),
+        (["--line", "1/1/1ms", "--gpu", "voodoo"], "unknown GPU 'voodoo'"),
+        (["--gpu", "rtx-3060", "h100", "--memory", "2GB"], "--memory cannot be used with several GPUs"),
+        (["--flops", "much"], "--flops much is not valid"),
+        (["--flops=-1T"], "--flops must be over 0"),
+        (["--utilisation", "2"], "--utilisation must be"),
+        (["--watts=-5"], "--watts must not be negative"),
+        (["--price-kwh=-1"], "--price-kwh must not be negative"),
+        (["--price-gpu-hour", "nan"], "--price-gpu-hour must not be negative"),
+        (["--cores", "0"], "--cores must be over 0"),
+    ],
+)
 def test_nonsense_about_lines_and_machines_is_refused(
     arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -306,7 +343,11 @@ def test_room_for_four_microbatches_takes_more_machines(tmp_path, capsys):
 
 def test_an_adaptive_run_is_planned_with_the_tokens_that_its_peers_train(tmp_path, capsys):
     file = run_file(
-        tmp_path, model={"config": SMALL}, fragments=2, format=3, train={"sequence_length": 64, "total_tokens": 10**6},
+        tmp_path,
+        model={"config": SMALL},
+        fragments=2,
+        format=3,
+        train={"sequence_length": 64, "total_tokens": 10**6},
         averaging={"adaptive": True, "tokens_per_round": 1000},
     )
     found = planned("--run", file, "--replicas", "8", "--memory", "8GB", capsys=capsys)

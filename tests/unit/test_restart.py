@@ -57,17 +57,25 @@ def test_the_killed_one_is_started_again_and_resumes(tmp_path: Path) -> None:
     forked = Forked(scripted, [str(tmp_path / "lives"), "ready,kill9", "ready,1", "ready,0"])
     said = [line.split() for line in lines(forked)]
     assert [(words[0], words[2], words[3]) for words in said] == [
-        ("0", "new", "here"), ("1", "again", "here"), ("2", "again", "here")
+        ("0", "new", "here"),
+        ("1", "again", "here"),
+        ("2", "again", "here"),
     ]
     assert len({words[1] for words in said}) == 3 and forked.wait(END_S) == 0
     told = forked.stderr.read()
     assert "killed by SIGKILL" in told and "exit code 1" in told and told.count("started again in") == 2
 
 
-@pytest.mark.parametrize(("life", "code"), [
-    ("ready,0", 0), ("ready,2", 2), ("ready,130", 130),  # done, a mistake, told twice to stop
-    ("1", 1), (f"kill{signal.SIGKILL:d}", 128 + signal.SIGKILL),  # it never was in the swarm
-])
+@pytest.mark.parametrize(
+    ("life", "code"),
+    [
+        ("ready,0", 0),
+        ("ready,2", 2),
+        ("ready,130", 130),  # done, a mistake, told twice to stop
+        ("1", 1),
+        (f"kill{signal.SIGKILL:d}", 128 + signal.SIGKILL),  # it never was in the swarm
+    ],
+)
 def test_what_was_wanted_or_never_worked_is_not_undone(tmp_path: Path, life: str, code: int) -> None:
     forked = Forked(scripted, [str(tmp_path / "lives"), life, "ready,wait"])
     assert len(lines(forked)) == 1 and forked.wait(END_S) == code
@@ -133,11 +141,21 @@ def test_a_peer_ends_when_nobody_is_left_to_start_it_again(tmp_path: Path) -> No
     assert forked.stdout.read() == ""  # the end of its last process: it held the pipe
 
 
-@pytest.mark.parametrize(("code", "was_ready", "early", "pause_s"), [
-    (-9, True, 1, 0.1), (1, True, 0, 0.1), (1, True, 4, 0.8), (-11, True, 100, 60.0),
-    (0, True, 1, None), (2, True, 1, None), (130, True, 1, None), (-9, False, 1, None), (1, False, 1, None),
-    (77, True, 1, None),
-])
+@pytest.mark.parametrize(
+    ("code", "was_ready", "early", "pause_s"),
+    [
+        (-9, True, 1, 0.1),
+        (1, True, 0, 0.1),
+        (1, True, 4, 0.8),
+        (-11, True, 100, 60.0),
+        (0, True, 1, None),
+        (2, True, 1, None),
+        (130, True, 1, None),
+        (-9, False, 1, None),
+        (1, False, 1, None),
+        (77, True, 1, None),
+    ],
+)
 def test_pauses_grow_while_it_ends_soon(code: int, was_ready: bool, early: int, pause_s: float | None) -> None:
     assert restart.restart_delay_s(code, was_ready=was_ready, early=early) == pytest.approx(pause_s)
 

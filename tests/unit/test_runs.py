@@ -167,8 +167,11 @@ def test_the_answers_are_right():
         colours, answer = make_small_data.first_colour(dice)
         assert colours.split()[0] == answer
         given, answer = make_small_data.opposite(dice)
-        assert any(pair in ([w, answer], [answer, w]) for w in given.lower().replace(",", " ").replace(".", " ").split()
-                   for pair in make_small_data.OPPOSITES)
+        assert any(
+            pair in ([w, answer], [answer, w])
+            for w in given.lower().replace(",", " ").replace(".", " ").split()
+            for pair in make_small_data.OPPOSITES
+        )
 
 
 def test_the_same_seed_makes_the_same_files_and_another_one_others(tmp_path):

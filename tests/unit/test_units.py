@@ -38,8 +38,14 @@ def test_what_is_no_size_is_refused_with_an_example(text):
 @pytest.mark.parametrize(
     ("text", "bytes_per_s"),
     [
-        ("1MB", 10**6), ("1.5 MB/s", 1_500_000), ("8mbit", 10**6), ("0.5 Gbit/s", 62_500_000), ("800", 800),
-        ("8Mbps", 10**6), ("8 MBPS", 10**6), ("8MBps", 8 * 10**6),
+        ("1MB", 10**6),
+        ("1.5 MB/s", 1_500_000),
+        ("8mbit", 10**6),
+        ("0.5 Gbit/s", 62_500_000),
+        ("800", 800),
+        ("8Mbps", 10**6),
+        ("8 MBPS", 10**6),
+        ("8MBps", 8 * 10**6),
     ],
 )
 def test_rates_are_read_as_disks_and_as_providers_have_them(text, bytes_per_s):

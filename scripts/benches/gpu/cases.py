@@ -22,16 +22,24 @@ class Case:
 
     def run(self) -> RunConfig:
         return RunConfig(
-            "bench", ModelConfig(config=self.config, lora=self.base and LoraConfig(base=self.base)),
-            DataConfig(stdlib=True), fragments=2, phases=[PhaseConfig(objective="prefix")] * self.is_packed,
+            "bench",
+            ModelConfig(config=self.config, lora=self.base and LoraConfig(base=self.base)),
+            DataConfig(stdlib=True),
+            fragments=2,
+            phases=[PhaseConfig(objective="prefix")] * self.is_packed,
             train=TrainConfig(sequence_length=self.length, batch_sequences=self.sequences),
         )
 
 
 def _shape(family: str, layers: int, width: int, inner: int, heads: int, vocabulary: int, **more: int) -> Any:
     return {
-        "model_type": family, "num_hidden_layers": layers, "hidden_size": width, "intermediate_size": inner,
-        "num_attention_heads": heads, "vocab_size": vocabulary, **more,
+        "model_type": family,
+        "num_hidden_layers": layers,
+        "hidden_size": width,
+        "intermediate_size": inner,
+        "num_attention_heads": heads,
+        "vocab_size": vocabulary,
+        **more,
     }
 
 
@@ -42,16 +50,26 @@ MEMORY_CASES = {
         "4 layers of Pythia-160M, all weights", _shape("gpt_neox", 4, 768, 3072, 12, 50304), gpu_bytes=2_600_000_000
     ),
     "qwen": Case(
-        "4 layers of Qwen2.5-0.5B, LoRA, packed", _shape("qwen2", 4, 896, 4864, 14, 151936, num_key_value_heads=2),
-        "nf4", is_packed=True, capability=7, gpu_bytes=3_000_000_000,
+        "4 layers of Qwen2.5-0.5B, LoRA, packed",
+        _shape("qwen2", 4, 896, 4864, 14, 151936, num_key_value_heads=2),
+        "nf4",
+        is_packed=True,
+        capability=7,
+        gpu_bytes=3_000_000_000,
     ),
     "gemma": Case(
-        "2 layers of Gemma-2-2B, LoRA", _shape("gemma2", 2, 2304, 9216, 8, 256000, num_key_value_heads=4), "bf16",
-        sequences=1, length=128,
+        "2 layers of Gemma-2-2B, LoRA",
+        _shape("gemma2", 2, 2304, 9216, 8, 256000, num_key_value_heads=4),
+        "bf16",
+        sequences=1,
+        length=128,
     ),
     "llama": Case(
-        "2 layers of Llama-3-8B, LoRA", _shape("llama", 2, 4096, 14336, 32, 128256, num_key_value_heads=8), "nf4",
-        sequences=1, gpu_bytes=3_250_000_000,
+        "2 layers of Llama-3-8B, LoRA",
+        _shape("llama", 2, 4096, 14336, 32, 128256, num_key_value_heads=8),
+        "nf4",
+        sequences=1,
+        gpu_bytes=3_250_000_000,
     ),
 }
 _STEP = Case("", {**SMOL, "num_hidden_layers": 4}, sequences=1)

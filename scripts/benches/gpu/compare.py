@@ -68,14 +68,25 @@ def _title(case: Case) -> str:
 
 
 def table(result: dict[str, Any]) -> str:
-    memory = tables.markdown(["model", "device", "mode", "plan", "peak", "plan over peak"], [
+    memory = tables.markdown(
+        ["model", "device", "mode", "plan", "peak", "plan over peak"],
         [
-            _title(MEMORY_CASES[row["case"]]), row["device"], row["mode"], format_bytes(row["plan_bytes"]),
-            format_bytes(row["peak_bytes"]), f"{row['plan_bytes'] / row['peak_bytes'] - 1:+.0%}",
-        ] for row in result["memory"]
-    ])
-    step = tables.markdown(["model", "loop", "launches", "host waits", "bytes moved"], [
-        [_title(STEP_CASES[row["case"]]), row["loop"], row["launches"], row["waits"], format_bytes(row["bytes"])]
-        for row in result["step"]
-    ])
+            [
+                _title(MEMORY_CASES[row["case"]]),
+                row["device"],
+                row["mode"],
+                format_bytes(row["plan_bytes"]),
+                format_bytes(row["peak_bytes"]),
+                f"{row['plan_bytes'] / row['peak_bytes'] - 1:+.0%}",
+            ]
+            for row in result["memory"]
+        ],
+    )
+    step = tables.markdown(
+        ["model", "loop", "launches", "host waits", "bytes moved"],
+        [
+            [_title(STEP_CASES[row["case"]]), row["loop"], row["launches"], row["waits"], format_bytes(row["bytes"])]
+            for row in result["step"]
+        ],
+    )
     return f"{memory}\n\n{step}"

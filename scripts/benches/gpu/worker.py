@@ -32,6 +32,7 @@ SMALL_VALUES = 64
 
 def skip_products(case: Case) -> Any:
     """Replaces the CPU's kernels for as long as the result lives. The stand-in calls them as well."""
+
     def product(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
         if left.dim() == 2 and left.numel() <= SMALL_VALUES:
             return (left[:, :, None] * right).sum(1)
@@ -51,11 +52,15 @@ def skip_products(case: Case) -> Any:
     warnings.filterwarnings("ignore", "Warning only once")  # about replacing a kernel
     library = torch.library.Library("aten", "IMPL")
     for name, kernel in {
-        "mm": product, "bmm": product, "addmm": lambda _, left, right, **__: product(left, right),
-        "addmm_": add_product, "normal_": lambda values, *_, **__: values.fill_(next(fills)),
+        "mm": product,
+        "bmm": product,
+        "addmm": lambda _, left, right, **__: product(left, right),
+        "addmm_": add_product,
+        "normal_": lambda values, *_, **__: values.fill_(next(fills)),
         "_scaled_dot_product_flash_attention_for_cpu": attention,
-        "_scaled_dot_product_flash_attention_for_cpu_backward":
-            lambda _, *inputs, **__: tuple(map(torch.zeros_like, inputs[:3])),
+        "_scaled_dot_product_flash_attention_for_cpu_backward": lambda _, *inputs, **__: tuple(
+            map(torch.zeros_like, inputs[:3])
+        ),
     }.items():
         library.impl(name, kernel, "CPU")
     return library
@@ -82,7 +87,8 @@ def measure_memory(case: Case, device: torch.device) -> Iterator[dict[str, Any]]
             inner.forward_backward(one)
             inner.step(1e-4)
     yield {
-        "device": device.type, "mode": plan.planner.memory_mode.description,
+        "device": device.type,
+        "mode": plan.planner.memory_mode.description,
         "plan_bytes": sum(row.num_bytes for row in rows if row.what != "program"),
         "peak_bytes": (used.peak_bytes if device.type == "cuda" else peak_bytes(os.getpid())) - before,
     }
@@ -98,8 +104,12 @@ def measure_step(case: Case, device: torch.device) -> Iterator[dict[str, Any]]:
         del step
         gc.collect()
         yield {
-            "loop": loop, "launches": used.launches.total(), "waits": used.waits.total(), "bytes": used.traffic.total(),
-            "waits_at": used.waits, "by_operator": {name: [n, used.traffic[name]] for name, n in used.launches.items()},
+            "loop": loop,
+            "launches": used.launches.total(),
+            "waits": used.waits.total(),
+            "bytes": used.traffic.total(),
+            "waits_at": used.waits,
+            "by_operator": {name: [n, used.traffic[name]] for name, n in used.launches.items()},
         }
 
 

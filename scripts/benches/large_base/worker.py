@@ -36,9 +36,16 @@ from swarm.train.holding.base_cache import BaseCache
 
 BLOCKS, BATCH_SEQUENCES, ANSWER_TOKENS = 32, 8, 4
 LLAMA_3_8B = {
-    "model_type": "llama", "hidden_size": 4096, "intermediate_size": 14336, "num_attention_heads": 32,
-    "num_key_value_heads": 8, "vocab_size": 128256, "max_position_embeddings": 8192, "tie_word_embeddings": False,
-    "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "llama",
+    "hidden_size": 4096,
+    "intermediate_size": 14336,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "vocab_size": 128256,
+    "max_position_embeddings": 8192,
+    "tie_word_embeddings": False,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 QUICK = {"hidden_size": 256, "intermediate_size": 512, "vocab_size": 2**17}
 GPU = torch.device("cuda")
@@ -63,10 +70,17 @@ class Job:
 
     def run_file(self, model: dict[str, Any], *, blocks: int, sequences: int) -> Path:
         file = self.folder / f"run-{blocks}x{sequences}.yaml"
-        file.write_text(yaml.safe_dump({
-            "name": "large-base", "model": {**model, "lora": {"rank": 16, "base": "nf4"}}, "fragments": blocks,
-            "data": {"stdlib": True}, "train": {"sequence_length": self.tokens, "batch_sequences": sequences},
-        }))
+        file.write_text(
+            yaml.safe_dump(
+                {
+                    "name": "large-base",
+                    "model": {**model, "lora": {"rank": 16, "base": "nf4"}},
+                    "fragments": blocks,
+                    "data": {"stdlib": True},
+                    "train": {"sequence_length": self.tokens, "batch_sequences": sequences},
+                }
+            )
+        )
         return file
 
     def real_run_file(self) -> str:
@@ -77,7 +91,7 @@ class Job:
 
     def missing_bytes(self, wanted: Callable[[torch.Tensor], bool]) -> int:
         """Of the wanted tensors in the blocks that are not real."""
-        missing = build_skeleton(self.full_run()).model.layers[self.blocks:]
+        missing = build_skeleton(self.full_run()).model.layers[self.blocks :]
         return sum(tensor.nbytes for _, tensor in named_tensors(missing) if wanted(tensor))
 
     def missing_state_bytes(self) -> int:
@@ -103,7 +117,8 @@ def measured(*, uses_gpu: bool = True) -> Iterator[dict[str, Any]]:
     is_over.set()
     watcher.join()
     row |= {
-        "gpu_bytes": used.peak_bytes, "seconds": round(time.monotonic() - began, 2),
+        "gpu_bytes": used.peak_bytes,
+        "seconds": round(time.monotonic() - began, 2),
         "cpu_seconds": round(time.process_time() - began_cpu, 2),
     }
 
@@ -114,7 +129,7 @@ def write_model(job: Job) -> dict[str, Any]:
     drawn = (0.02 * torch.randn(1_000_003, generator=torch.Generator().manual_seed(0))).bfloat16()
 
     def values(number: int, like: torch.Tensor) -> torch.Tensor:
-        repeated = drawn.roll(number).repeat(-(-like.numel() // len(drawn)))[:like.numel()].view(like.shape)
+        repeated = drawn.roll(number).repeat(-(-like.numel() // len(drawn)))[: like.numel()].view(like.shape)
         return repeated if like.ndim > 1 else torch.ones_like(repeated)
 
     tensors = ((name, values(number, like)) for number, (name, like) in enumerate(skeleton.state_dict().items()))
@@ -134,7 +149,11 @@ def load(job: Job) -> dict[str, Any]:
 def train(job: Job) -> dict[str, Any]:
     """One step of a real peer, in the memory mode that it would choose for all blocks."""
     config = PeerConfig(
-        new_swarm=True, run=job.real_run_file(), home=str(job.folder / "home"), device="cuda", max_memory=LIMIT_BYTES,
+        new_swarm=True,
+        run=job.real_run_file(),
+        home=str(job.folder / "home"),
+        device="cuda",
+        max_memory=LIMIT_BYTES,
         listen=["/ip4/127.0.0.1/tcp/0"],
     )
     full = planner.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
@@ -147,10 +166,12 @@ def train(job: Job) -> dict[str, Any]:
         raise _Done
 
     with (
-        mock.patch.object(planner, "memory_modes", lambda *_, **__: iter([mode])), measured() as row,
+        mock.patch.object(planner, "memory_modes", lambda *_, **__: iter([mode])),
+        measured() as row,
         Home.open(config.home) as home,
-        contextlib.closing(Participant(dataclasses.replace(config, no_validation=True), home, Bus(), on_step=on_step))
-        as peer,
+        contextlib.closing(
+            Participant(dataclasses.replace(config, no_validation=True), home, Bus(), on_step=on_step)
+        ) as peer,
     ):
         peer.join()
         peer.start()
@@ -160,9 +181,12 @@ def train(job: Job) -> dict[str, Any]:
             raise peer.trainer.error
         real = peer.plan.needed
     return row | {
-        "more_gpu_bytes": full.needed.gpu_bytes - real.gpu_bytes, "planned_gpu_bytes": real.gpu_bytes,
-        "more_main_bytes": full.needed.main_bytes - real.main_bytes, "planned_main_bytes": real.main_bytes,
-        "loss": losses[0], "plan": f"{full.description}\n{full.needed.table()}",
+        "more_gpu_bytes": full.needed.gpu_bytes - real.gpu_bytes,
+        "planned_gpu_bytes": real.gpu_bytes,
+        "more_main_bytes": full.needed.main_bytes - real.main_bytes,
+        "planned_main_bytes": real.main_bytes,
+        "loss": losses[0],
+        "plan": f"{full.description}\n{full.needed.table()}",
     }
 
 
@@ -186,7 +210,12 @@ def write_export(job: Job) -> dict[str, Any]:
 
 
 TASKS = {
-    "write": write_model, "first start": load, "resume": load, "train": train, "chat": answer, "export": write_export,
+    "write": write_model,
+    "first start": load,
+    "resume": load,
+    "train": train,
+    "chat": answer,
+    "export": write_export,
 }
 
 if __name__ == "__main__":

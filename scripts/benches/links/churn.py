@@ -76,7 +76,10 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                 rows.append({"topology": name, "peers": num_peers, "system": system.name, **row})
     settings = {system.name: system.settings for system in systems}
     return {
-        "seconds": options.seconds, "faults_per_hour": options.faults_per_hour, "systems": settings, "rows": rows,
+        "seconds": options.seconds,
+        "faults_per_hour": options.faults_per_hour,
+        "systems": settings,
+        "rows": rows,
     }
 
 
@@ -91,7 +94,11 @@ def repeated(
         setup_folder = folder / str(repeat)
         setup = Setup(common.write(run, setup_folder / "bench.yaml"), num_peers, None, setup_folder, seed)
         faults = schedule(
-            seed=seed, seconds=options.seconds, per_hour=options.faults_per_hour, kinds=kinds, num_peers=num_peers,
+            seed=seed,
+            seconds=options.seconds,
+            per_hour=options.faults_per_hour,
+            kinds=kinds,
+            num_peers=num_peers,
             spare_first=system.name != common.OURS,
         )
         try:
@@ -123,14 +130,20 @@ def one(lab: Lab, system: System, setup: Setup, faults: list[Fault], *, seconds:
         }
         equal, heads_agree = agreement(swarm)
     figures = {
-        "faults": [vars(fault) for fault in mischief.done], "num_faults": len(mischief.done),
+        "faults": [vars(fault) for fault in mischief.done],
+        "num_faults": len(mischief.done),
         "warnings": [event["text"] for peer in swarm.lives for _, event in peer.of("warning")],
-        "ended_by_themselves": badly, "num_ended_by_themselves": len(badly), "num_killed_at_the_end": len(late),
-        "calm_tokens_per_s": kept["calm"], "stormy_tokens_per_s": kept["stormy"],
+        "ended_by_themselves": badly,
+        "num_ended_by_themselves": len(badly),
+        "num_killed_at_the_end": len(late),
+        "calm_tokens_per_s": kept["calm"],
+        "stormy_tokens_per_s": kept["stormy"],
         "kept": kept["stormy"] / kept["calm"] if kept["calm"] else 0.0,
         "calm_longest_stall_s": tables.longest_gap(times, began=calm, ended=stormy),
         "longest_stall_s": tables.longest_gap(times, began=stormy, ended=over),
-        "equal_weights": equal, "heads_agree": int(heads_agree), **books(swarm.lives),
+        "equal_weights": equal,
+        "heads_agree": int(heads_agree),
+        **books(swarm.lives),
     }
     shown = ("num_faults", "kept", "participation", "lost_tokens", "counted_twice_tokens", "equal_weights")
     print(f"  {setup.folder.parent.name}: " + ", ".join(f"{key} {figures[key]:.4g}" for key in shown), flush=True)
@@ -192,9 +205,13 @@ def books(lives: list[Peer]) -> dict[str, float]:
     committed = max((life.last("progress", "swarm_tokens") for life in to_the_end), default=0)
     total = trained + unseen
     return {
-        "trained_tokens": total, "unseen_tokens": unseen, "held_tokens": held, "committed_tokens": committed,
+        "trained_tokens": total,
+        "unseen_tokens": unseen,
+        "held_tokens": held,
+        "committed_tokens": committed,
         "participation": committed / total if total else 0.0,
-        "lost_tokens": max(0.0, total - committed - held), "counted_twice_tokens": max(0.0, committed - total),
+        "lost_tokens": max(0.0, total - committed - held),
+        "counted_twice_tokens": max(0.0, committed - total),
     }
 
 
@@ -236,8 +253,18 @@ def agreement(swarm: LabSwarm) -> tuple[int, bool]:
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "topology", "peers", "system", "faults", "speed kept", "accepted / trained", "lost, tokens",
-        "counted twice, tokens", "longest stall, s", "without faults, s", "ended by themselves", "equal weights",
+        "topology",
+        "peers",
+        "system",
+        "faults",
+        "speed kept",
+        "accepted / trained",
+        "lost, tokens",
+        "counted twice, tokens",
+        "longest stall, s",
+        "without faults, s",
+        "ended by themselves",
+        "equal weights",
     ]
     rows = []
     for row in result["rows"]:
@@ -246,14 +273,20 @@ def table(result: dict[str, Any]) -> str:
             rows.append([*place, "did not finish", *[""] * 8])
             continue
         equal = f"{row['equal_weights']['min']:.0f} of {row['peers']}"
-        rows.append([
-            *place, tables.shown(row["num_faults"], digits=0), tables.shown(row["kept"]),
-            tables.shown(row["participation"], digits=3), tables.shown(row["lost_tokens"], digits=0),
-            tables.shown(row["counted_twice_tokens"], digits=0), tables.shown(row["longest_stall_s"], digits=1),
-            tables.shown(row["calm_longest_stall_s"], digits=1),
-            tables.shown(row["num_ended_by_themselves"], digits=0),
-            equal if row["heads_agree"]["min"] else f"{equal}, digests DISAGREE",
-        ])
+        rows.append(
+            [
+                *place,
+                tables.shown(row["num_faults"], digits=0),
+                tables.shown(row["kept"]),
+                tables.shown(row["participation"], digits=3),
+                tables.shown(row["lost_tokens"], digits=0),
+                tables.shown(row["counted_twice_tokens"], digits=0),
+                tables.shown(row["longest_stall_s"], digits=1),
+                tables.shown(row["calm_longest_stall_s"], digits=1),
+                tables.shown(row["num_ended_by_themselves"], digits=0),
+                equal if row["heads_agree"]["min"] else f"{equal}, digests DISAGREE",
+            ]
+        )
     notes = [f"windows of {result['seconds']:.0f} s, {result['faults_per_hour']:.0f} faults an hour in the second"]
     notes += [f"{name}: {settings}" for name, settings in result["systems"].items()]
     notes += [text for row in result["rows"] for detail in row["details"] for text in detail["ended_by_themselves"]]

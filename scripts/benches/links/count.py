@@ -53,7 +53,10 @@ class SimulatedDht:
         """It hears the depth from the peer that it joins through."""
         peer_id, hint = f"{self._rng.random()}", self._rng.choice(self.peers).depth if self.peers else 0
         return RecordTree(
-            KEY, me=peer_id, entries=self.entries, publish=functools.partial(self._publish, peer_id),
+            KEY,
+            me=peer_id,
+            entries=self.entries,
+            publish=functools.partial(self._publish, peer_id),
             depth_hint=lambda: hint,
         )
 
@@ -79,10 +82,13 @@ async def measure_size(dht: SimulatedDht, size: int, *, counts: int) -> dict[str
     busiest = max(dht.calls.values())
     found = [await count_records(KEY, dht.entries, rng=random.Random(seed)) for seed in range(counts)]
     return {
-        "peers": size, "counts": counts, "mean": round(statistics.fmean(one.peers for one in found)),
+        "peers": size,
+        "counts": counts,
+        "mean": round(statistics.fmean(one.peers for one in found)),
         "worst_deviation": round(max(abs(one.peers / size - 1) for one in found), 4),
         "error_bar": round(statistics.fmean(one.error for one in found) / size, 4),
-        "look_ups": max(one.look_ups for one in found), "busiest_key_calls": busiest,
+        "look_ups": max(one.look_ups for one in found),
+        "busiest_key_calls": busiest,
     }
 
 
@@ -100,8 +106,17 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def table(result: dict[str, Any]) -> str:
     header = ["peers", "mean count", "worst count", "error bar", "look-ups", f"busiest key, calls in {REFRESH_S:.0f} s"]
-    return tables.markdown(header, [
-        [f"{row['peers']:,}", f"{row['mean']:,}", f"{row['worst_deviation']:.1%} off", f"{row['error_bar']:.1%}",
-         row["look_ups"], row["busiest_key_calls"]]
-        for row in result["rows"]
-    ])
+    return tables.markdown(
+        header,
+        [
+            [
+                f"{row['peers']:,}",
+                f"{row['mean']:,}",
+                f"{row['worst_deviation']:.1%} off",
+                f"{row['error_bar']:.1%}",
+                row["look_ups"],
+                row["busiest_key_calls"],
+            ]
+            for row in result["rows"]
+        ],
+    )

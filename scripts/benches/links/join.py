@@ -88,7 +88,8 @@ def one(lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, repeats: int)
             for number in range(1, num_peers - 1):
                 swarm.start(number)
             swarm.wait(
-                lambda: all(len(peer.of("round")) >= OLD_ROUNDS for peer in swarm.peers.values()), timeout_s=SWARM_S,
+                lambda: all(len(peer.of("round")) >= OLD_ROUNDS for peer in swarm.peers.values()),
+                timeout_s=SWARM_S,
                 what=f"{OLD_ROUNDS} rounds of the swarm",
             )
             for repeat in range(repeats):
@@ -96,7 +97,8 @@ def one(lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, repeats: int)
                 joined.append(newcomer(swarm, home, num_peers))
                 print(
                     f"  {folder.name}: {joined[-1]['total']:.1f} s: "
-                    + ", ".join(f"{part} {joined[-1][part]:.1f}" for part in PARTS), flush=True,
+                    + ", ".join(f"{part} {joined[-1][part]:.1f}" for part in PARTS),
+                    flush=True,
                 )
     except DidNotFinish as error:
         print(f"  {folder.name}: {error.said}", flush=True)
@@ -156,9 +158,15 @@ def table(result: dict[str, Any]) -> str:
         if "total" not in row:
             figures[0] = "did not finish"
         rows.append([row["topology"], row["size"], row["peers"], *figures, f"{row['bound_s']:.1f}"])
-    return "\n".join([
-        tables.markdown(header, rows), "",
-        "download: of the state, as the peer's checklist has it; bound: the state's bytes over the lines",
-        *(f"{row['topology']}, {row['size']}: {row['state_bytes'] / 1e6:.1f} MB of state" for row in result["rows"]),
-        *(f"{row['topology']}, {row['size']}: {row['failure']}" for row in result["rows"] if "failure" in row),
-    ])
+    return "\n".join(
+        [
+            tables.markdown(header, rows),
+            "",
+            "download: of the state, as the peer's checklist has it; bound: the state's bytes over the lines",
+            *(
+                f"{row['topology']}, {row['size']}: {row['state_bytes'] / 1e6:.1f} MB of state"
+                for row in result["rows"]
+            ),
+            *(f"{row['topology']}, {row['size']}: {row['failure']}" for row in result["rows"] if "failure" in row),
+        ]
+    )

@@ -52,11 +52,15 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                 setup = Setup(common.write(run, folder / "bench.yaml"), count, None, folder, run.seed, flags)
                 with LabSwarm(lab, SYSTEMS[common.OURS], setup) as swarm:
                     found = time_rounds(swarm, run.fragments, kept, timeout_s=PATIENCE_S)
-                    rows.append({
-                        "topology": name, "peers": count, **expected(lab, run, count),
-                        "seconds": tables.spread([sum(s for s, _ in each) for each in zip(*found, strict=True)]),
-                        "memory": [memory(peer) for peer in swarm.peers.values()],
-                    })
+                    rows.append(
+                        {
+                            "topology": name,
+                            "peers": count,
+                            **expected(lab, run, count),
+                            "seconds": tables.spread([sum(s for s, _ in each) for each in zip(*found, strict=True)]),
+                            "memory": [memory(peer) for peer in swarm.peers.values()],
+                        }
+                    )
     return {"parameters": parameters_of(run), "fragments": run.fragments, "rounds": options.rounds, "rows": rows}
 
 
@@ -67,19 +71,34 @@ def memory(peer: Peer) -> dict[str, Any]:
 
 
 def table(result: dict[str, Any]) -> str:
-    header = ["topology", "peers", "encoded, MB", "bound, s", "foretold, s", "a round of the model, s", "memory: plan",
-              "peak"]
+    header = [
+        "topology",
+        "peers",
+        "encoded, MB",
+        "bound, s",
+        "foretold, s",
+        "a round of the model, s",
+        "memory: plan",
+        "peak",
+    ]
     rows = [
         [
-            row["topology"], row["peers"], f"{row['encoded_bytes'] / 1e6:.0f}", f"{row['bound_s']:.1f}",
-            f"{row['foretold_s']:.1f}", tables.shown(row["seconds"], digits=1),
+            row["topology"],
+            row["peers"],
+            f"{row['encoded_bytes'] / 1e6:.0f}",
+            f"{row['bound_s']:.1f}",
+            f"{row['foretold_s']:.1f}",
+            tables.shown(row["seconds"], digits=1),
             ", ".join(format_bytes(one["plan"]) for one in row["memory"]),
             ", ".join(format_bytes(one["peak"]) for one in row["memory"]),
         ]
         for row in result["rows"]
     ]
-    return "\n".join([
-        tables.markdown(header, rows), "",
-        f"{result['parameters'] / 1e6:.0f} M parameters in {result['fragments']} fragments, one after the other;"
-        f" {result['rounds']} rounds of each",
-    ])
+    return "\n".join(
+        [
+            tables.markdown(header, rows),
+            "",
+            f"{result['parameters'] / 1e6:.0f} M parameters in {result['fragments']} fragments, one after the other;"
+            f" {result['rounds']} rounds of each",
+        ]
+    )

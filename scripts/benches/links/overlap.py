@@ -67,18 +67,24 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                     setup = Setup(common.write(run, place / "bench.yaml"), num_peers, None, place, run.seed)
                     with common.lab(topology) as lab, LabSwarm(lab, system, setup) as swarm:
                         swarm.start_all()
-                        swarm.wait(lambda swarm=swarm: bool(swarm.committed()), timeout_s=FIRST_COMMIT_S,
-                                   what="the first commit")
+                        swarm.wait(
+                            lambda swarm=swarm: bool(swarm.committed()),
+                            timeout_s=FIRST_COMMIT_S,
+                            what="the first commit",
+                        )
                         swarm.sleep(SETTLE_S / 5 if options.quick else SETTLE_S)
                         before = [len(peer.of("step")) for peer in swarm.peers.values()]
                         swarm.sleep(seconds)
                         told = [
                             [event for _, event in peer.of("step")][first:]
                             for first, peer in zip(before, swarm.peers.values(), strict=True)
-                        ][:1 if options.own_cores else None]
+                        ][: 1 if options.own_cores else None]
                     found += [figures(steps, fewest=1 if options.quick else FEWEST) for steps in told]
-                    print(f"  {name}, {num_peers} peers: " + ", ".join(
-                        f"{one['slower_percent']:+.1f} %" for one in found[-len(told):]), flush=True)
+                    print(
+                        f"  {name}, {num_peers} peers: "
+                        + ", ".join(f"{one['slower_percent']:+.1f} %" for one in found[-len(told) :]),
+                        flush=True,
+                    )
                 rows.append({"topology": name, "peers": num_peers, **tables.spreads(found)})
     return {"seconds": seconds, "run": run.name, "own_cores": options.own_cores, "rows": rows}
 
@@ -90,13 +96,16 @@ def figures(steps: Sequence[dict[str, Any]], *, fewest: int = FEWEST) -> dict[st
     if min(len(plain), len(beside)) < fewest:
         raise ConfigError(
             f"{len(plain)} steps without a round under way and {len(beside)} with one are too few",
-            why=f"a median wants {fewest}", do="give more --seconds, or --set tokens_per_round=N for other rounds",
+            why=f"a median wants {fewest}",
+            do="give more --seconds, or --set tokens_per_round=N for other rounds",
         )
     step_s, beside_s = statistics.median(plain), statistics.median(beside)
     turning = [step["seconds"] for step in steps if step["turns"]]
     extra_s = sum(turning) - step_s * len(turning)
     return {
-        "step_ms": 1e3 * step_s, "with_round_ms": 1e3 * beside_s, "slower_percent": 100 * (beside_s / step_s - 1),
+        "step_ms": 1e3 * step_s,
+        "with_round_ms": 1e3 * beside_s,
+        "slower_percent": 100 * (beside_s / step_s - 1),
         "share_with_round": len(beside) / (len(plain) + len(beside)),
         "turns_percent": 100 * extra_s / sum(step["seconds"] for step in steps),
         "standing_percent": 100 * sum(step["turning"] for step in steps) / sum(step["seconds"] for step in steps),
@@ -105,13 +114,27 @@ def figures(steps: Sequence[dict[str, Any]], *, fewest: int = FEWEST) -> dict[st
 
 
 def table(result: dict[str, Any]) -> str:
-    header = ["topology", "peers", "a step, ms", "with a round under way, ms", "slower, %", "share of such steps",
-              "steps that contribute or apply: longer by, % of all time", "training stands still, % of all time"]
+    header = [
+        "topology",
+        "peers",
+        "a step, ms",
+        "with a round under way, ms",
+        "slower, %",
+        "share of such steps",
+        "steps that contribute or apply: longer by, % of all time",
+        "training stands still, % of all time",
+    ]
     lines = [
-        [row["topology"], row["peers"], tables.shown(row["step_ms"], digits=1),
-         tables.shown(row["with_round_ms"], digits=1), tables.shown(row["slower_percent"], digits=1),
-         tables.shown(row["share_with_round"]), tables.shown(row["turns_percent"], digits=1),
-         tables.shown(row["standing_percent"], digits=1)]
+        [
+            row["topology"],
+            row["peers"],
+            tables.shown(row["step_ms"], digits=1),
+            tables.shown(row["with_round_ms"], digits=1),
+            tables.shown(row["slower_percent"], digits=1),
+            tables.shown(row["share_with_round"]),
+            tables.shown(row["turns_percent"], digits=1),
+            tables.shown(row["standing_percent"], digits=1),
+        ]
         for row in result["rows"]
     ]
     measured = "the first peer, with cores of its own" if result["own_cores"] else "each peer apart"

@@ -82,10 +82,15 @@ def sized(run: RunConfig, size: str, bits: int) -> RunConfig:
 
 def shaped(run: RunConfig, shape: dict[str, int], fragments: int, **averaging: float) -> RunConfig:
     """The run with a GPT-J of this shape, tiny batches, and rounds that are opened only by `max_round_s`."""
-    return common.changed(run, {
-        "model": {"config": {**(run.model.config or {}), **shape, "model_type": "gptj"}}, "fragments": fragments,
-        "train": TINY, "averaging": {"tokens_per_round": 10**9, "mode": "local", **averaging},
-    })
+    return common.changed(
+        run,
+        {
+            "model": {"config": {**(run.model.config or {}), **shape, "model_type": "gptj"}},
+            "fragments": fragments,
+            "train": TINY,
+            "averaging": {"tokens_per_round": 10**9, "mode": "local", **averaging},
+        },
+    )
 
 
 def one(lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, rounds: int) -> dict[str, Any]:
@@ -98,7 +103,8 @@ def one(lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, rounds: int) 
     except DidNotFinish as error:
         return {**row, "failure": error.said}
     return {
-        **row, "seconds": tables.spread([seconds for seconds, _ in found]),
+        **row,
+        "seconds": tables.spread([seconds for seconds, _ in found]),
         "opener_seconds": tables.spread([seconds for _, seconds in found]),
         "over_bound": tables.spread([seconds / row["bound_s"] for seconds, _ in found]),
         "over_foretold": tables.spread([seconds / row["foretold_s"] for seconds, _ in found]),
@@ -109,13 +115,15 @@ def expected(lab: Lab, run: RunConfig, num_peers: int) -> dict[str, Any]:
     """Size, lower bound and forecast of one round of every fragment."""
     hosts, size = lab.hosts[:num_peers], encoded_bytes(run)
     return {
-        "encoded_bytes": size, "bound_s": bound(lab.topology, hosts, size, rounds=run.fragments),
+        "encoded_bytes": size,
+        "bound_s": bound(lab.topology, hosts, size, rounds=run.fragments),
         "foretold_s": foretold(lab.topology, hosts, run, cores=(os.cpu_count() or 1) / num_peers),
     }
 
 
 def time_rounds(swarm: LabSwarm, fragments: int, kept: slice, *, timeout_s: float) -> list[list[tuple[float, float]]]:
     """Start the peers, and return the `kept` part of `whole_rounds` for each fragment."""
+
     def found() -> list[list[tuple[float, float]]]:
         return [whole_rounds(list(swarm.peers.values()), len(swarm.peers), fragment=i) for i in range(fragments)]
 
@@ -174,9 +182,13 @@ def foretold(topology: Topology, hosts: list[str], run: RunConfig, *, cores: flo
 
     return sum(
         round_time(
-            lines_of(topology, hosts), num_values=layout.numel, buffers=outer_step.num_buffers(run), cores=cores,
+            lines_of(topology, hosts),
+            num_values=layout.numel,
+            buffers=outer_step.num_buffers(run),
+            cores=cores,
             round_bytes=codec_bytes(layout, run),
-        ).total_s for layout in build_held_model(run).layouts.values()
+        ).total_s
+        for layout in build_held_model(run).layouts.values()
     )
 
 
@@ -185,7 +197,8 @@ def lines_of(topology: Topology, hosts: list[str]) -> LineTopology:
     return LineTopology(
         tuple(
             Line(host.name, host.up_bits_per_s, host.down_bits_per_s, host.latency_s)
-            for host in topology.hosts if host.name in hosts
+            for host in topology.hosts
+            if host.name in hosts
         ),
         tuple(Between(pair.between, pair.latency_s, pair.bits_per_s) for pair in topology.pairs),
     )
@@ -193,18 +206,36 @@ def lines_of(topology: Topology, hosts: list[str]) -> LineTopology:
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "topology", "parameters", "bits", "peers", "encoded, MB", "bound, s", "foretold, s", "one round, s",
-        "times the bound", "times foretold",
+        "topology",
+        "parameters",
+        "bits",
+        "peers",
+        "encoded, MB",
+        "bound, s",
+        "foretold, s",
+        "one round, s",
+        "times the bound",
+        "times foretold",
     ]
     rows = [
         [
-            row["topology"], row["size"], row["bits"], row["peers"], f"{row['encoded_bytes'] / 1e6:.2f}",
-            f"{row['bound_s']:.2f}", f"{row['foretold_s']:.2f}", tables.shown(row.get("seconds")) or row["failure"],
-            tables.shown(row.get("over_bound")), tables.shown(row.get("over_foretold")),
+            row["topology"],
+            row["size"],
+            row["bits"],
+            row["peers"],
+            f"{row['encoded_bytes'] / 1e6:.2f}",
+            f"{row['bound_s']:.2f}",
+            f"{row['foretold_s']:.2f}",
+            tables.shown(row.get("seconds")) or row["failure"],
+            tables.shown(row.get("over_bound")),
+            tables.shown(row.get("over_foretold")),
         ]
         for row in result["rows"]
     ]
-    return "\n".join([
-        tables.markdown(header, rows), "",
-        f"{result['rounds']} rounds each, opening until the last peer has applied it; the peers train on meanwhile",
-    ])
+    return "\n".join(
+        [
+            tables.markdown(header, rows),
+            "",
+            f"{result['rounds']} rounds each, opening until the last peer has applied it; the peers train on meanwhile",
+        ]
+    )

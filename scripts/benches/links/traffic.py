@@ -50,15 +50,23 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     tokens = options.tokens or run.train.total_tokens
     run = common.changed(run, {"train": {"total_tokens": tokens}})
     result: dict[str, Any] = {
-        "tokens": tokens, "seeds": options.seeds, "run": run.name, "parameters": parameters_of(run),
-        "systems": {system.name: system.settings for system in systems}, "places": [],
+        "tokens": tokens,
+        "seeds": options.seeds,
+        "run": run.name,
+        "parameters": parameters_of(run),
+        "systems": {system.name: system.settings for system in systems},
+        "places": [],
     }
     with common.workspace() as folder:
         for name, topology, numbers in common.places(options):
             with common.lab(topology) as lab:
                 for num_peers in numbers:
                     bench = Traffic(
-                        lab, run, folder / f"{name}-{num_peers}", num_peers=num_peers, limit_s=options.limit,
+                        lab,
+                        run,
+                        folder / f"{name}-{num_peers}",
+                        num_peers=num_peers,
+                        limit_s=options.limit,
                         ddp_bytes=ddp_bytes_per_token(run, result["parameters"], num_peers),
                     )
                     place = {"topology": name, "peers": num_peers, "ddp_bytes_per_token": bench.ddp_bytes}
@@ -130,8 +138,11 @@ class Traffic:
             why = "bytes are counted from the first commit on, and there was no other"
             raise DidNotFinish("it was over too soon", why=f"{why}; give more --tokens")
         return {
-            "loss": held_out(self.run, system.weights(setup, 0)), "seconds": seconds, "tokens": tokens,
-            "bytes_per_token": used["up_bytes_per_peer"] / tokens, "overrun_packets": used["overrun_packets"],
+            "loss": held_out(self.run, system.weights(setup, 0)),
+            "seconds": seconds,
+            "tokens": tokens,
+            "bytes_per_token": used["up_bytes_per_peer"] / tokens,
+            "overrun_packets": used["overrun_packets"],
         }
 
     def control(self) -> float:
@@ -167,8 +178,13 @@ def ddp_bytes_per_token(run: RunConfig, num_parameters: int, num_peers: int) -> 
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "topology", "peers", "system", "bytes a peer sends for a token", "less than bf16 DDP, times",
-        f"held-out loss, {result['tokens']:,} tokens", "against one process, each seed, %",
+        "topology",
+        "peers",
+        "system",
+        "bytes a peer sends for a token",
+        "less than bf16 DDP, times",
+        f"held-out loss, {result['tokens']:,} tokens",
+        "against one process, each seed, %",
     ]
     rows, notes = [], []
     for place in result["places"]:
@@ -181,10 +197,16 @@ def table(result: dict[str, Any]) -> str:
                 continue
             notes += [f"{place['topology']}, {row['system']}: {text}" for text in row["failures"]]
             gaps = ", ".join(f"{gap:+.2f}" for gap in row["gap_percent"]["values"])
-            rows.append([
-                *where, row["system"], tables.shown(row["bytes_per_token"], digits=1),
-                tables.shown(row["less_than_ddp"], digits=1), tables.shown(row["loss"], digits=4), gaps,
-            ])
+            rows.append(
+                [
+                    *where,
+                    row["system"],
+                    tables.shown(row["bytes_per_token"], digits=1),
+                    tables.shown(row["less_than_ddp"], digits=1),
+                    tables.shown(row["loss"], digits=4),
+                    gaps,
+                ]
+            )
         if place["control_bytes_per_s"] is not None:
             kilobytes = place["control_bytes_per_s"] / 1e3
             notes.append(f"{where[0]}, {where[1]} peers: {kilobytes:.1f} kB/s a peer while nothing is averaged")

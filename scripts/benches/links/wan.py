@@ -44,7 +44,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     common.add_run(parser)
     parser.add_argument("--seconds", type=float, default=40.0, help="of each window (40)")
     parser.add_argument(
-        "--max-window", type=float, default=180.0, metavar="S",
+        "--max-window",
+        type=float,
+        default=180.0,
+        metavar="S",
         help=f"a window is made longer up to this, until it has {FEWEST_COMMITS} commits (180)",
     )
     parser.add_argument("--repeats", type=int, default=3, help="how often (3)")
@@ -63,8 +66,11 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     systems = common.systems(options.system)
     run = common.run_of(options)
     result: dict[str, Any] = {
-        "seconds": options.seconds, "tokens": options.tokens, "run": run.name,
-        "systems": {system.name: system.settings for system in systems}, "rows": [],
+        "seconds": options.seconds,
+        "tokens": options.tokens,
+        "run": run.name,
+        "systems": {system.name: system.settings for system in systems},
+        "rows": [],
     }
     with common.workspace() as folder:
         for name, topology, numbers in common.places(options):
@@ -78,9 +84,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 class Wan:
     """One topology with one number of peers."""
 
-    def __init__(
-        self, lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, options: argparse.Namespace
-    ) -> None:
+    def __init__(self, lab: Lab, run: RunConfig, folder: Path, *, num_peers: int, options: argparse.Namespace) -> None:
         self.lab, self.run, self.folder, self.num_peers, self.options = lab, run, folder, num_peers, options
         self._count = 0
 
@@ -109,7 +113,9 @@ class Wan:
         rows = []
         for system in systems:
             row = {
-                "system": system.name, "peers": self.num_peers, "failures": bad[system.name],
+                "system": system.name,
+                "peers": self.num_peers,
+                "failures": bad[system.name],
                 **tables.spreads(good[system.name]),
             }
             if self.options.tokens is not None:
@@ -158,7 +164,8 @@ class Wan:
                 for peer in swarm.peers.values()
             ]
         return {
-            **usage(before, after), "commits": committed.commits,
+            **usage(before, after),
+            "commits": committed.commits,
             "tokens_per_s": tables.slope(swarm.committed(), began=before.at, ended=after.at),
             "trained_tokens_per_s": sum(rate.tokens_per_s for rate in trained),
         }
@@ -192,17 +199,27 @@ def table(result: dict[str, Any]) -> str:
     with_loss = result["tokens"] is not None
     loss_header = [f"held-out loss, {result['tokens']:,} tokens"] if with_loss else []
     header = [
-        "topology", "peers", "system", "E", "tokens/s committed", "tokens/s alone", "up a peer, kB/s",
-        "peers' CPU, cores", "emulator's CPU, cores", *loss_header,
+        "topology",
+        "peers",
+        "system",
+        "E",
+        "tokens/s committed",
+        "tokens/s alone",
+        "up a peer, kB/s",
+        "peers' CPU, cores",
+        "emulator's CPU, cores",
+        *loss_header,
     ]
     rows = []
     for row in result["rows"]:
         measured = [row["topology"], row["peers"], row["system"]]
         if "efficiency" in row:
             measured += [
-                tables.shown(row["efficiency"], digits=3), tables.shown(row["tokens_per_s"], digits=0),
+                tables.shown(row["efficiency"], digits=3),
+                tables.shown(row["tokens_per_s"], digits=0),
                 tables.shown(row["alone_tokens_per_s"], digits=0),
-                tables.shown(row["up_bytes_per_s"], digits=0, scale=1e-3), tables.shown(row["cpu_cores"]),
+                tables.shown(row["up_bytes_per_s"], digits=0, scale=1e-3),
+                tables.shown(row["cpu_cores"]),
                 tables.shown(row["emulator_cores"], digits=3),
             ]
         else:

@@ -83,7 +83,8 @@ def ours(bits: int, normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) 
         "decode": speed(lambda: decode(data, num_blocks), normal, repeats),
         "round_encode": speed(lambda: compress.compress_and_dequantise(own, 0, bits), own, repeats),
         "round_decode": speed(lambda: compress.decompress_values(squeezed, num_blocks, 0, bits), own, repeats),
-        **errors(round_trip, normal, heavy), "bytes_a_value": round(len(data) / len(normal), 4),
+        **errors(round_trip, normal, heavy),
+        "bytes_a_value": round(len(data) / len(normal), 4),
         "round_bytes_a_value": round(len(squeezed) / len(normal), 4),
     }
 
@@ -107,8 +108,11 @@ def rivals(normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) -> list[d
 
         encoded = sent(normal)
         return {
-            "codec": name, "encode": speed(lambda: sent(normal), normal, repeats),
-            "decode": speed(lambda: received(encoded), normal, repeats), "round_encode": None, "round_decode": None,
+            "codec": name,
+            "encode": speed(lambda: sent(normal), normal, repeats),
+            "decode": speed(lambda: received(encoded), normal, repeats),
+            "round_encode": None,
+            "round_decode": None,
             **errors(lambda values: received(sent(values)).view(-1), normal, heavy),
             "bytes_a_value": round(
                 encoded[0].numel() * encoded[0].element_size() / len(normal) + 4 / quantise.BLOCK_VALUES, 4
@@ -120,14 +124,19 @@ def rivals(normal: torch.Tensor, heavy: torch.Tensor, *, repeats: int) -> list[d
         of(
             "bitsandbytes nf4",
             lambda values: functional.quantize_4bit(values, blocksize=quantise.BLOCK_VALUES, quant_type="nf4"),
-           lambda encoded: functional.dequantize_4bit(*encoded)),
-        of("bitsandbytes 8 bits", lambda values: functional.quantize_blockwise(values, blocksize=quantise.BLOCK_VALUES),
-           lambda encoded: functional.dequantize_blockwise(*encoded)),
+            lambda encoded: functional.dequantize_4bit(*encoded),
+        ),
+        of(
+            "bitsandbytes 8 bits",
+            lambda values: functional.quantize_blockwise(values, blocksize=quantise.BLOCK_VALUES),
+            lambda encoded: functional.dequantize_blockwise(*encoded),
+        ),
     ]
 
 
 def speed(work: Callable[[], object], values: torch.Tensor, repeats: int) -> dict[str, Any]:
     """GB of fp32 `values` per CPU-second, or per second on a GPU, over several repeats after one warm-up."""
+
     def clock() -> int:
         if values.device.type == "cpu":
             return time.process_time_ns()
@@ -148,7 +157,8 @@ def errors(round_trip: RoundTrip, normal: torch.Tensor, heavy: torch.Tensor) -> 
     return {
         "error_normal": _relative(round_trip(normal) - normal, normal),
         "error_heavy": _relative(round_trip(heavy) - heavy, heavy),
-        "owed_normal": owed(round_trip, normal[:few]), "owed_heavy": owed(round_trip, heavy[:few]),
+        "owed_normal": owed(round_trip, normal[:few]),
+        "owed_heavy": owed(round_trip, heavy[:few]),
     }
 
 
@@ -169,11 +179,24 @@ def _relative(error: torch.Tensor, values: torch.Tensor) -> float:
 
 def table(result: dict[str, Any]) -> str:
     lines = [
-        [row["codec"], *(tables.shown(row[key]) for key in SPEEDS),
-         *("" if row[key] is None else f"{row[key]:.4f}" for key in FIGURES)]
+        [
+            row["codec"],
+            *(tables.shown(row[key]) for key in SPEEDS),
+            *("" if row[key] is None else f"{row[key]:.4f}" for key in FIGURES),
+        ]
         for row in result["rows"]
     ]
-    header = ["codec", "encode, GB/s", "decode, GB/s", "encode for a round", "decode of a round", "error normal",
-              "error heavy-tailed", f"owed after {result['rounds']} rounds, normal", "owed, heavy-tailed",
-              "bytes a value", "in a round"]
+    header = [
+        "codec",
+        "encode, GB/s",
+        "decode, GB/s",
+        "encode for a round",
+        "decode of a round",
+        "error normal",
+        "error heavy-tailed",
+        f"owed after {result['rounds']} rounds, normal",
+        "owed, heavy-tailed",
+        "bytes a value",
+        "in a round",
+    ]
     return f"{result['values']:,} values, one thread, {result['device']}\n\n" + tables.markdown(header, lines)

@@ -94,8 +94,19 @@ class Peers:
         number = len(self._started)
         host = self._lab.hosts[number]
         argv = [
-            sys.executable, *program, "--ui", "json", "--home", str(home), "--threads", "1", "--device", "cpu",
-            "--listen", f"/ip4/{self._lab.ip(host)}/tcp/4001", *arguments,
+            sys.executable,
+            *program,
+            "--ui",
+            "json",
+            "--home",
+            str(home),
+            "--threads",
+            "1",
+            "--device",
+            "cpu",
+            "--listen",
+            f"/ip4/{self._lab.ip(host)}/tcp/4001",
+            *arguments,
         ]
         self._started.append(Peer.start(self._lab, number, host, argv, errors=self.folder / f"{host}.err"))
         return self._started[-1]
@@ -128,10 +139,19 @@ def write_run(folder: Path, size: int) -> Path:
     if not run.exists():
         folder.mkdir(parents=True, exist_ok=True)
         write_text(text, size)
-        run.write_text(json.dumps({
-            "name": "shared", "model": {"config": MODEL}, "fragments": 2, "format": 3, "share_text": True,
-            "data": {"files": [str(text)]}, "train": {"total_tokens": 10**12},
-        }))
+        run.write_text(
+            json.dumps(
+                {
+                    "name": "shared",
+                    "model": {"config": MODEL},
+                    "fragments": 2,
+                    "format": 3,
+                    "share_text": True,
+                    "data": {"files": [str(text)]},
+                    "train": {"total_tokens": 10**12},
+                }
+            )
+        )
     return run
 
 
@@ -165,24 +185,37 @@ def figures(name: str, peer: Peer, home: Path) -> dict[str, Any]:
     assert store is not None and step is not None
     is_checked = complete_at is not None
     return {
-        "peer": name, "first_step_s": step[0] - peer.began, "all_text_s": complete_at and complete_at - peer.began,
-        "chunks": len(store.manifest.chunks), "disk_bytes": store.disk_bytes,
+        "peer": name,
+        "first_step_s": step[0] - peer.began,
+        "all_text_s": complete_at and complete_at - peer.began,
+        "chunks": len(store.manifest.chunks),
+        "disk_bytes": store.disk_bytes,
         "right_chunks": sum(bool(store.compressed(chunk)) for chunk in store.manifest.chunks) if is_checked else None,
-        "first_step_bytes": step[1]["memory_bytes"], "peak_bytes": peak_bytes(peer.process.pid),
+        "first_step_bytes": step[1]["memory_bytes"],
+        "peak_bytes": peak_bytes(peer.process.pid),
         "refused_peers": sum("refused text" in event["text"] for _, event in peer.of("warning")),
     }
 
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "peer", "first step", "all text", "right chunks", "on disk", "memory at the first step", "peak memory",
+        "peer",
+        "first step",
+        "all text",
+        "right chunks",
+        "on disk",
+        "memory at the first step",
+        "peak memory",
         "peers refused",
     ]
     rows = [
         [
-            row["peer"], f"{row['first_step_s']:.0f} s", f"{row['all_text_s']:.0f} s" if row["all_text_s"] else "",
+            row["peer"],
+            f"{row['first_step_s']:.0f} s",
+            f"{row['all_text_s']:.0f} s" if row["all_text_s"] else "",
             "" if row["right_chunks"] is None else f"{row['right_chunks']} of {row['chunks']}",
-            *(format_bytes(row[key]) for key in ("disk_bytes", "first_step_bytes", "peak_bytes")), row["refused_peers"],
+            *(format_bytes(row[key]) for key in ("disk_bytes", "first_step_bytes", "peak_bytes")),
+            row["refused_peers"],
         ]
         for row in result["rows"]
     ]

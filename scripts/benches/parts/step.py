@@ -62,20 +62,30 @@ def _rows(case: str, ways: Mapping[str, tuple[str, Path]], options: argparse.Nam
     """`ways`: name -> (way, folder with the package)."""
     with contextlib.ExitStack() as stack:
         workers = {
-            name: stack.enter_context(subprocess.Popen(
-                [sys.executable, "-m", step_worker.__name__, case, way, options.device], cwd=root, text=True,
-                env=os.environ | {"PYTHONPATH": str(ROOT / "scripts")}, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-            )) for name, (way, root) in ways.items()
+            name: stack.enter_context(
+                subprocess.Popen(
+                    [sys.executable, "-m", step_worker.__name__, case, way, options.device],
+                    cwd=root,
+                    text=True,
+                    env=os.environ | {"PYTHONPATH": str(ROOT / "scripts")},
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                )
+            )
+            for name, (way, root) in ways.items()
         }
         _warm_up, *turns = (
             [_ask(worker, options.seconds) for worker in workers.values()] for _ in range(1 + options.turns)
         )
         return [
             {
-                "case": case, "way": name, "tokens_per_s": tables.spread([turn[number] for turn in turns]),
+                "case": case,
+                "way": name,
+                "tokens_per_s": tables.spread([turn[number] for turn in turns]),
                 "ratio": tables.spread([turn[number] / turn[0] for turn in turns]),
                 **({} if "compiled" in name else _ask(worker, "count")),
-            } for number, (name, worker) in enumerate(workers.items())
+            }
+            for number, (name, worker) in enumerate(workers.items())
         ]
 
 
@@ -90,8 +100,13 @@ def _ask(worker: subprocess.Popen[str], question: object) -> Any:
 def table(result: Mapping[str, Any]) -> str:
     rows = [
         [
-            row["case"], row["way"], tables.shown(row["tokens_per_s"], digits=0), tables.shown(row["ratio"]),
-            row.get("operations", ""), *(f"{row[key] / 1e9:.2f}" if key in row else "" for key in ("bytes", "flop")),
-        ] for row in result["rows"]
+            row["case"],
+            row["way"],
+            tables.shown(row["tokens_per_s"], digits=0),
+            tables.shown(row["ratio"]),
+            row.get("operations", ""),
+            *(f"{row[key] / 1e9:.2f}" if key in row else "" for key in ("bytes", "flop")),
+        ]
+        for row in result["rows"]
     ]
     return tables.markdown(["case", "way", "tokens/s", "times the first", "operations", "GB", "GFLOP"], rows)

@@ -56,18 +56,24 @@ class Case:
         if not self.layers:
             return demo
         config = dict(demo.model.config or {}) | {
-            "n_layer": self.layers, "n_embd": self.width, "n_head": min(16, self.width // 64),
-            "vocab_size": self.vocabulary, "n_positions": self.length,
+            "n_layer": self.layers,
+            "n_embd": self.width,
+            "n_head": min(16, self.width // 64),
+            "vocab_size": self.vocabulary,
+            "n_positions": self.length,
         }
         model = ModelConfig(config, lora=LoraConfig() if self.lora else None)
         return replace(demo, model=model, fragments=self.layers, train=TrainConfig(self.length, self.sequences))
 
 
 CASES = {
-    "demo": Case(), "19M": Case(6, 512), "19M-stage": Case(6, 512, stage=True),
+    "demo": Case(),
+    "19M": Case(6, 512),
+    "19M-stage": Case(6, 512, stage=True),
     "70M-lora": Case(6, 512, 50400, sequences=1, length=1024, lora=True),
     "50M-sparing": Case(1, 2048, sequences=1, length=8, sparing=True),
-    "0.1B": Case(8, 640, 50400, 8, 1024), "1B": Case(16, 2048, 50400, 2, 1024),
+    "0.1B": Case(8, 640, 50400, 8, 1024),
+    "1B": Case(16, 2048, 50400, 2, 1024),
     "6B-stage": Case(28, 4096, 50400, 4, 2048, sparing=True, stage=True),
     "6B-lora": Case(28, 4096, 50400, 1, 1024, lora=True),
 }
@@ -89,8 +95,13 @@ def peer_step(case: Case, batch: Batch, device: torch.device, *, compiled: bool)
     if not case.stage:
         return lambda: (inner.forward_backward(batch), inner.step(RATE))
     compute = _make(
-        StageCompute, held.stage, dict(enumerate(held.fragments)), inner.parameters,
-        oom_splitter=OomSplitter(max_sequences=1), autocast=autocast, keeps_parts=True,
+        StageCompute,
+        held.stage,
+        dict(enumerate(held.fragments)),
+        inner.parameters,
+        oom_splitter=OomSplitter(max_sequences=1),
+        autocast=autocast,
+        keeps_parts=True,
     )
 
     def step() -> None:

@@ -59,7 +59,12 @@ def _in_the_middle(run: dict[str, Any], state: dict[str, Any], cache: Path) -> d
 def _read(run: dict[str, Any], saved: dict[str, Any], cache: Path) -> tuple[dict[str, Any], dict[str, Any]]:
     before, began, cpu = memory.peak_bytes(os.getpid()), time.monotonic(), time.process_time()
     stream = open_text(
-        run_from_dict(run, origin=NAME), reader="anna", saved=saved, cache=cache, swarm_tokens=lambda: 0, warn=print,
+        run_from_dict(run, origin=NAME),
+        reader="anna",
+        saved=saved,
+        cache=cache,
+        swarm_tokens=lambda: 0,
+        warn=print,
         files=LocalFiles(),
     )
     stream.next_batch(8)
@@ -74,7 +79,11 @@ def _read(run: dict[str, Any], saved: dict[str, Any], cache: Path) -> tuple[dict
 
 def table(result: list[dict[str, Any]]) -> str:
     lines = ["| file | read as | start | first batch | of it CPU | memory |", "|---|---|---|---|---|---|"]
-    return "\n".join(lines + [
-        f"| {row['file']}, {format_bytes(row['bytes'])} | {row['way']} | {row['start']} | {row['seconds']:.1f} s | "
-        f"{row['cpu_seconds']:.1f} s | {format_bytes(row['peak_bytes'])} |" for row in result
-    ])
+    return "\n".join(
+        lines
+        + [
+            f"| {row['file']}, {format_bytes(row['bytes'])} | {row['way']} | {row['start']} | {row['seconds']:.1f} s | "
+            f"{row['cpu_seconds']:.1f} s | {format_bytes(row['peak_bytes'])} |"
+            for row in result
+        ]
+    )

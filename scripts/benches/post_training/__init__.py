@@ -40,7 +40,8 @@ HELP = "GRPO and DPO on public data: held-out scores of swarms, of shuffled rewa
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 TASKS = {"grpo": ArtistTask, "grpo-slots": SlotTask, "dpo": SolutionTask}
 SYSTEMS = {
-    "grpo": ["untrained", "1", "4", "shuffled", "trl"], "grpo-slots": ["untrained", "1", "4"],
+    "grpo": ["untrained", "1", "4", "shuffled", "trl"],
+    "grpo-slots": ["untrained", "1", "4"],
     "dpo": ["untrained", "3", "trl"],
 }
 STEP_S = 3.0
@@ -53,14 +54,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("objective", choices=list(TASKS))
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
     parser.add_argument(
-        "--systems", nargs="+", metavar="NAME",
+        "--systems",
+        nargs="+",
+        metavar="NAME",
         help="untrained, a number of peers, trl, or shuffled: one peer whose rewards are shuffled (default: all)",
     )
     parser.add_argument("--rows", type=int, default=800, help="to train on")
     parser.add_argument("--test-rows", type=int, default=200)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument(
-        "--scored-at", type=float, nargs="+", default=[0.1, 0.25, 0.5, 1.0], metavar="SHARE",
+        "--scored-at",
+        type=float,
+        nargs="+",
+        default=[0.1, 0.25, 0.5, 1.0],
+        metavar="SHARE",
         help="shares of its run at which a swarm is scored; it stops after the last",
     )
     parser.add_argument("--trl-steps", type=int, help="stop TRL after these, and report only its speed")
@@ -113,8 +120,11 @@ def points_of(system: str, run: RunConfig, task: Any, options: argparse.Namespac
                 cpu_s += time.process_time() - began
                 load_states(scored, swarm.states.values())
                 yield {
-                    **task.score(scored.model), "seconds": round(swarm.now_s, 1), "steps": trainers.steps,
-                    "cpu_s_per_step": round(cpu_s / trainers.steps, 2), **trainers.stats(),
+                    **task.score(scored.model),
+                    "seconds": round(swarm.now_s, 1),
+                    "steps": trainers.steps,
+                    "cpu_s_per_step": round(cpu_s / trainers.steps, 2),
+                    **trainers.stats(),
                 }
 
 
@@ -130,8 +140,12 @@ def seconds_to_gain(curve: Sequence[Mapping[str, float]], start: float) -> float
 
 def table(result: Sequence[Mapping[str, Any]]) -> str:
     columns = {
-        "right": "% right", "content": "% with the name", "format": "% well-formed", "ended": "% ended",
-        "repeated": "% repeated trigrams", "cpu_s_per_step": "CPU seconds per step",
+        "right": "% right",
+        "content": "% with the name",
+        "format": "% well-formed",
+        "ended": "% ended",
+        "repeated": "% repeated trigrams",
+        "cpu_s_per_step": "CPU seconds per step",
     }
     columns = {key: name for key, name in columns.items() if any(key in row["curve"][-1] for row in result)}
     start = next((row["curve"][0].get("right") for row in result if row["system"] == "untrained"), None)

@@ -52,9 +52,16 @@ class _Task:
         prompts = [self._encoder.template.question_ids(row["prompt"]) for row in rows]
         end = self._tokenizer.eos_token_id
         answers = [
-            answer.ids for first in range(0, len(rows), PROMPTS_AT_ONCE) for (answer,) in sample_answers(
-                model, prompts[first : first + PROMPTS_AT_ONCE], per_prompt=1, max_tokens=max_tokens, stops={end},
-                num_tokens=len(self._tokenizer), generator=None,
+            answer.ids
+            for first in range(0, len(rows), PROMPTS_AT_ONCE)
+            for (answer,) in sample_answers(
+                model,
+                prompts[first : first + PROMPTS_AT_ONCE],
+                per_prompt=1,
+                max_tokens=max_tokens,
+                stops={end},
+                num_tokens=len(self._tokenizer),
+                generator=None,
             )
         ]
         return [(self._tokenizer.decode(ids, skip_special_tokens=True), ids[-1] == end) for ids in answers]
@@ -65,7 +72,9 @@ class ArtistTask(_Task):
 
     reward = "exact"
     EXAMPLE = (
-        said("system", "Name the artist."), said("user", "Play a song by Nina Simone"), said("assistant", "Nina Simone")
+        said("system", "Name the artist."),
+        said("user", "Play a song by Nina Simone"),
+        said("assistant", "Nina Simone"),
     )
 
     def __init__(self, data: Path, train: int, test: int) -> None:
@@ -75,7 +84,8 @@ class ArtistTask(_Task):
                 "prompt": [*self.EXAMPLE, said("user", "".join(one["text"] for one in row["data"]).strip())],
                 "answer": part["text"].strip(),
             }
-            for row in json.loads(file.read_text("utf-8", errors="replace"))["PlayMusic"] for part in row["data"]
+            for row in json.loads(file.read_text("utf-8", errors="replace"))["PlayMusic"]
+            for part in row["data"]
             if part.get("entity") == "artist"
         }
         super().__init__(list(rows.values()), train, test)
@@ -89,7 +99,8 @@ class ArtistTask(_Task):
             "right": percent(exact_reward(text, row["answer"]) for (text, _), row in answers),
             "content": percent(row["answer"].casefold() in text.casefold() for (text, _), row in answers),
             "format": percent(
-                has_ended and 0 < len(text.split()) <= 4
+                has_ended
+                and 0 < len(text.split()) <= 4
                 and text.strip(' ."').casefold() in row["prompt"][-1]["content"].casefold()
                 for (text, has_ended), row in answers
             ),
@@ -101,9 +112,18 @@ class SlotTask(ArtistTask):
 
     EXAMPLE = (said("user", "Play jazz by Nina Simone\nWhich genre?"), said("assistant", "jazz"))
     SLOTS = {
-        "artist": "artist", "playlist": "playlist", "track": "song", "album": "album", "city": "city",
-        "country": "country", "timeRange": "time", "restaurant_name": "restaurant", "served_dish": "dish",
-        "object_name": "title", "movie_name": "movie", "location_name": "cinema",
+        "artist": "artist",
+        "playlist": "playlist",
+        "track": "song",
+        "album": "album",
+        "city": "city",
+        "country": "country",
+        "timeRange": "time",
+        "restaurant_name": "restaurant",
+        "served_dish": "dish",
+        "object_name": "title",
+        "movie_name": "movie",
+        "location_name": "cinema",
     }
 
     def __init__(self, data: Path, train: int, test: int) -> None:
@@ -130,10 +150,13 @@ class SolutionTask(_Task):
             wrong = [one["solution"] for one in row.values() if isinstance(one, dict) and not one["is_correct"]]
             if wrong:  # the closest in length, so that length does not give the answer away
                 rejected = min(wrong, key=lambda text, row=row: abs(len(text) - len(row["ground_truth"])))
-                rows.append({
-                    "prompt": [said("user", row["question"])], "chosen": [said("assistant", row["ground_truth"])],
-                    "rejected": [said("assistant", rejected)],
-                })
+                rows.append(
+                    {
+                        "prompt": [said("user", row["question"])],
+                        "chosen": [said("assistant", row["ground_truth"])],
+                        "rejected": [said("assistant", rejected)],
+                    }
+                )
         rows.sort(key=lambda row: sum(len(cell[0]["content"]) for cell in row.values()))
         super().__init__(rows[: train + test], train, test)
 
@@ -160,6 +183,7 @@ class SolutionTask(_Task):
         trigrams = [[*zip(words, words[1:], words[2:], strict=False)] for words in texts]
         return {
             **({} if is_base else {"right": percent(float(margin) > 0 for margin in margins)}),
-            "ended": percent(has_ended for _, has_ended in answers), "answers": [text for text, _ in answers[:2]],
+            "ended": percent(has_ended for _, has_ended in answers),
+            "answers": [text for text, _ in answers[:2]],
             "repeated": percent(1 - len({*found}) / len(found) if found else 0.0 for found in trigrams),
         }

@@ -58,12 +58,23 @@ def train_with_trl(model: Any, run: RunConfig, task: Any, folder: Path, *, steps
 
     phase, lora = run.phases[0], run.model.lora
     settings = {
-        "output_dir": str(folder), "use_cpu": True, "bf16": False, "gradient_checkpointing": False, "report_to": [],
-        "save_strategy": "no", "disable_tqdm": True, "seed": run.seed, "num_train_epochs": 1, "max_steps": steps or -1,
-        "learning_rate": run.train.learning_rate, "lr_scheduler_type": "cosine", "warmup_steps": run.train.ramp_steps,
+        "output_dir": str(folder),
+        "use_cpu": True,
+        "bf16": False,
+        "gradient_checkpointing": False,
+        "report_to": [],
+        "save_strategy": "no",
+        "disable_tqdm": True,
+        "seed": run.seed,
+        "num_train_epochs": 1,
+        "max_steps": steps or -1,
+        "learning_rate": run.train.learning_rate,
+        "lr_scheduler_type": "cosine",
+        "warmup_steps": run.train.ramp_steps,
     }
     options = {
-        "model": model, "processing_class": load_tokenizer(run),
+        "model": model,
+        "processing_class": load_tokenizer(run),
         "train_dataset": datasets.Dataset.from_list(task.train),
         "peft_config": peft.LoraConfig(r=lora.rank, lora_alpha=lora.alpha, target_modules="all-linear"),
     }
@@ -72,8 +83,10 @@ def train_with_trl(model: Any, run: RunConfig, task: Any, folder: Path, *, steps
         trainer = trl.DPOTrainer(args=config, **options)
     else:
         config = trl.GRPOConfig(
-            per_device_train_batch_size=run.train.batch_sequences * phase.group_size, num_generations=phase.group_size,
-            max_completion_length=phase.max_answer_tokens, **settings,
+            per_device_train_batch_size=run.train.batch_sequences * phase.group_size,
+            num_generations=phase.group_size,
+            max_completion_length=phase.max_answer_tokens,
+            **settings,
         )
         trainer = trl.GRPOTrainer(args=config, reward_funcs=trl_exact, **options)
     ends: list[float] = []

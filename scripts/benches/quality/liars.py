@@ -53,8 +53,17 @@ WAYS = {
     COPIES: "contribute a copy of an honest peer's work",
 }
 MODEL = {
-    "model_type": "gptj", "n_layer": 1, "n_embd": 32, "n_head": 2, "rotary_dim": 8, "n_positions": 32,
-    "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 1,
+    "n_embd": 32,
+    "n_head": 2,
+    "rotary_dim": 8,
+    "n_positions": 32,
+    "vocab_size": 257,
+    "resid_pdrop": 0.0,
+    "embd_pdrop": 0.0,
+    "attn_pdrop": 0.0,
+    "bos_token_id": 256,
     "eos_token_id": 256,
 }
 STEP_TOKENS, ROUND_STEPS, STEP_S = 256, 10, 1.0
@@ -133,13 +142,25 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 def run_of(total_tokens: int, seed: int) -> RunConfig:
     train = TrainConfig(
-        sequence_length=32, batch_sequences=STEP_TOKENS // 32, total_tokens=total_tokens, learning_rate=3e-3,
-        warmup_tokens=total_tokens // 30, final_learning_rate=0.0, betas=PEER_BETAS, weight_decay=0.0,
+        sequence_length=32,
+        batch_sequences=STEP_TOKENS // 32,
+        total_tokens=total_tokens,
+        learning_rate=3e-3,
+        warmup_tokens=total_tokens // 30,
+        final_learning_rate=0.0,
+        betas=PEER_BETAS,
+        weight_decay=0.0,
         ramp_steps=INNER_RAMP_STEPS,
     )
     return RunConfig(
-        name="liars", model=ModelConfig(config=MODEL), data=DataConfig(stdlib=True), fragments=1, format=3, seed=seed,
-        train=train, access=AccessConfig(KEYS[0].peer_id, "open"),
+        name="liars",
+        model=ModelConfig(config=MODEL),
+        data=DataConfig(stdlib=True),
+        fragments=1,
+        format=3,
+        seed=seed,
+        train=train,
+        access=AccessConfig(KEYS[0].peer_id, "open"),
         averaging=AveragingConfig(adaptive=True, tokens_per_round=ROUND_STEPS * STEP_TOKENS, warm_steps=0),
     )
 
@@ -152,15 +173,29 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
     async def story(loop: StepLoop) -> None:
         dice, start = random.Random(workload.run.seed), workload.start
         around = Environment(
-            loop, Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05), workload.run, (start.layouts[0],),
-            (start.states[0],), dice, lambda peer: setattr(peer, "workload", workload),
+            loop,
+            Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05),
+            workload.run,
+            (start.layouts[0],),
+            (start.states[0],),
+            dice,
+            lambda peer: setattr(peer, "workload", workload),
         )
         for number, key in enumerate(KEYS[:honest]):
             disk = Disk(known={KEYS[0].peer_id}, trusted=frozenset({KEYS[0].peer_id})) if number else Disk()
-            peers.append(Trainer(
-                around, key, disk, name=f"p{number}", holds=(0,), keep=FULL_RETENTION, tokens=STEP_TOKENS,
-                every_s=STEP_S, newcomer=number > 0,
-            ))
+            peers.append(
+                Trainer(
+                    around,
+                    key,
+                    disk,
+                    name=f"p{number}",
+                    holds=(0,),
+                    keep=FULL_RETENTION,
+                    tokens=STEP_TOKENS,
+                    every_s=STEP_S,
+                    newcomer=number > 0,
+                )
+            )
         await asyncio.sleep(LIARS_JOIN_S)
         insiders.extend(liar(around, number, way, peers[-1]) for number in range(liars if way != NONE else 0))
         deadline = loop.time() + MAX_RUN_S
@@ -176,9 +211,11 @@ def one(workload: Workload, sequences: Batch, way: str, *, honest: int, liars: i
     load_states(held, [state])
     banned = {peer_id for peer in peers for peer_id in peer.averager.context.reputation.caught()}
     return {
-        "loss": round(held_out_loss(held.model, sequences), 4), "versions": state.version,
+        "loss": round(held_out_loss(held.model, sequences), 4),
+        "versions": state.version,
         "credit": round(sum(state.credit.get(one.id, 0) for one in insiders) / state.tokens, 4),
-        "is_complete": peers[0].averager.is_complete(), "liars_banned": len(banned & {one.id for one in insiders}),
+        "is_complete": peers[0].averager.is_complete(),
+        "liars_banned": len(banned & {one.id for one in insiders}),
         "honest_banned": len(banned & {peer.id for peer in peers}),
         "honest_agree": all(peer.averager.states()[0].digest == state.digest for peer in peers),
     }
@@ -199,13 +236,20 @@ def table(result: dict[str, Any]) -> str:
         rows = [row for row in result["rows"] if row["way"] == way]
         gaps = [100 * (row["loss"] / honest[row["seed"]] - 1) for row in rows]
         is_sound = all(row["is_complete"] and row["honest_agree"] and not row["honest_banned"] for row in rows)
-        lines.append([
-            WAYS.get(way, "are absent"), f"{statistics.fmean(row['loss'] for row in rows):.4f}",
-            ", ".join(f"{gap:+.2f}" for gap in gaps), f"{100 * max(row['credit'] for row in rows):.1f}",
-            "yes" if is_sound else "NO",
-        ])
+        lines.append(
+            [
+                WAYS.get(way, "are absent"),
+                f"{statistics.fmean(row['loss'] for row in rows):.4f}",
+                ", ".join(f"{gap:+.2f}" for gap in gaps),
+                f"{100 * max(row['credit'] for row in rows):.1f}",
+                "yes" if is_sound else "NO",
+            ]
+        )
     header = [
-        f"{result['liars']} keys beside {result['honest']} honest peers", "held-out loss", "gap of each seed, %",
-        "their credit at most, %", "complete, one model, no honest peer banned",
+        f"{result['liars']} keys beside {result['honest']} honest peers",
+        "held-out loss",
+        "gap of each seed, %",
+        "their credit at most, %",
+        "complete, one model, no honest peer banned",
     ]
     return tables.markdown(header, lines)

@@ -58,8 +58,15 @@ class Simulation:
     """K whole-model peers of one run, in lock-step."""
 
     def __init__(
-        self, run: RunConfig, *, num_peers: int, tokens: torch.Tensor, start: Weights | None = None, before: int = 0,
-        device: torch.device = CPU, compiled: bool = False,
+        self,
+        run: RunConfig,
+        *,
+        num_peers: int,
+        tokens: torch.Tensor,
+        start: Weights | None = None,
+        before: int = 0,
+        device: torch.device = CPU,
+        compiled: bool = False,
     ) -> None:
         """`start`: weights to continue from, trained on `before` tokens; None for the run's own. Only the models are on
         `device`. `compiled`: use torch.compile."""
@@ -128,8 +135,15 @@ class Alone:
     """One process, synchronous: inner steps of the batches of `num_peers` peers together, and no rounds."""
 
     def __init__(
-        self, run: RunConfig, *, num_peers: int, tokens: torch.Tensor, start: Weights | None = None, before: int = 0,
-        device: torch.device = CPU, compiled: bool = False,
+        self,
+        run: RunConfig,
+        *,
+        num_peers: int,
+        tokens: torch.Tensor,
+        start: Weights | None = None,
+        before: int = 0,
+        device: torch.device = CPU,
+        compiled: bool = False,
     ) -> None:
         train = replace(run.train, batch_sequences=run.train.batch_sequences * num_peers)
         self.run, self.tokens = replace(run, train=train), before
@@ -187,8 +201,13 @@ class RoundResult(NamedTuple):
 
 
 def average(
-    run: RunConfig, index: int, holders: Sequence[Holder], *, names: Sequence[str] | None = None,
-    trust: Trust | None = None, alone: bool = False,
+    run: RunConfig,
+    index: int,
+    holders: Sequence[Holder],
+    *,
+    names: Sequence[str] | None = None,
+    trust: Trust | None = None,
+    alone: bool = False,
 ) -> RoundResult:
     """A round of fragment `index`, whose result is not applied yet. Each holder reduces as many parts as the others.
     `trust` remembers earlier rounds; without it all tokens are believed. `alone`: the round has no other members."""
@@ -205,7 +224,7 @@ def average(
         counts[name] = contribution.tokens
         offered = contribution.to_encode(run, layout)
         for part, (start, end, reducer) in enumerate(parts):
-            values = offered[start * quantise.BLOCK_VALUES:end * quantise.BLOCK_VALUES]
+            values = offered[start * quantise.BLOCK_VALUES : end * quantise.BLOCK_VALUES]
             data, decoded[part][name] = compress.compress_and_dequantise(values, layout.fine_in(start, end), bits)
             sent += len(data) * (reducer != number)
             if bits < 32:  # with 32, the decoded values are these ones

@@ -1,8 +1,8 @@
 """What rounds cost: held-out loss in lock-step (benches/quality/lockstep.py), same seeds, same tokens.
 
-    bits         is quantisation free? fewer bits on the wire against fp32, with the rounds of the run config
-    checkpoint   from a trained model: 200 to 2000 times fewer bytes than data parallelism (loss_rounds.py)
-    cold         the same from scratch, with and without rounds that grow
+bits         is quantisation free? fewer bits on the wire against fp32, with the rounds of the run config
+checkpoint   from a trained model: 200 to 2000 times fewer bytes than data parallelism (loss_rounds.py)
+cold         the same from scratch, with and without rounds that grow
 """
 
 from __future__ import annotations
@@ -57,17 +57,21 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     for seed in range(run.seed, run.seed + seeds):
         for bits in options.bits:
             setup = replace(
-                run, seed=seed, train=replace(run.train, total_tokens=total),
+                run,
+                seed=seed,
+                train=replace(run.train, total_tokens=total),
                 averaging=replace(run.averaging, bits=bits),
             )
             losses[bits].append(one(setup, text.tokens, text.sequences, num_peers=num_peers))
             print(f"seed {seed}  {bits:2} bits  {losses[bits][-1]:.4f} nats/token", flush=True)
     rows = {
         str(bits): {
-            "median": statistics.median(values), "min": min(values), "max": max(values), "losses": values,
+            "median": statistics.median(values),
+            "min": min(values),
+            "max": max(values),
+            "losses": values,
             "gap_percent": [
-                round(100 * (value / base - 1), 3)
-                for value, base in zip(values, losses[options.bits[0]], strict=True)
+                round(100 * (value / base - 1), 3) for value, base in zip(values, losses[options.bits[0]], strict=True)
             ],
         }
         for bits, values in losses.items()

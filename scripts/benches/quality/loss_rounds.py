@@ -74,20 +74,26 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--first-tokens", type=int, default=FIRST_TOKENS, metavar="N", help=f"checkpoint: before it ({FIRST_TOKENS})"
     )
     parser.add_argument(
-        "--ratios", type=float, nargs="+", metavar="X",
+        "--ratios",
+        type=float,
+        nargs="+",
+        metavar="X",
         help="checkpoint, cold: times fewer bytes (205 520 1050 2200; cold: 155 310)",
     )
     parser.add_argument(
-        "--rough-bits", type=int, metavar="N",
+        "--rough-bits",
+        type=int,
+        metavar="N",
         help=f"checkpoint, cold: bits of all rows over {ROUGH} (3; over 700 1; cold 2)",
     )
     parser.add_argument(
-        "--sequences", type=int, default=SEQUENCES, metavar="N",
+        "--sequences",
+        type=int,
+        default=SEQUENCES,
+        metavar="N",
         help=f"checkpoint, cold: of one inner step of all peers together ({SEQUENCES})",
     )
-    parser.add_argument(
-        "--compile", action="store_true", help="checkpoint, cold: blocks by torch.compile"
-    )
+    parser.add_argument("--compile", action="store_true", help="checkpoint, cold: blocks by torch.compile")
     parser.add_argument("--device", default="cpu", help="checkpoint, cold: where the models are, as a peer's (cpu)")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="checkpoint, cold: runs at once (1)")
 
@@ -107,7 +113,11 @@ def measure(options: argparse.Namespace, run: RunConfig, text: Text) -> dict[str
     run = replace(run, averaging=replace(run.averaging, **left_open))  # the demo's are for its short rounds
     device, _ = choose_device(options.device, 1)
     study = Study(
-        text, Kept(options.out.with_suffix(".kept")), before=first, sequences=options.sequences, device=device,
+        text,
+        Kept(options.out.with_suffix(".kept")),
+        before=first,
+        sequences=options.sequences,
+        device=device,
         compiled=options.compile,
     )
     runs = [replace(run, seed=run.seed + number) for number in range(1 if options.quick else options.seeds)]
@@ -123,10 +133,14 @@ def measure(options: argparse.Namespace, run: RunConfig, text: Text) -> dict[str
             found.setdefault(row.name, []).append({**one, "gap_percent": round(gap, 3)})
             print(
                 f"seed {own.seed}  {row.name}: {one['loss']:.4f} nats/token, {gap:+.2f} % of {base['loss']:.4f},"
-                f" {one['rounds']} rounds, {one['less_than_ddp']:.0f}x less than bf16 DDP", flush=True,
+                f" {one['rounds']} rounds, {one['less_than_ddp']:.0f}x less than bf16 DDP",
+                flush=True,
             )
     return {
-        "case": options.case, "first_tokens": first, "tokens": more, "total_sequences": options.sequences,
+        "case": options.case,
+        "first_tokens": first,
+        "tokens": more,
+        "total_sequences": options.sequences,
         "loss_of_checkpoint": [one["loss_before"] for one in found["alone"]],
         "alone": tables.spread([one["loss"] for one in found.pop("alone")]),
         "rows": [summary(name, runs) for name, runs in found.items()],
@@ -145,7 +159,9 @@ def rows_of(options: argparse.Namespace) -> list[Row]:
 
     return [
         Row(peers, ratio, bits(ratio), ramp=ramp)
-        for peers in options.peers or (4, 8) for ratio in ratios for ramp in ramps
+        for peers in options.peers or (4, 8)
+        for ratio in ratios
+        for ramp in ramps
     ]
 
 
@@ -194,7 +210,12 @@ class Study:
     def _alone(self, run: RunConfig, start: Weights | None) -> dict[str, Any]:
         whole = replace(run, train=replace(run.train, batch_sequences=self.sequences))
         alone = Alone(
-            whole, num_peers=1, tokens=self.text.tokens, start=start, before=self.before, device=self.device,
+            whole,
+            num_peers=1,
+            tokens=self.text.tokens,
+            start=start,
+            before=self.before,
+            device=self.device,
             compiled=self.compiled,
         )
         loss_before = self._loss(run, alone.weights())
@@ -203,7 +224,12 @@ class Study:
 
     def _swarm(self, run: RunConfig, row: Row, start: Weights | None) -> dict[str, Any]:
         swarm = Simulation(
-            run, num_peers=row.peers, tokens=self.text.tokens, start=start, before=self.before, device=self.device,
+            run,
+            num_peers=row.peers,
+            tokens=self.text.tokens,
+            start=start,
+            before=self.before,
+            device=self.device,
             compiled=self.compiled,
         )
         weights = trained(swarm, until=run.train.total_tokens, name=f"seed {run.seed} {row.name}")
@@ -212,9 +238,11 @@ class Study:
         steps = (swarm.tokens - self.before) / step_tokens
         sent = swarm.bytes_sent / row.peers
         return {
-            "rounds": min(ledger.state.version for ledger in swarm.peers[0].ledgers), "bytes_sent_each": round(sent),
+            "rounds": min(ledger.state.version for ledger in swarm.peers[0].ledgers),
+            "bytes_sent_each": round(sent),
             "less_than_ddp": round(steps * ddp_bytes(layouts, row.peers) / sent, 1),
-            "inner_steps": run.averaging.tokens_per_round // step_tokens, "loss": self._loss(run, weights),
+            "inner_steps": run.averaging.tokens_per_round // step_tokens,
+            "loss": self._loss(run, weights),
         }
 
     def _loss(self, run: RunConfig, weights: Weights) -> float:
@@ -296,25 +324,35 @@ def trained(process: Simulation | Alone, *, until: int, name: str) -> dict[int, 
 def summary(name: str, runs: list[dict[str, Any]]) -> dict[str, Any]:
     gaps = [one["gap_percent"] for one in runs]
     return {
-        "name": name, **tables.spreads(runs), "gaps": gaps, "median_gap_percent": round(statistics.median(gaps), 3),
+        "name": name,
+        **tables.spreads(runs),
+        "gaps": gaps,
+        "median_gap_percent": round(statistics.median(gaps), 3),
     }
 
 
 def table(result: Mapping[str, Any]) -> str:
     rows = [
         [
-            row["name"], tables.shown(row["less_than_ddp"], digits=0), tables.shown(row["inner_steps"], digits=0),
-            tables.shown(row["rounds"], digits=0), tables.shown(row["bytes_sent_each"], digits=1, scale=1e-6),
-            tables.shown(row["loss"], digits=4), f"{row['median_gap_percent']:+.2f}",
+            row["name"],
+            tables.shown(row["less_than_ddp"], digits=0),
+            tables.shown(row["inner_steps"], digits=0),
+            tables.shown(row["rounds"], digits=0),
+            tables.shown(row["bytes_sent_each"], digits=1, scale=1e-6),
+            tables.shown(row["loss"], digits=4),
+            f"{row['median_gap_percent']:+.2f}",
             ", ".join(f"{gap:+.2f}" for gap in row["gaps"]),
         ]
         for row in result["rows"]
     ]
     header = ["", "less than bf16 DDP", "H", "rounds", "MB sent a peer", "held-out loss", "gap, %", "of each seed, %"]
     before = f" after a checkpoint of {result['first_tokens']:,}" if result["first_tokens"] else " from cold"
-    return "\n".join([
-        tables.markdown(header, rows), "",
-        f"{result['tokens']:,} tokens{before}; one synchronous process with the same batches:"
-        f" {tables.shown(result['alone'], digits=4)} nats/token"
-        f" ({', '.join(f'{value:.3f}' for value in result['loss_of_checkpoint'])} before)",
-    ])
+    return "\n".join(
+        [
+            tables.markdown(header, rows),
+            "",
+            f"{result['tokens']:,} tokens{before}; one synchronous process with the same batches:"
+            f" {tables.shown(result['alone'], digits=4)} nats/token"
+            f" ({', '.join(f'{value:.3f}' for value in result['loss_of_checkpoint'])} before)",
+        ]
+    )

@@ -106,7 +106,8 @@ class PoisonedSwarm(Simulation):
         self._heard = honest if attack == UNHEARD else self.peers
         for peer in self.peers[:num_poisoners] if attack != CLEAN else []:
             ledgers: list[Any] = [
-                UnheardLedger(ledger) if attack == UNHEARD
+                UnheardLedger(ledger)
+                if attack == UNHEARD
                 else PoisonedLedger(ledger, ATTACKS[attack], _drifts_of(honest, index))
                 for index, ledger in enumerate(peer.ledgers)
             ]
@@ -150,7 +151,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     tokenizer = load_tokenizer(run)
     tokens = tokenise_documents(train_text, tokenizer)
     sequences = held_out_windows(
-        tokenise_documents(held_out_text, tokenizer), sequence_length=run.train.sequence_length,
+        tokenise_documents(held_out_text, tokenizer),
+        sequence_length=run.train.sequence_length,
         num_sequences_max=QUICK_SEQUENCES if options.quick else HELD_OUT_SEQUENCES,
     )
     averaging = replace(run.averaging, tokens_per_round=options.tokens_per_round or run.averaging.tokens_per_round)
@@ -163,10 +165,15 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                 own = replace(setup, averaging=replace(averaging, robust=robust))
                 loss = one(own, tokens, sequences, num_peers=peers, attack=attack, num_poisoners=poisoners)
                 found.setdefault((peers, poisoners, attack, robust), []).append(loss)
-                print(f"  seed {seed}  {poisoners if attack != CLEAN else 0} of {peers}: {attack:7}"
-                      f" {'robust' if robust else 'plain ':6}  {loss:.4f}", flush=True)
+                print(
+                    f"  seed {seed}  {poisoners if attack != CLEAN else 0} of {peers}: {attack:7}"
+                    f" {'robust' if robust else 'plain ':6}  {loss:.4f}",
+                    flush=True,
+                )
     return {
-        "tokens": total, "seeds": seeds, "tokens_per_round": averaging.tokens_per_round,
+        "tokens": total,
+        "seeds": seeds,
+        "tokens_per_round": averaging.tokens_per_round,
         "rows": [row(key, losses, found[(*key[:2], CLEAN, False)]) for key, losses in found.items()],
     }
 
@@ -199,7 +206,10 @@ def row(key: tuple[int, int, str, bool], losses: list[float], baseline: list[flo
     peers, poisoners, attack, robust = key
     gaps = [100 * (loss / base - 1) for loss, base in zip(losses, baseline, strict=True)]
     return {
-        "peers": peers, "poisoners": 0 if attack == CLEAN else poisoners, "attack": attack, "robust": robust,
+        "peers": peers,
+        "poisoners": 0 if attack == CLEAN else poisoners,
+        "attack": attack,
+        "robust": robust,
         "losses": [loss if math.isfinite(loss) else None for loss in losses],
         "gap_percent": [round(gap, 3) if math.isfinite(gap) else None for gap in gaps],
     }
@@ -210,13 +220,21 @@ def table(result: dict[str, Any]) -> str:
         return ", ".join("destroyed" if value is None else format(value, form) for value in values)
 
     lines = [
-        [f"{row['poisoners']} of {row['peers']}", row["attack"], "robust" if row["robust"] else "plain mean",
-         shown(row["losses"], ".4f"), shown(row["gap_percent"], "+.2f")]
+        [
+            f"{row['poisoners']} of {row['peers']}",
+            row["attack"],
+            "robust" if row["robust"] else "plain mean",
+            shown(row["losses"], ".4f"),
+            shown(row["gap_percent"], "+.2f"),
+        ]
         for row in result["rows"]
     ]
     header = ["poisoners", "they contribute", "combined by", "held-out loss of each seed", "gap of each seed, %"]
-    return "\n".join([
-        tables.markdown(header, lines), "",
-        f"{result['tokens']:,} tokens, {result['tokens_per_round']:,} a round;"
-        " gaps are to the plain mean without poisoners",
-    ])
+    return "\n".join(
+        [
+            tables.markdown(header, lines),
+            "",
+            f"{result['tokens']:,} tokens, {result['tokens_per_round']:,} a round;"
+            " gaps are to the plain mean without poisoners",
+        ]
+    )

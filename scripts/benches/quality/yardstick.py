@@ -110,8 +110,14 @@ def _measure_all(workers: Starmap, stick: Yardstick, ideas: Iterable[Idea], seed
 
 def table(result: Mapping[str, Any]) -> str:
     header = [
-        "idea", "less than bf16 DDP", "rounds", "gap of each seed, %", "mean +- standard error", "loss alone",
-        "right answers, %", "alone, %",
+        "idea",
+        "less than bf16 DDP",
+        "rounds",
+        "gap of each seed, %",
+        "mean +- standard error",
+        "loss alone",
+        "right answers, %",
+        "alone, %",
     ]
     rows = [[name, *_cells(seeds)] for name, seeds in result["rows"].items()]
     return f"{tables.markdown(header, rows)}\n\n{result['steps']:,} steps of {result['step_tokens']:,} tokens"
@@ -125,8 +131,10 @@ def _cells(seeds: Sequence[Mapping[str, Any]]) -> list[str]:
     swarm, alone = (tables.spreads([one[side] for one in seeds]) for side in ("swarm", "alone"))
     noise = f" +- {statistics.stdev(gaps) / len(gaps) ** 0.5:.2f}" if len(gaps) > 1 else ""
     return [
-        tables.shown(swarm.get("less_than_ddp"), digits=0), tables.shown(swarm.get("rounds"), digits=0),
-        ", ".join(f"{gap:+.2f}" for gap in gaps), f"{statistics.mean(gaps):+.2f}{noise}",
+        tables.shown(swarm.get("less_than_ddp"), digits=0),
+        tables.shown(swarm.get("rounds"), digits=0),
+        ", ".join(f"{gap:+.2f}" for gap in gaps),
+        f"{statistics.mean(gaps):+.2f}{noise}",
         tables.shown(alone["loss"], digits=3),
         *(tables.shown(one["right_percent"], digits=0) for one in (swarm, alone)),
     ]

@@ -43,11 +43,19 @@ class Size:
     learning_rate: float
 
     def model(self, sequence_length: int) -> ModelConfig:
-        return ModelConfig({
-            "model_type": "gptj", "n_layer": self.layers, "n_embd": self.width, "n_head": max(2, self.width // 64),
-            "rotary_dim": 16, "n_positions": max(64, sequence_length), "vocab_size": self.vocabulary,
-            "bos_token_id": 0, "eos_token_id": 0,
-        })
+        return ModelConfig(
+            {
+                "model_type": "gptj",
+                "n_layer": self.layers,
+                "n_embd": self.width,
+                "n_head": max(2, self.width // 64),
+                "rotary_dim": 16,
+                "n_positions": max(64, sequence_length),
+                "vocab_size": self.vocabulary,
+                "bos_token_id": 0,
+                "eos_token_id": 0,
+            }
+        )
 
 
 @dataclass(frozen=True)
@@ -116,7 +124,11 @@ class Yardstick:
         else:
             model, rate = size.model(self.sequence_length), TRAINED_RATE if idea.trained else 1
         train = TrainConfig(
-            self.sequence_length, self.sequences, idea.optimizer, total_tokens=total, betas=(0.9, 0.998),
+            self.sequence_length,
+            self.sequences,
+            idea.optimizer,
+            total_tokens=total,
+            betas=(0.9, 0.998),
             learning_rate=size.learning_rate * idea.rate * rate,
             warmup_tokens=round(WARMUP_SHARE * total),
         )
@@ -149,7 +161,8 @@ class Yardstick:
         start = self._checkpoint(idea.checkpoint(), seed) if idea.trained else None
         text = _text(
             vocabulary=self.size.source if isinstance(self.size, Pretrained) else self.size.vocabulary,
-            sequence_length=self.sequence_length, sequences=8 if self.quick else 600,
+            sequence_length=self.sequence_length,
+            sequences=8 if self.quick else 600,
             documents=4 if self.quick else None,
         )
         run, began = self.run_of(idea, seed), time.process_time()

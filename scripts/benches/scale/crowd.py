@@ -36,9 +36,16 @@ DYING = (0.0, 5.0)
 KNOWN = 300
 """other peers, of each"""
 QUICK_PEERS = 80
-LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (
-    TensorSpec("norm", (64,), needs_more_bits=True), TensorSpec("matrix", (64, 64), needs_more_bits=False),
-)))
+LAYOUT = fragment_layout(
+    FragmentSpec(
+        0,
+        (0, 1),
+        (
+            TensorSpec("norm", (64,), needs_more_bits=True),
+            TensorSpec("matrix", (64, 64), needs_more_bits=False),
+        ),
+    )
+)
 TOKENS = 100
 ROUND_S = 2.0
 """in which the dying die"""
@@ -93,8 +100,11 @@ class Crowd:
 
     async def _story(self) -> None:
         run = RunConfig(
-            name="crowd", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
-            train=TrainConfig(total_tokens=10**12), averaging=AveragingConfig(tokens_per_round=10**9),
+            name="crowd",
+            model=ModelConfig(config={"model_type": "gptj"}),
+            data=DataConfig(stdlib=True),
+            train=TrainConfig(total_tokens=10**12),
+            averaging=AveragingConfig(tokens_per_round=10**9),
             format=self._format,
         )
         world = World(run, LAYOUT, seed=self._seed, delay_s=0.04)
@@ -125,11 +135,14 @@ class Crowd:
         left = sum(peer.averager.pending()[0] for peer in alive)
         died = sum(peer.id not in shares for peer in peers if peer.dead) * TOKENS
         self._figures = {
-            "contributors": len(shares), "round_s": took_s, "told_s": told_s,
+            "contributors": len(shares),
+            "round_s": took_s,
+            "told_s": told_s,
             "truths": len({peer.tip[1] for peer in alive if peer.tip[0] == 1}),
             "behind": sum(peer.tip[0] == 0 for peer in alive),
             "lost_tokens": self._count * TOKENS - tokens - left - died,
-            "sent_mean": sum(self._sent.values()) / self._count, "sent_most": max(self._sent.values()),
+            "sent_mean": sum(self._sent.values()) / self._count,
+            "sent_most": max(self._sent.values()),
         }
 
     async def _beat(self, peers: list[Peer], knows: dict[str, list[Peer]]) -> None:
@@ -184,15 +197,27 @@ class Crowd:
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "holders", "die, %", "in the round", "round, s", "all have it after, s", "truths", "left behind", "lost tokens",
-        "sent, mean", "sent, most",
+        "holders",
+        "die, %",
+        "in the round",
+        "round, s",
+        "all have it after, s",
+        "truths",
+        "left behind",
+        "lost tokens",
+        "sent, mean",
+        "sent, most",
     ]
     rows = [
         [
-            row["peers"], f"{row['dying_percent']:g}", tables.shown(row["contributors"], digits=0),
-            tables.shown(row["round_s"], digits=1), tables.shown(row["told_s"], digits=1),
+            row["peers"],
+            f"{row['dying_percent']:g}",
+            tables.shown(row["contributors"], digits=0),
+            tables.shown(row["round_s"], digits=1),
+            tables.shown(row["told_s"], digits=1),
             *(tables.shown(row[name], digits=0) for name in ("truths", "behind", "lost_tokens")),
-            tables.shown(row["sent_mean"], digits=2), tables.shown(row["sent_most"], digits=2),
+            tables.shown(row["sent_mean"], digits=2),
+            tables.shown(row["sent_most"], digits=2),
         ]
         for row in result["rows"]
     ]

@@ -45,13 +45,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--places", type=int, default=64, metavar="N", help="in a round; the rest comes along (64)")
     parser.add_argument("--seed", type=int, default=0, help="of the peers' identities")
     parser.add_argument(
-        "--demo-fragments", type=int, default=0, metavar="N",
+        "--demo-fragments",
+        type=int,
+        default=0,
+        metavar="N",
         help="this many fragments of the demo's size in the newest format (the demo has 4), instead of a tiny one",
     )
     parser.add_argument("--seats", type=int, default=MAX_SEATS, metavar="N", help=f"of such a run ({MAX_SEATS})")
     parser.add_argument("--versions", type=int, metavar="N", help="end learning at this version, before --seconds")
     parser.add_argument(
-        "--slow-clocks", type=float, default=1.0, metavar="FACTOR",
+        "--slow-clocks",
+        type=float,
+        default=1.0,
+        metavar="FACTOR",
         help="the peers' clocks run this many times slower; --round-s is on their clocks (1)",
     )
 
@@ -112,8 +118,12 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     count, seconds = options.peers, options.seconds
     if options.quick:
         count, seconds = min(count, QUICK_PEERS), min(seconds, QUICK_SECONDS)
-    if not 1 <= options.processes or not 2 <= count or not 0 < options.round_s <= 600 or seconds <= 0 or (
-        not 2 <= options.places <= 64
+    if (
+        not 1 <= options.processes
+        or not 2 <= count
+        or not 0 < options.round_s <= 600
+        or seconds <= 0
+        or (not 2 <= options.places <= 64)
     ):
         raise ConfigError(
             "--peers must be at least 2, --processes at least 1, --round-s 0 to 600, --places 2 to 64",
@@ -132,8 +142,18 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         for number, share in enumerate(shares):
             first = sum(shares[:number])
             task = Task(
-                first, share, options.seed, every_s, tokens, options.bits, options.places, options.demo_fragments,
-                options.seats, options.round_s, options.slow_clocks, began,
+                first,
+                share,
+                options.seed,
+                every_s,
+                tokens,
+                options.bits,
+                options.places,
+                options.demo_fragments,
+                options.seats,
+                options.round_s,
+                options.slow_clocks,
+                began,
             )
             swarm.append(Process(serve, task))
         for process in swarm:  # one after the other, or a small machine has no time for any of them
@@ -164,11 +184,17 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             process.tell("settle")
         settled = _wait(swarm, lambda: _is_settled(_newest(swarm)), SETTLE_S, "the last rounds", must=False)
         return {
-            "dht_count": swarm[-1].count, "peers": count, "processes": num_processes, "met_s": met - began,
+            "dht_count": swarm[-1].count,
+            "peers": count,
+            "processes": num_processes,
+            "met_s": met - began,
             "slow_clocks": options.slow_clocks,
-            "learnt_s": learnt_s, "settled": settled,
-            "bytes_sent_per_peer_s": sent / count / learnt_s, "cores": (used_later_s - used_s) / learnt_s,
-            "memory_bytes": memory, "least_known": least_known,
+            "learnt_s": learnt_s,
+            "settled": settled,
+            "bytes_sent_per_peer_s": sent / count / learnt_s,
+            "cores": (used_later_s - used_s) / learnt_s,
+            "memory_bytes": memory,
+            "least_known": least_known,
             **summary(_newest(swarm), [rounds for process in swarm for rounds in process.rounds.values()], since=met),
         }
     finally:
@@ -196,11 +222,15 @@ def summary(
     trained, pending = (sum(peer[key] for peer in peers) for key in ("trained", "pending"))
     tips = {(peer["version"], peer["digest"]) for peer in _awake(peers)}
     return {
-        "rounds": len(contributors), "whole_rounds": sum(n == len(peers) for n in contributors.values()),
+        "rounds": len(contributors),
+        "whole_rounds": sum(n == len(peers) for n in contributors.values()),
         "contributors": tables.spread(list(contributors.values())) if contributors else None,
         "round_s": tables.spread([max(taken) for taken in applied.values()]) if applied else None,
-        "heads": len(tips), "truths_of_a_version": max(map(len, digests.values()), default=0),
-        "trained_tokens": trained, "committed_tokens": tokens, "pending_tokens": pending,
+        "heads": len(tips),
+        "truths_of_a_version": max(map(len, digests.values()), default=0),
+        "trained_tokens": trained,
+        "committed_tokens": tokens,
+        "pending_tokens": pending,
         "lost_tokens": trained - tokens - pending,
         "left_behind": sum(peer["version"] < max(p["version"] for p in peers) for peer in _awake(peers)),
         "dormant": len(peers) - len(_awake(peers)),
@@ -238,9 +268,7 @@ def _listen(swarm: list[Process]) -> None:
             raise SwarmError("a process with peers has ended", why="its error is above", do="try fewer peers")
 
 
-def _wait(
-    swarm: list[Process], condition: Callable[[], bool], limit_s: float, what: str, *, must: bool = True
-) -> bool:
+def _wait(swarm: list[Process], condition: Callable[[], bool], limit_s: float, what: str, *, must: bool = True) -> bool:
     """False: it did not come about in time. Raises SwarmError where it must."""
     deadline = time.monotonic() + limit_s
     while not condition():
@@ -259,14 +287,33 @@ def _wait(
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "peers", "all met after, s", "rounds", "of all peers", "contributors", "round, s", "lost tokens",
-        "left behind", "heads in the end", "least known", "kB/s a peer", "cores", "GB",
+        "peers",
+        "all met after, s",
+        "rounds",
+        "of all peers",
+        "contributors",
+        "round, s",
+        "lost tokens",
+        "left behind",
+        "heads in the end",
+        "least known",
+        "kB/s a peer",
+        "cores",
+        "GB",
     ]
     row = [
-        result["peers"], f"{result['met_s']:.0f}", result["rounds"], result["whole_rounds"],
-        tables.shown(result["contributors"], digits=0), tables.shown(result["round_s"], digits=1),
-        result["lost_tokens"], result["left_behind"], result["heads"],
+        result["peers"],
+        f"{result['met_s']:.0f}",
+        result["rounds"],
+        result["whole_rounds"],
+        tables.shown(result["contributors"], digits=0),
+        tables.shown(result["round_s"], digits=1),
+        result["lost_tokens"],
+        result["left_behind"],
+        result["heads"],
         result["least_known"],
-        f"{result['bytes_sent_per_peer_s'] / 1e3:.1f}", f"{result['cores']:.2f}", f"{result['memory_bytes'] / 1e9:.1f}",
+        f"{result['bytes_sent_per_peer_s'] / 1e3:.1f}",
+        f"{result['cores']:.2f}",
+        f"{result['memory_bytes'] / 1e9:.1f}",
     ]
     return tables.markdown(header, [row])

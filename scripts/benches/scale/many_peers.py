@@ -34,9 +34,16 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status
 from swarm.train.loop.boundary import Boundary
 
-LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (
-    TensorSpec("norm", (64,), needs_more_bits=True), TensorSpec("matrix", (128, 256), needs_more_bits=False),
-)))
+LAYOUT = fragment_layout(
+    FragmentSpec(
+        0,
+        (0, 1),
+        (
+            TensorSpec("norm", (64,), needs_more_bits=True),
+            TensorSpec("matrix", (128, 256), needs_more_bits=False),
+        ),
+    )
+)
 """129 blocks: every one of 64 peers owns a part"""
 DEMO_ROWS = 976
 """of 256 values each: a fragment of the demo run has 250,000"""
@@ -49,8 +56,12 @@ TRIES = 3
 def run_of(task: Task) -> RunConfig:
     seats = {"seats": task.seats, "min_round_s": task.round_s} if task.demo_fragments else {}
     return RunConfig(
-        name="many", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), seed=task.seed,
-        fragments=task.demo_fragments or 1, train=TrainConfig(total_tokens=10**12),
+        name="many",
+        model=ModelConfig(config={"model_type": "gptj"}),
+        data=DataConfig(stdlib=True),
+        seed=task.seed,
+        fragments=task.demo_fragments or 1,
+        train=TrainConfig(total_tokens=10**12),
         averaging=AveragingConfig(tokens_per_round=task.tokens_per_round, max_round_s=600.0, bits=task.bits, **seats),
         format=SPOKEN_FORMATS[1] if task.demo_fragments else 1,
     )
@@ -60,10 +71,17 @@ def layouts_of(run: RunConfig) -> dict[int, FragmentLayout]:
     if run.format == 1:
         return {0: LAYOUT}
     return {
-        index: fragment_layout(FragmentSpec(index, (index, index + 1), (
-            TensorSpec(f"{index}.norm", (144,), needs_more_bits=True),
-            TensorSpec(f"{index}.matrix", (DEMO_ROWS, 256), needs_more_bits=False),
-        ))) for index in range(run.fragments)
+        index: fragment_layout(
+            FragmentSpec(
+                index,
+                (index, index + 1),
+                (
+                    TensorSpec(f"{index}.norm", (144,), needs_more_bits=True),
+                    TensorSpec(f"{index}.matrix", (DEMO_ROWS, 256), needs_more_bits=False),
+                ),
+            )
+        )
+        for index in range(run.fragments)
     }
 
 
@@ -80,10 +98,16 @@ class ManyPeer:
 
     def start(self, initial_peers: Sequence[str]) -> None:
         """Raises NetworkError."""
-        self.network.run(self.network.start(
-            folder=self._folder, listen=["/ip4/127.0.0.1/tcp/0"], announce=[], initial_peers=list(initial_peers),
-            join_timeout_s=START_S,
-        ), timeout_s=2 * START_S)
+        self.network.run(
+            self.network.start(
+                folder=self._folder,
+                listen=["/ip4/127.0.0.1/tcp/0"],
+                announce=[],
+                initial_peers=list(initial_peers),
+                join_timeout_s=START_S,
+            ),
+            timeout_s=2 * START_S,
+        )
         self.network.run(self._begin(initial_peers))
 
     async def _begin(self, initial_peers: Sequence[str]) -> None:
@@ -94,11 +118,10 @@ class ManyPeer:
             network.directory.add_contact(maddr.rsplit("/", 1)[-1], [maddr])
         self._parameters = {
             name: torch.nn.Parameter(view.clone())
-            for index, layout in layouts.items() for name, view in layout.views(starts[index].weights)
+            for index, layout in layouts.items()
+            for name, view in layout.views(starts[index].weights)
         }
-        context = Context(
-            self._run, network.keypair, network.endpoint, network.directory, Boundary(), self._hear
-        )
+        context = Context(self._run, network.keypair, network.endpoint, network.directory, Boundary(), self._hear)
         self.averager = Averager(context, layouts, starts, self._parameters)
         self.averager.start()
 
@@ -136,20 +159,34 @@ class ManyPeer:
         is_training = self._learning is not None and self.averager.may_train()
         seats = {"duty": averager.standby.duty, "notices": averager.standby.notices} if averager else {}
         return Status(
-            run_id=self._run.run_id, name=f"peer {self.number}", role="trainer", maddrs=self.network.maddrs[:2],
-            heads=averager.tips() if averager else [], pending=averager.pending() if averager else [],
-            tokens=self.trained, tokens_per_s=TOKENS / self._every_s if is_training else 0.0,
-            leaving=bool(averager and averager.leaving), formats=[1, self._run.format], **seats,
+            run_id=self._run.run_id,
+            name=f"peer {self.number}",
+            role="trainer",
+            maddrs=self.network.maddrs[:2],
+            heads=averager.tips() if averager else [],
+            pending=averager.pending() if averager else [],
+            tokens=self.trained,
+            tokens_per_s=TOKENS / self._every_s if is_training else 0.0,
+            leaving=bool(averager and averager.leaving),
+            formats=[1, self._run.format],
+            **seats,
         )
 
     async def tell(self) -> dict[str, Any]:
         state = self.averager.states()[0]
         rounds, self.rounds = self.rounds, []
         return {
-            "number": self.number, "known": len(self.network.directory.alive()), "version": state.version,
-            "digest": state.digest, "tokens": state.tokens, "pending": self.averager.pending()[0],
-            "trained": self.trained, "rounds": rounds, "at": real_monotonic(),
-            "bytes_sent": self.network.endpoint.bytes_sent, "duty": self.averager.standby.duty,
+            "number": self.number,
+            "known": len(self.network.directory.alive()),
+            "version": state.version,
+            "digest": state.digest,
+            "tokens": state.tokens,
+            "pending": self.averager.pending()[0],
+            "trained": self.trained,
+            "rounds": rounds,
+            "at": real_monotonic(),
+            "bytes_sent": self.network.endpoint.bytes_sent,
+            "duty": self.averager.standby.duty,
         }
 
     async def stop_averaging(self) -> None:

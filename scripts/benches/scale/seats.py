@@ -57,7 +57,8 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     if min(options.peers) < 2 * options.seats + PROBES or options.rounds < 1 or options.uplink <= 0 or not shares_fit:
         raise ConfigError(
             f"--peers must be at least twice --seats plus {PROBES}, --rounds and --uplink positive, --dying and --lying"
-            " under 50", do="leave them out or change them",
+            " under 50",
+            do="leave them out or change them",
         )
     torch.set_num_threads(1)
     rows = []
@@ -100,8 +101,14 @@ class Measurement:
     async def _story(self, loop: StepLoop) -> None:
         options = self._options
         swarm = LargeSwarm(
-            loop, self._count, seats=options.seats, founders=options.seats * 4 // 3, values=(options.values,),
-            lying=options.lying / 100, uplink_bytes_per_s=options.uplink * 1e6 / 8, seed=options.seed,
+            loop,
+            self._count,
+            seats=options.seats,
+            founders=options.seats * 4 // 3,
+            values=(options.values,),
+            lying=options.lying / 100,
+            uplink_bytes_per_s=options.uplink * 1e6 / 8,
+            seed=options.seed,
         )
         while swarm.roster() is None:
             await swarm.advance(1, limit_s=300)
@@ -127,11 +134,18 @@ class Measurement:
         await asyncio.sleep(SETTLE_S)
         proposals = [swarm.proposals[0, version] for version in range(first + 1, last.version + 1)]
         self._figures = {
-            "peers": self._count, "rounds": len(proposals), "period_s": seconds / len(proposals),
-            "attempts": [len(set(openers)) for openers in proposals], "openings": [len(each) for each in proposals],
-            "committee": tables.spread(committees), "most_liars_in_committee": max(lying),
-            "contributors": len(last.credit), "real_peers": len(swarm.books.peers),
-            "disbelieved": swarm.surplus.num_disbelieved, **_invariants(swarm), "duties": self._by_duty(),
+            "peers": self._count,
+            "rounds": len(proposals),
+            "period_s": seconds / len(proposals),
+            "attempts": [len(set(openers)) for openers in proposals],
+            "openings": [len(each) for each in proposals],
+            "committee": tables.spread(committees),
+            "most_liars_in_committee": max(lying),
+            "contributors": len(last.credit),
+            "real_peers": len(swarm.books.peers),
+            "disbelieved": swarm.surplus.num_disbelieved,
+            **_invariants(swarm),
+            "duties": self._by_duty(),
         }
 
     async def _sample(self, swarm: LargeSwarm) -> None:
@@ -149,9 +163,13 @@ class Measurement:
     def _by_duty(self) -> dict[str, dict[str, float]]:
         return {
             duty: {
-                "sent_bytes_per_s": self._sent[duty] / seconds, "cpu_share": self._cpu_s[duty] / seconds,
-                "links": statistics.fmean(self._links[duty]), "most_links": max(self._links[duty]),
-            } for duty in DUTIES if (seconds := self._peer_s[duty])
+                "sent_bytes_per_s": self._sent[duty] / seconds,
+                "cpu_share": self._cpu_s[duty] / seconds,
+                "links": statistics.fmean(self._links[duty]),
+                "most_links": max(self._links[duty]),
+            }
+            for duty in DUTIES
+            if (seconds := self._peer_s[duty])
         }
 
 
@@ -174,25 +192,49 @@ def table(result: dict[str, Any]) -> str:
     rows = result["rows"]
     rounds = tables.markdown(
         [
-            "peers", "rounds", "every, s", "histories", "lost tokens", "misled", "within 2 attempts", "most openings",
-            "committee", "most liars in it", "contributors", "took, s",
+            "peers",
+            "rounds",
+            "every, s",
+            "histories",
+            "lost tokens",
+            "misled",
+            "within 2 attempts",
+            "most openings",
+            "committee",
+            "most liars in it",
+            "contributors",
+            "took, s",
         ],
         [
             [
-                f"{row['peers']:,}", row["rounds"], f"{row['period_s']:.1f}", row["histories"], row["lost_tokens"],
-                row["misled"], sum(count <= 2 for count in row["attempts"]), max(row["openings"]),
-                tables.shown(row["committee"], digits=0), f"{row['most_liars_in_committee']:.0%}", row["contributors"],
+                f"{row['peers']:,}",
+                row["rounds"],
+                f"{row['period_s']:.1f}",
+                row["histories"],
+                row["lost_tokens"],
+                row["misled"],
+                sum(count <= 2 for count in row["attempts"]),
+                max(row["openings"]),
+                tables.shown(row["committee"], digits=0),
+                f"{row['most_liars_in_committee']:.0%}",
+                row["contributors"],
                 row["seconds"],
-            ] for row in rows
+            ]
+            for row in rows
         ],
     )
     work = tables.markdown(
         ["peers", "duty", "sent, kB/s", "links (most)", "CPU, ms/s"],
         [
             [
-                f"{row['peers']:,}", duty, f"{one['sent_bytes_per_s'] / 1e3:.1f}",
-                f"{one['links']:.0f} ({one['most_links']})", f"{1e3 * one['cpu_share']:.2f}",
-            ] for row in rows for duty, one in row["duties"].items()
+                f"{row['peers']:,}",
+                duty,
+                f"{one['sent_bytes_per_s'] / 1e3:.1f}",
+                f"{one['links']:.0f} ({one['most_links']})",
+                f"{1e3 * one['cpu_share']:.2f}",
+            ]
+            for row in rows
+            for duty, one in row["duties"].items()
         ],
     )
     return f"{rounds}\n\n{work}"

@@ -19,6 +19,7 @@ real_monotonic = time.monotonic
 
 def slow_clocks(factor: float, *, since: float) -> None:
     """For the rest of the process. `since` is a past time of `time.monotonic`, which all processes share."""
+
     def slowed(clock: Callable[[], float]) -> Callable[[], float]:
         return lambda: clock() - (real_monotonic() - since) * (1 - 1 / factor)
 

@@ -39,8 +39,17 @@ NAME = "soak"
 HELP = "four real peers for hours with kills, pauses, partitions and amendments: digests, memory and disk"
 
 MODEL = {
-    "model_type": "gptj", "n_layer": 2, "n_embd": 32, "n_head": 2, "rotary_dim": 8, "n_positions": 32,
-    "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 2,
+    "n_embd": 32,
+    "n_head": 2,
+    "rotary_dim": 8,
+    "n_positions": 32,
+    "vocab_size": 257,
+    "resid_pdrop": 0.0,
+    "embd_pdrop": 0.0,
+    "attn_pdrop": 0.0,
+    "bos_token_id": 256,
     "eos_token_id": 256,
 }
 NUM_FRAGMENTS, TOTAL_TOKENS = 2, 10**9
@@ -53,8 +62,20 @@ class SlowPeers(Ours):
     def command(self, setup: Setup, number: int, ips: list[str], join: list[str]) -> list[str]:
         start = ["--new-swarm", "--run", str(setup.run)] if number == story.OWNER else ["--initial-peers", *join]
         return [
-            sys.executable, "-m", MODULE, "--ui", "json", "--home", str(self._home(setup, number)), "--threads", "1",
-            "--listen", f"/ip4/{ips[number]}/tcp/{PORT + number}", "--join-timeout-s", "300", *start,
+            sys.executable,
+            "-m",
+            MODULE,
+            "--ui",
+            "json",
+            "--home",
+            str(self._home(setup, number)),
+            "--threads",
+            "1",
+            "--listen",
+            f"/ip4/{ips[number]}/tcp/{PORT + number}",
+            "--join-timeout-s",
+            "300",
+            *start,
         ]
 
 
@@ -76,7 +97,7 @@ class Log:
 
     def copy_events(self, swarm: LabSwarm) -> None:
         for index, life in enumerate(swarm.lives):
-            lines = life.lines[self._copied.get(index, 0):]
+            lines = life.lines[self._copied.get(index, 0) :]
             self._copied[index] = self._copied.get(index, 0) + len(lines)
             for _, event in lines:
                 if event.get("event") in LOGGED_EVENTS:
@@ -112,8 +133,13 @@ def write_run(folder: Path) -> Path:
         (text / f"{source.parent.name}-{source.stem}.txt").write_bytes(source.read_bytes())
     train = replace(choose_steps(TOTAL_TOKENS, most=32, epochs=1), batch_sequences=4, warmup_tokens=10_000)
     run = RunConfig(
-        name="soak", model=ModelConfig(config=MODEL), data=DataConfig(files=[str(text / "*.txt")]), format=3,
-        fragments=NUM_FRAGMENTS, train=replace(train, learning_rate=2e-3), share_text=True,
+        name="soak",
+        model=ModelConfig(config=MODEL),
+        data=DataConfig(files=[str(text / "*.txt")]),
+        format=3,
+        fragments=NUM_FRAGMENTS,
+        train=replace(train, learning_rate=2e-3),
+        share_text=True,
     )
     return common.write(replace(run, averaging=choose_rounds(run, USUAL_SWARM.upload_bytes_per_s)), folder / "run.yaml")
 

@@ -41,10 +41,14 @@ class Sampler:
                 self._cpu_s[pid] = sum(process.cpu_times()[:2])
         ready_at = max((at for at, _ in peer.of("ready")), default=self._began)
         return {
-            "number": peer.number, "ready_at_s": round(ready_at - self._began, 1), "memory": memory,
+            "number": peer.number,
+            "ready_at_s": round(ready_at - self._began, 1),
+            "memory": memory,
             "is_training": peer.is_running() and peer.last("activity", "state") == "training",
-            "versions": peer.last("progress", "versions", []), "loss": peer.last("progress", "loss", None),
-            "disk": _disk_bytes(home), "checkpoints": len(list(home.glob("runs/*/checkpoints/[0-9]*"))),
+            "versions": peer.last("progress", "versions", []),
+            "loss": peer.last("progress", "loss", None),
+            "disk": _disk_bytes(home),
+            "checkpoints": len(list(home.glob("runs/*/checkpoints/[0-9]*"))),
             "left_histories": len(list(home.glob("runs/*/left-histories/*"))),
         }
 

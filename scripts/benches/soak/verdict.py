@@ -73,7 +73,8 @@ def _memory(samples: Sequence[Entry]) -> Finding:
                 lives.setdefault((peer["number"], peer["ready_at_s"]), []).append((sample["at_s"], peer["memory"]))
     changes = [
         (number, points[-1][0] - points[0][0], *_floors([size for _, size in points]))
-        for (number, _), points in sorted(lives.items()) if points[-1][0] - points[0][0] >= SHORTEST_WINDOW_S
+        for (number, _), points in sorted(lives.items())
+        if points[-1][0] - points[0][0] >= SHORTEST_WINDOW_S
     ]
     text = "; ".join(
         f"peer {number}: {first / 1e6:.0f} to {last / 1e6:.0f} MB in {seconds / 60:.0f} min"

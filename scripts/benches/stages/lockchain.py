@@ -46,10 +46,7 @@ class StageHolder:
             for index, state in states.items():
                 for name, values in self.held.layouts[index].views(state.weights):
                     parameters[name].copy_(values)
-        self.ledgers = {
-            i: Ledger(state, Drift(self.held.layouts[i], parameters))
-            for i, state in states.items()
-        }
+        self.ledgers = {i: Ledger(state, Drift(self.held.layouts[i], parameters)) for i, state in states.items()}
         self.feedback: dict[tuple[int, int, int], torch.Tensor] = {}
         inner = InnerOptimizer(self.held.model, self.held.fragments, run)
         self.compute = StageCompute(self.held.stage, {f.index: f for f in self.held.fragments}, inner.parameters)
@@ -76,8 +73,17 @@ class LockChain:
     """`edges`: where the model is cut, such as [0, 2, 4]. `bits` are for activations, `back_bits` for gradients."""
 
     def __init__(
-        self, run: RunConfig, edges: Sequence[int], tokens: torch.Tensor, *, bits: int, back_bits: int | None = None,
-        num_holders: int = 1, num_origins: int = 1, start: Weights | None = None, before: int = 0,
+        self,
+        run: RunConfig,
+        edges: Sequence[int],
+        tokens: torch.Tensor,
+        *,
+        bits: int,
+        back_bits: int | None = None,
+        num_holders: int = 1,
+        num_origins: int = 1,
+        start: Weights | None = None,
+        before: int = 0,
     ) -> None:
         """`back_bits`: as `bits` by default. `start`: weights to go on from, trained on `before` tokens; None: the
         run's own. With one holder and several origins an inner step has the batches of all of them, and there is
@@ -149,7 +155,8 @@ class LockChain:
         )
         if last or sum(holder.ledgers[index].pending_tokens for holder in holders) >= target:
             names = {
-                f"peer-{number}": holder for number, holder in enumerate(holders)
+                f"peer-{number}": holder
+                for number, holder in enumerate(holders)
                 if holder.ledgers[index].pending_tokens  # others have no say
             }
             proposal, state, *_ = average(self.run, index, list(names.values()), names=list(names))

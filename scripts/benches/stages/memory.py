@@ -132,8 +132,15 @@ def parts_of(options: argparse.Namespace, num_fragments: int) -> list[tuple[int,
 def _train(swarm: LocalSwarm, file: Path, run: RunConfig, options: argparse.Namespace) -> list[dict[str, Any]]:
     parts = parts_of(options, run.fragments)
     mine = [
-        "--max-memory", options.max_memory, "--device", options.device, "--weights", options.weights,
-        "--optimizer-bits", options.optimizer_bits, "--no-validation",
+        "--max-memory",
+        options.max_memory,
+        "--device",
+        options.device,
+        "--weights",
+        options.weights,
+        "--optimizer-bits",
+        options.optimizer_bits,
+        "--no-validation",
     ]
     peaks, gpu_peaks = [0] * len(parts), [0] * len(parts)
     stepped: list[tuple[float, float]] = []

@@ -1,8 +1,8 @@
 """Benchmarks of a pipeline over home links.
 
-    speed   tokens per second of four stages, against a hub and against the bound (pipeline_speed.py)
-    churn   speed and work that are kept while holders of stages are killed (pipeline_churn.py)
-    loss    the cost of quantized activations and of random paths (pipeline_loss.py)
+speed   tokens per second of four stages, against a hub and against the bound (pipeline_speed.py)
+churn   speed and work that are kept while holders of stages are killed (pipeline_churn.py)
+loss    the cost of quantized activations and of random paths (pipeline_loss.py)
 """
 
 from __future__ import annotations

@@ -34,7 +34,8 @@ class Bound:
 
     def figures(self) -> dict[str, float]:
         return {
-            "bound_tokens_per_s": self.tokens_per_s, "compute_bound_tokens_per_s": self.compute_tokens_per_s,
+            "bound_tokens_per_s": self.tokens_per_s,
+            "compute_bound_tokens_per_s": self.compute_tokens_per_s,
             "link_bound_tokens_per_s": self.link_tokens_per_s,
         }
 

@@ -55,7 +55,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--calm-seconds", type=float, default=120.0, metavar="S", help="churn: of the calm one (120)")
     parser.add_argument("--every", type=float, default=30.0, metavar="S", help="churn: between two kills (30)")
     parser.add_argument(
-        "--start", choices=STARTS, default="fork",
+        "--start",
+        choices=STARTS,
+        default="fork",
         help="churn: how the killed come back: forked again, as with --restart, or started anew (fork)",
     )
 
@@ -80,21 +82,30 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     tokens = microbatch_sequences(run) * run.train.sequence_length
     calm, stormy = (rate(lives, began, ended) * tokens for began, ended in (found["calm"], found["stormy"]))
     row = {
-        "topology": options.churn_topology, "peers": len(parts), "kills": len(faults), "every_s": every_s,
+        "topology": options.churn_topology,
+        "peers": len(parts),
+        "kills": len(faults),
+        "every_s": every_s,
         "start": options.start,
-        "failures": [], "ended_by_themselves": found["badly"], "calm_tokens_per_s": calm, "stormy_tokens_per_s": stormy,
-        "kept": stormy / calm if calm else 0.0, "capacity_kept": capacity(lives, parts, *found["stormy"]),
-        **reroutes(lives), **books(lives, tokens=tokens, num_fragments=run.fragments),
+        "failures": [],
+        "ended_by_themselves": found["badly"],
+        "calm_tokens_per_s": calm,
+        "stormy_tokens_per_s": stormy,
+        "kept": stormy / calm if calm else 0.0,
+        "capacity_kept": capacity(lives, parts, *found["stormy"]),
+        **reroutes(lives),
+        **books(lives, tokens=tokens, num_fragments=run.fragments),
     }
     return {
-        "parts": [list(part) for part in parts], "service_ms": 1e3 * SERVICE_S, "calm_s": calm_s, "seconds": seconds,
+        "parts": [list(part) for part in parts],
+        "service_ms": 1e3 * SERVICE_S,
+        "calm_s": calm_s,
+        "seconds": seconds,
         "rows": [row],
     }
 
 
-def live(
-    swarm: LabSwarm, faults: list[Fault], *, settle_s: float, calm_s: float, seconds: float
-) -> dict[str, Any]:
+def live(swarm: LabSwarm, faults: list[Fault], *, settle_s: float, calm_s: float, seconds: float) -> dict[str, Any]:
     """Returns the windows' times, and the last output of peers that exited by themselves."""
     swarm.start_all()
     swarm.wait(lambda: bool(done(swarm.lives)), timeout_s=FIRST_S, what="the first microbatch")
@@ -111,9 +122,7 @@ def live(
     return {"calm": (calm, mischief.began), "stormy": (mischief.began, over), "badly": badly}
 
 
-def kills(
-    parts: Sequence[tuple[int, int]], *, seed: int, seconds: float, every_s: float, down_s: float
-) -> list[Fault]:
+def kills(parts: Sequence[tuple[int, int]], *, seed: int, seconds: float, every_s: float, down_s: float) -> list[Fault]:
     """One kill every `every_s`, in a seeded order that includes all peers except sole holders of a stage."""
     several = Counter(parts)
     dice, order, found = random.Random(seed), list[int](), list[Fault]()
@@ -172,7 +181,8 @@ def reroutes(lives: Sequence[Peer]) -> dict[str, Any]:
             noticed.append(max(0.0, line["noticed_at"] - max(before)))
             answered.append(max(0.0, line["at"] - max(before)))
     return {
-        "reroutes": len(answered), "reroutes_unexplained": unexplained,
+        "reroutes": len(answered),
+        "reroutes_unexplained": unexplained,
         **{f"noticed_p{p}_s": percentile(noticed, p) for p in (50, 95)},
         **{f"reroute_p{p}_s": percentile(answered, p) for p in (50, 95)},
     }
@@ -190,7 +200,9 @@ def books(lives: Sequence[Peer], *, tokens: int, num_fragments: int) -> dict[str
     """Tokens of each fragment, by what became of their gradients. `tokens`: of a microbatch."""
     added = Counter(
         (line["origin"], line["number"], fragment)
-        for life in lives for _, line in life.of("committed") for fragment in range(line["start"], line["end"])
+        for life in lives
+        for _, line in life.of("committed")
+        for fragment in range(line["start"], line["end"])
     )
     found = {name: [0] * num_fragments for name in ("done", "lost", "twice", "gone")}
     known = set()
@@ -229,18 +241,37 @@ def deeper_run(run: RunConfig, *, num_fragments: int) -> RunConfig:
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "topology", "peers", "kills", "tokens/s calm", "under kills", "kept", "holders left", "reroutes",
-        "noticed p50 / p95, s", "answered elsewhere p50 / p95, s", "lost, tokens", "counted twice",
+        "topology",
+        "peers",
+        "kills",
+        "tokens/s calm",
+        "under kills",
+        "kept",
+        "holders left",
+        "reroutes",
+        "noticed p50 / p95, s",
+        "answered elsewhere p50 / p95, s",
+        "lost, tokens",
+        "counted twice",
         "gone with the dead",
     ]
     rows = []
     for row in result["rows"]:
-        rows.append([
-            row["topology"], row["peers"], f"{row['kills']}, every {row['every_s']:.0f} s",
-            f"{row['calm_tokens_per_s']:,.0f}", f"{row['stormy_tokens_per_s']:,.0f}", f"{row['kept']:.2f}",
-            f"{row['capacity_kept']:.2f}", row["reroutes"], _pair(row, "noticed"), _pair(row, "reroute"),
-            *(_fragments(row[f"{name}_tokens"]) for name in ("lost", "twice", "gone")),
-        ])
+        rows.append(
+            [
+                row["topology"],
+                row["peers"],
+                f"{row['kills']}, every {row['every_s']:.0f} s",
+                f"{row['calm_tokens_per_s']:,.0f}",
+                f"{row['stormy_tokens_per_s']:,.0f}",
+                f"{row['kept']:.2f}",
+                f"{row['capacity_kept']:.2f}",
+                row["reroutes"],
+                _pair(row, "noticed"),
+                _pair(row, "reroute"),
+                *(_fragments(row[f"{name}_tokens"]) for name in ("lost", "twice", "gone")),
+            ]
+        )
     notes = [_start_note(row["start"]) for row in result["rows"]] + [
         f"stages {result['parts']}, windows of {result['calm_s']:.0f} and {result['seconds']:.0f} s; computing is"
         f" real and PADDED by sleeps to {result['service_ms']:.0f} ms a microbatch and stage: one machine runs all",

@@ -1,8 +1,8 @@
 """Do stages cost quality? Held-out loss, same seeds, same tokens, everything in one process (lockchain.py).
 
-    links    one holder a stage: int8 between the stages, or int4 forward and int8 back, against fp32
-    mixed    from a checkpoint: several holders a stage, a random one for each microbatch, local steps and a round of
-             each fragment after 20 of them, against one process whose inner steps have the batches of all origins
+links    one holder a stage: int8 between the stages, or int4 forward and int8 back, against fp32
+mixed    from a checkpoint: several holders a stage, a random one for each microbatch, local steps and a round of
+         each fragment after 20 of them, against one process whose inner steps have the batches of all origins
 """
 
 from __future__ import annotations
@@ -48,7 +48,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--link-tokens", type=int, default=MORE_TOKENS, metavar="N", help=f"loss: over links ({MORE_TOKENS})"
     )
     parser.add_argument(
-        "--mixed-tokens", type=int, nargs=2, default=[BASE_TOKENS, MORE_TOKENS], metavar="N",
+        "--mixed-tokens",
+        type=int,
+        nargs=2,
+        default=[BASE_TOKENS, MORE_TOKENS],
+        metavar="N",
         help=f"loss: of the checkpoint, and after it ({BASE_TOKENS} {MORE_TOKENS})",
     )
 
@@ -80,8 +84,13 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         row(f"mixed stages, H = {LOCAL_STEPS}", found["mixed"], "one process", found["one process"]),
     ]
     return {
-        "edges": list(EDGES), "num_holders": NUM_HOLDERS, "link_tokens": link_tokens, "mixed_tokens": [base, more],
-        "losses": found, "rows": rows, "learnt": found["checkpoint"],
+        "edges": list(EDGES),
+        "num_holders": NUM_HOLDERS,
+        "link_tokens": link_tokens,
+        "mixed_tokens": [base, more],
+        "losses": found,
+        "rows": rows,
+        "learnt": found["checkpoint"],
     }
 
 
@@ -93,7 +102,8 @@ class Text:
         tokenizer = load_tokenizer(run)
         self.tokens = tokenise_documents(train, tokenizer)
         self.sequences = held_out_windows(
-            tokenise_documents(held_out, tokenizer), sequence_length=run.train.sequence_length,
+            tokenise_documents(held_out, tokenizer),
+            sequence_length=run.train.sequence_length,
             num_sequences_max=num_sequences,
         )
 
@@ -109,9 +119,7 @@ class Text:
         return held_out_loss(held.model, self.sequences)
 
 
-def links(
-    run: RunConfig, tokens: torch.Tensor, *, bits: int, back_bits: int, total: int
-) -> dict[int, torch.Tensor]:
+def links(run: RunConfig, tokens: torch.Tensor, *, bits: int, back_bits: int, total: int) -> dict[int, torch.Tensor]:
     own = schedule_of(run, train={"total_tokens": total})
     return trained(LockChain(own, EDGES, tokens, bits=bits, back_bits=back_bits), until=total)
 
@@ -143,27 +151,35 @@ def trained(swarm: LockChain, *, until: int) -> dict[int, torch.Tensor]:
 def row(name: str, losses: list[float], baseline_name: str, baseline: list[float]) -> dict[str, Any]:
     gaps = [100 * (value / base - 1) for value, base in zip(losses, baseline, strict=True)]
     return {
-        "name": name, "baseline": baseline_name,
-        "loss": tables.spread(losses), "baseline_loss": tables.spread(baseline),
-        "gap_percent": [round(gap, 3) for gap in gaps], "median_gap_percent": round(statistics.median(gaps), 3),
+        "name": name,
+        "baseline": baseline_name,
+        "loss": tables.spread(losses),
+        "baseline_loss": tables.spread(baseline),
+        "gap_percent": [round(gap, 3) for gap in gaps],
+        "median_gap_percent": round(statistics.median(gaps), 3),
     }
 
 
 def table(result: Mapping[str, Any]) -> str:
     rows = [
         [
-            row["name"], tables.shown(row["loss"], digits=4),
-            row["baseline"], tables.shown(row["baseline_loss"], digits=4),
-            f"{row['median_gap_percent']:+.2f}", ", ".join(f"{gap:+.2f}" for gap in row["gap_percent"]),
+            row["name"],
+            tables.shown(row["loss"], digits=4),
+            row["baseline"],
+            tables.shown(row["baseline_loss"], digits=4),
+            f"{row['median_gap_percent']:+.2f}",
+            ", ".join(f"{gap:+.2f}" for gap in row["gap_percent"]),
         ]
         for row in result["rows"]
     ]
     base, more = result["mixed_tokens"]
     checkpoint = tables.shown(tables.spread(result["losses"]["checkpoint"]), digits=4)
-    return "\n".join([
-        tables.markdown(["", "held-out loss", "against", "held-out loss", "gap, %", "of each seed, %"], rows), "",
-        f"stages cut at fragments {result['edges']}; links: {result['link_tokens']:,} tokens from cold; mixed:"
-        f" int8 links, {result['num_holders']} holders a stage, {more:,} tokens after a checkpoint of {base:,}"
-        f" ({checkpoint})",
-    ])
-
+    return "\n".join(
+        [
+            tables.markdown(["", "held-out loss", "against", "held-out loss", "gap, %", "of each seed, %"], rows),
+            "",
+            f"stages cut at fragments {result['edges']}; links: {result['link_tokens']:,} tokens from cold; mixed:"
+            f" int8 links, {result['num_holders']} holders a stage, {more:,} tokens after a checkpoint of {base:,}"
+            f" ({checkpoint})",
+        ]
+    )

@@ -46,7 +46,10 @@ class Case:
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--topology", nargs="+", default=["yardstick", "home-100"], metavar="NAME",
+        "--topology",
+        nargs="+",
+        default=["yardstick", "home-100"],
+        metavar="NAME",
         help="speed: of the WAN lab (yardstick home-100)",
     )
     parser.add_argument("--seconds", type=float, default=30.0, help="speed: of each window (30)")
@@ -55,7 +58,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--case", nargs="+", default=list(CASES), choices=CASES, help="speed: which rows of the table (all)"
     )
     parser.add_argument(
-        "--service-ms", type=float, default=1e3 * SERVICE_S, metavar="MS",
+        "--service-ms",
+        type=float,
+        default=1e3 * SERVICE_S,
+        metavar="MS",
         help=f"speed: computing of a stage for a microbatch, there and back ({1e3 * SERVICE_S:.0f})",
     )
 
@@ -67,7 +73,9 @@ def cases(num_stages: int, service_s: float) -> list[Case]:
         replace(spec, service_s=SLOWER * service_s) if index == SLOW_STAGE else spec for index, spec in enumerate(even)
     ]
     return [
-        Case("chain", even), Case("hub", even, hub=True), Case("chain, one slow stage", tuple(slow)),
+        Case("chain", even),
+        Case("hub", even, hub=True),
+        Case("chain, one slow stage", tuple(slow)),
         Case("chain, two peers on it", (*slow, slow[min(SLOW_STAGE, num_stages - 1)])),
     ]
 
@@ -91,21 +99,26 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                 except DidNotFinish as error:
                     failures.append(error.said)
                     print(f"  {name}, {case.name}: {error.said}", flush=True)
-            rows.append({
-                "topology": name, "case": case.name, "stages": num_stages, "peers": len(case.specs),
-                "failures": failures,
-                **tables.spreads(good),
-            })
+            rows.append(
+                {
+                    "topology": name,
+                    "case": case.name,
+                    "stages": num_stages,
+                    "peers": len(case.specs),
+                    "failures": failures,
+                    **tables.spreads(good),
+                }
+            )
             if good:
-                print(f"  {name}, {case.name}: " + ", ".join(
-                    f"{key} {good[-1][key]:.4g}" for key in ("tokens_per_s", "share", "cpu_cores")
-                ), flush=True)
+                print(
+                    f"  {name}, {case.name}: "
+                    + ", ".join(f"{key} {good[-1][key]:.4g}" for key in ("tokens_per_s", "share", "cpu_cores")),
+                    flush=True,
+                )
     return {"service_ms": options.service_ms, "hidden": HIDDEN, "rows": rows}
 
 
-def one(
-    topology: Topology, run: RunConfig, case: Case, *, seed: int, seconds: float, quick: bool
-) -> dict[str, float]:
+def one(topology: Topology, run: RunConfig, case: Case, *, seed: int, seconds: float, quick: bool) -> dict[str, float]:
     tokens = microbatch_sequences(run) * run.train.sequence_length
     in_flight = HUB_IN_FLIGHT[:1] if quick else HUB_IN_FLIGHT
     settle_s, each_s = (SETTLE_S / 5, seconds + SETTLE_S / 5) if quick else (SETTLE_S, HUB_EACH_S)
@@ -138,15 +151,24 @@ def figures(
         raise DidNotFinish(f"{num_done} microbatches in {after.at - before.at:.0f} s")
     host = topology.hosts[0]
     best = bound(
-        case.specs, tokens=tokens, hidden=HIDDEN, up_bytes_per_s=host.up_bits_per_s / 8,
-        down_bytes_per_s=host.down_bits_per_s / 8, hub=case.hub,
+        case.specs,
+        tokens=tokens,
+        hidden=HIDDEN,
+        up_bytes_per_s=host.up_bits_per_s / 8,
+        down_bytes_per_s=host.down_bits_per_s / 8,
+        hub=case.hub,
     )
     up = [after.hosts[name]["up_bytes"] - before.hosts[name]["up_bytes"] for name in after.hosts]
     return {
-        "tokens_per_s": tokens * per_s, "share": tokens * per_s / best.tokens_per_s, **best.figures(),
-        "in_flight": float(credit), "up_bytes_per_microbatch": sum(up) / num_done,
-        "busiest_up_bytes_per_microbatch": max(up) / num_done, "microbatches": float(num_done),
-        "origin_up_bytes_per_microbatch": up[0] / num_done, **usage(before, after),
+        "tokens_per_s": tokens * per_s,
+        "share": tokens * per_s / best.tokens_per_s,
+        **best.figures(),
+        "in_flight": float(credit),
+        "up_bytes_per_microbatch": sum(up) / num_done,
+        "busiest_up_bytes_per_microbatch": max(up) / num_done,
+        "microbatches": float(num_done),
+        "origin_up_bytes_per_microbatch": up[0] / num_done,
+        **usage(before, after),
     }
 
 
@@ -155,7 +177,12 @@ def wide_run(run: RunConfig, num_stages: int) -> RunConfig:
     wan` measures."""
     document = json.loads(canonical_json(run))
     document["model"]["config"] |= {
-        "n_layer": num_stages, "n_embd": HIDDEN, "n_head": 8, "n_inner": 16, "rotary_dim": 16, "n_positions": 256,
+        "n_layer": num_stages,
+        "n_embd": HIDDEN,
+        "n_head": 8,
+        "n_inner": 16,
+        "rotary_dim": 16,
+        "n_positions": 256,
     }
     document |= {"fragments": num_stages, "name": "stages", "initial_digests": []}
     document["train"] |= {"sequence_length": 256, "batch_sequences": 16, "total_tokens": common.ENDLESS_TOKENS}
@@ -166,14 +193,23 @@ def wide_run(run: RunConfig, num_stages: int) -> RunConfig:
 def more_hosts(topology: Topology, number: int) -> Topology:
     """The topology with copies of its first host added as needed."""
     names = [name for name in "abcdefghijklmnop" if name not in topology.names]
-    new = [replace(topology.hosts[0], name=name) for name in names[:max(0, number - len(topology.hosts))]]
+    new = [replace(topology.hosts[0], name=name) for name in names[: max(0, number - len(topology.hosts))]]
     return replace(topology, hosts=(*topology.hosts, *new)[:number])
 
 
 def table(result: dict[str, Any]) -> str:
     header = [
-        "topology", "", "peers", "tokens/s", "bound", "by", "share of the bound", "in flight",
-        "sent a microbatch, MB: all", "busiest", "peers' CPU, cores",
+        "topology",
+        "",
+        "peers",
+        "tokens/s",
+        "bound",
+        "by",
+        "share of the bound",
+        "in flight",
+        "sent a microbatch, MB: all",
+        "busiest",
+        "peers' CPU, cores",
     ]
     rows = []
     for row in result["rows"]:
@@ -182,12 +218,19 @@ def table(result: dict[str, Any]) -> str:
             rows.append([*place, "did not finish", *[""] * 7])
             continue
         by_compute = row["compute_bound_tokens_per_s"]["median"] <= row["link_bound_tokens_per_s"]["median"]
-        rows.append([
-            *place, tables.shown(row["tokens_per_s"], digits=0), tables.shown(row["bound_tokens_per_s"], digits=0),
-            "compute" if by_compute else "link", tables.shown(row["share"]), tables.shown(row["in_flight"], digits=0),
-            tables.shown(row["up_bytes_per_microbatch"], scale=1e-6),
-            tables.shown(row["busiest_up_bytes_per_microbatch"], scale=1e-6), tables.shown(row["cpu_cores"]),
-        ])
+        rows.append(
+            [
+                *place,
+                tables.shown(row["tokens_per_s"], digits=0),
+                tables.shown(row["bound_tokens_per_s"], digits=0),
+                "compute" if by_compute else "link",
+                tables.shown(row["share"]),
+                tables.shown(row["in_flight"], digits=0),
+                tables.shown(row["up_bytes_per_microbatch"], scale=1e-6),
+                tables.shown(row["busiest_up_bytes_per_microbatch"], scale=1e-6),
+                tables.shown(row["cpu_cores"]),
+            ]
+        )
     return "\n".join([tables.markdown(header, rows), "", *ratios(result["rows"]), *notes(result)])
 
 

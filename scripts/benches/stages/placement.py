@@ -64,9 +64,13 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             row = {"case": case, "rule": RULES[rule].name, "trace": shown(trace), "figures": tables.spreads(runs)}
             rows.append(row | {"seconds": round(time.monotonic() - began, 1)})
             print(line(row), flush=True)
-    return {"rows": rows, "decision_ms": {
-        str(count): decision_ms(count) for count in sorted({trace_of(case, options).num_peers for case in options.case})
-    }}
+    return {
+        "rows": rows,
+        "decision_ms": {
+            str(count): decision_ms(count)
+            for count in sorted({trace_of(case, options).num_peers for case in options.case})
+        },
+    }
 
 
 def trace_of(case: str, options: argparse.Namespace) -> Trace:
@@ -93,12 +97,13 @@ def decision_ms(num_peers: int) -> dict[str, float]:
     made = time.process_time()
     choose_stage(snapshot, entries[0])  # the first one also finds the prices
     times = [made]
-    for entry in entries[1:1 + TIMED]:
+    for entry in entries[1 : 1 + TIMED]:
         choose_stage(snapshot, entry)
         times.append(time.process_time())
     each = [later - earlier for earlier, later in zip(times[1:], times[2:], strict=False)]
     return {
-        "snapshot": round(1e3 * (made - began), 3), "first": round(1e3 * (times[1] - made), 3),
+        "snapshot": round(1e3 * (made - began), 3),
+        "first": round(1e3 * (times[1] - made), 3),
         "each": round(1e3 * statistics.median(each), 3),
     }
 
@@ -116,12 +121,18 @@ def table(result: dict[str, Any]) -> str:
     rows = []
     for row in result["rows"]:
         figures = row["figures"]
-        rows.append([
-            row["case"], row["rule"], tables.shown(figures["efficiency"], digits=3),
-            tables.shown(figures["worst_decile"], digits=3), tables.shown(figures["gap"], scale=100),
-            tables.shown(figures["moves_per_h"], digits=1), tables.shown(figures["moves_per_peer_day"]),
-            tables.shown(figures["loads_per_peer_h"], digits=1),
-        ])
+        rows.append(
+            [
+                row["case"],
+                row["rule"],
+                tables.shown(figures["efficiency"], digits=3),
+                tables.shown(figures["worst_decile"], digits=3),
+                tables.shown(figures["gap"], scale=100),
+                tables.shown(figures["moves_per_h"], digits=1),
+                tables.shown(figures["moves_per_peer_day"]),
+                tables.shown(figures["loads_per_peer_h"], digits=1),
+            ]
+        )
     costs = [
         f"{count} peers: a snapshot {ms['snapshot']:.1f} ms, then a peer's place {ms['each']:.1f} ms"
         for count, ms in result["decision_ms"].items()

@@ -54,8 +54,14 @@ class Rule(Protocol):
     def join(self, snapshot: PlacementSnapshot, me: PlacedPeer) -> StageSpan: ...
 
     def step(
-        self, snapshot: PlacementSnapshot, me: PlacedPeer, state: Any, *, now_s: float, load_s: float,
-        rng: np.random.Generator
+        self,
+        snapshot: PlacementSnapshot,
+        me: PlacedPeer,
+        state: Any,
+        *,
+        now_s: float,
+        load_s: float,
+        rng: np.random.Generator,
     ) -> Step: ...
 
 
@@ -67,8 +73,14 @@ class Ours:
         return placement.choose_stage(snapshot, me)
 
     def step(
-        self, snapshot: PlacementSnapshot, me: PlacedPeer, state: Any, *, now_s: float, load_s: float,
-        rng: np.random.Generator
+        self,
+        snapshot: PlacementSnapshot,
+        me: PlacedPeer,
+        state: Any,
+        *,
+        now_s: float,
+        load_s: float,
+        rng: np.random.Generator,
     ) -> Step:
         memory = state or PlacementState(moved_at_s=now_s)
         decision = placement.decide(snapshot, me, memory, now_s=now_s, load_s=load_s)
@@ -84,8 +96,14 @@ class Never(Ours):
     name = "never move"
 
     def step(
-        self, snapshot: PlacementSnapshot, me: PlacedPeer, state: Any, *, now_s: float, load_s: float,
-        rng: np.random.Generator
+        self,
+        snapshot: PlacementSnapshot,
+        me: PlacedPeer,
+        state: Any,
+        *,
+        now_s: float,
+        load_s: float,
+        rng: np.random.Generator,
     ) -> Step:
         return Step(state, float("inf"))
 
@@ -106,8 +124,14 @@ class Petals:
         return _poorest(totals, _longest(snapshot, me))
 
     def step(
-        self, snapshot: PlacementSnapshot, me: PlacedPeer, state: Any, *, now_s: float, load_s: float,
-        rng: np.random.Generator
+        self,
+        snapshot: PlacementSnapshot,
+        me: PlacedPeer,
+        state: Any,
+        *,
+        now_s: float,
+        load_s: float,
+        rng: np.random.Generator,
     ) -> Step:
         again_s = float(rng.uniform(0, PETALS_CHECK_S))
         if state is None or me.serving == NO_STAGE:  # it looks again only when it serves
@@ -142,8 +166,14 @@ class FixedStages:
         return poorest * length, (poorest + 1) * length
 
     def step(
-        self, snapshot: PlacementSnapshot, me: PlacedPeer, state: Any, *, now_s: float, load_s: float,
-        rng: np.random.Generator
+        self,
+        snapshot: PlacementSnapshot,
+        me: PlacedPeer,
+        state: Any,
+        *,
+        now_s: float,
+        load_s: float,
+        rng: np.random.Generator,
     ) -> Step:
         again_s = SWARM_CHECK_S - now_s % SWARM_CHECK_S  # everybody at the same time
         if state is None or me.serving == NO_STAGE:
@@ -166,7 +196,11 @@ class FixedStages:
 
 
 RULES: dict[str, Rule] = {
-    "ours": Ours(), "never": Never(), "never-grow": NeverGrow(), "petals": Petals(), "swarm": FixedStages(),
+    "ours": Ours(),
+    "never": Never(),
+    "never-grow": NeverGrow(),
+    "petals": Petals(),
+    "swarm": FixedStages(),
 }
 
 

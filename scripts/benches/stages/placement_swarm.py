@@ -103,7 +103,8 @@ class Swarm:
             act(*arguments)
         self._sample()
         return figures(self.series, begin_s=trace.warm_hours * 3600, end_s=end_s) | {
-            "moves_per_h": self.moves / trace.hours, "heals_per_h": self.heals / trace.hours,
+            "moves_per_h": self.moves / trace.hours,
+            "heals_per_h": self.heals / trace.hours,
             "loads_per_peer_h": self.loads / trace.hours / trace.num_peers,
             "moves_per_peer_day": self.moves / trace.hours * 24 / trace.num_peers,
         }

@@ -106,9 +106,7 @@ def main() -> None:
     lines = process.Lines()
     work = Workload(options.run, number=rank, until_tokens=options.until_tokens)
     port = 0 if rank == 0 else int(process.published(options.folder / STORE))
-    store = dist.TCPStore(
-        options.ips[0], port, num_ranks, is_master=rank == 0, timeout=timeout, wait_for_workers=False
-    )
+    store = dist.TCPStore(options.ips[0], port, num_ranks, is_master=rank == 0, timeout=timeout, wait_for_workers=False)
     if rank == 0:
         process.publish(options.folder / STORE, str(store.port))
     dist.init_process_group("gloo", store=store, rank=rank, world_size=num_ranks, timeout=timeout)
@@ -119,9 +117,7 @@ def main() -> None:
         ddp.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
     work.inner = InnerOptimizer(Averaged(ddp), work.fragments, work.run)  # type: ignore[arg-type]
     swarm_step_tokens = work.step_tokens * num_ranks
-    end = AgreedEnd(
-        store, rank=rank, num_ranks=num_ranks, num_steps=math.ceil(work.end_tokens / swarm_step_tokens)
-    )
+    end = AgreedEnd(store, rank=rank, num_ranks=num_ranks, num_steps=math.ceil(work.end_tokens / swarm_step_tokens))
     lines.ready()
     reason = ""
     while not reason and end.begin():

@@ -38,7 +38,14 @@ class Padded(StageCompute):
     times = Times(0.0, 0.0)
 
     def forward(
-        self, key: Hashable, values: torch.Tensor, *, start: int, end: int, tokens: int, keep: bool = True,
+        self,
+        key: Hashable,
+        values: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        tokens: int,
+        keep: bool = True,
         segments: Segments | None = None,
     ) -> torch.Tensor:
         until = time.monotonic() + self.times.forward_s * (end - start)
@@ -47,7 +54,14 @@ class Padded(StageCompute):
         return left
 
     def loss(
-        self, key: Hashable, values: torch.Tensor, ids: torch.Tensor, *, start: int, end: int, keep: bool = True,
+        self,
+        key: Hashable,
+        values: torch.Tensor,
+        ids: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        keep: bool = True,
         segments: Segments | None = None,
     ) -> tuple[float, torch.Tensor | None]:
         """The forward's time and the backward's."""
@@ -75,7 +89,10 @@ class Emulated(StageCompute):
     """Total excess of their actual duration"""
 
     def __init__(
-        self, stage: Stage, fragments: dict[int, FragmentSpec], parameters: Mapping[str, torch.nn.Parameter],
+        self,
+        stage: Stage,
+        fragments: dict[int, FragmentSpec],
+        parameters: Mapping[str, torch.nn.Parameter],
         **options: Any,
     ) -> None:
         super().__init__(stage, fragments, parameters, **options)
@@ -88,7 +105,14 @@ class Emulated(StageCompute):
         return len(self._under_way) + len(self.gradients)
 
     def forward(
-        self, key: Hashable, values: torch.Tensor, *, start: int, end: int, tokens: int, keep: bool = True,
+        self,
+        key: Hashable,
+        values: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        tokens: int,
+        keep: bool = True,
         segments: Segments | None = None,
     ) -> torch.Tensor:
         self._sleep(self.times.forward_s * (end - start))
@@ -97,7 +121,14 @@ class Emulated(StageCompute):
         return values if start else self._embedded(tuple(values.shape))
 
     def loss(
-        self, key: Hashable, values: torch.Tensor, ids: torch.Tensor, *, start: int, end: int, keep: bool = True,
+        self,
+        key: Hashable,
+        values: torch.Tensor,
+        ids: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        keep: bool = True,
         segments: Segments | None = None,
     ) -> tuple[float, torch.Tensor | None]:
         left = self.forward(key, values, start=start, end=end, tokens=ids.numel(), keep=keep)

@@ -95,7 +95,13 @@ def counting_averager(base: Any, books: Contributions) -> Any:
             return super().schedule_step(*arguments, **{**options, "gather": self.offer})
 
         def _do(
-            self, trigger: Any, optimizer_step: bool, zero_grad: bool, averaging_round: bool, control: Any, *rest: Any,
+            self,
+            trigger: Any,
+            optimizer_step: bool,
+            zero_grad: bool,
+            averaging_round: bool,
+            control: Any,
+            *rest: Any,
             **options: Any,
         ) -> None:
             if not averaging_round:
@@ -179,11 +185,17 @@ def run(options: argparse.Namespace) -> None:
 
     length = work.run.train.sequence_length
     optimizer = optim.Optimizer(
-        dht=dht, run_id="bench", optimizer=product_step(work, rate), use_local_updates=True,
+        dht=dht,
+        run_id="bench",
+        optimizer=product_step(work, rate),
+        use_local_updates=True,
         batch_size_per_step=work.run.train.batch_sequences,
         target_batch_size=max(1, round(work.run.averaging.tokens_per_round / length)),
-        matchmaking_time=MATCHMAKING_S, averaging_timeout=TIMEOUT_S, allreduce_timeout=TIMEOUT_S,
-        next_chunk_timeout=CHUNK_S, load_state_timeout=TIMEOUT_S,
+        matchmaking_time=MATCHMAKING_S,
+        averaging_timeout=TIMEOUT_S,
+        allreduce_timeout=TIMEOUT_S,
+        next_chunk_timeout=CHUNK_S,
+        load_state_timeout=TIMEOUT_S,
         # in the background it gains nothing: with local updates the next step waits for it all the same
         delay_state_averaging=False,
         state_averaging_compression=hivemind.compression.Float16Compression(),

@@ -52,7 +52,7 @@ def serve(chain: MicrobatchHandler, endpoint: Endpoint) -> None:
     def split(asked: Asked, body: bytes) -> list[torch.Tensor]:
         shape = asked.sequences, asked.length, hidden
         size = microbatch_codec.values_bytes(shape, BITS)
-        return [microbatch_codec.decode_values(body[at:at + size], shape, BITS) for at in range(0, len(body), size)]
+        return [microbatch_codec.decode_values(body[at : at + size], shape, BITS) for at in range(0, len(body), size)]
 
     async def on_forward(link: Link, header: dict[str, Any], body: bytes) -> Answer:
         asked = records.parse(Asked, header)
@@ -94,8 +94,16 @@ class Hub:
     """number of a microbatch, and how many were meant to be under way"""
 
     def __init__(
-        self, me: str, chain: MicrobatchHandler, calls: Any, *, draw: Callable[[], Awaitable[Batch]],
-        numbers: Iterator[int], max_in_flight: int, on_done: Callable[[float, int], None], warn: Callable[[str], None],
+        self,
+        me: str,
+        chain: MicrobatchHandler,
+        calls: Any,
+        *,
+        draw: Callable[[], Awaitable[Batch]],
+        numbers: Iterator[int],
+        max_in_flight: int,
+        on_done: Callable[[float, int], None],
+        warn: Callable[[str], None],
     ) -> None:
         self._me, self._chain, self._calls, self._draw, self._done = me, chain, calls, draw, on_done
         self._numbers = numbers
@@ -159,9 +167,7 @@ class Hub:
                 await asyncio.sleep(DOWNSTREAM_RETRY_S)
                 continue
             here = min(able, key=lambda holder: self._outstanding[holder.peer_id])
-            asked = Asked(
-                number=number, start=start, end=here.end, sequences=tokens.shape[0], length=tokens.shape[1]
-            )
+            asked = Asked(number=number, start=start, end=here.end, sequences=tokens.shape[0], length=tokens.shape[1])
             self._outstanding[here.peer_id] += 1
             try:
                 _, found = await self._calls.call(

@@ -26,10 +26,22 @@ class Ours:
         start = ["--new-swarm", "--run", str(run_file(setup))] if number == 0 else ["--initial-peers", *join]
         until = [] if setup.until_tokens is None else ["--until-tokens", str(setup.until_tokens)]
         return [
-            sys.executable, "-m", "swarm.peer", "--ui", "json", "--home", str(self._home(setup, number)),
+            sys.executable,
+            "-m",
+            "swarm.peer",
+            "--ui",
+            "json",
+            "--home",
+            str(self._home(setup, number)),
             "--no-validation",  # the other systems do not measure their model either
-            "--threads", str(THREADS), "--listen", f"/ip4/{ips[number]}/tcp/{PORT + number}", *start, *until,
-            *ALL_FILES, *setup.flags,
+            "--threads",
+            str(THREADS),
+            "--listen",
+            f"/ip4/{ips[number]}/tcp/{PORT + number}",
+            *start,
+            *until,
+            *ALL_FILES,
+            *setup.flags,
         ]
 
     def weights(self, setup: Setup, number: int) -> Path:

@@ -63,10 +63,14 @@ class Lines:
             self._progress()
 
     def _progress(self) -> None:
-        _print({
-            "event": "progress", "tokens": self.tokens, "swarm_tokens": self.swarm_tokens,
-            "time": round(time.time(), 3),
-        })
+        _print(
+            {
+                "event": "progress",
+                "tokens": self.tokens,
+                "swarm_tokens": self.swarm_tokens,
+                "time": round(time.time(), 3),
+            }
+        )
 
 
 class Stop:

@@ -119,7 +119,7 @@ def install(options: argparse.Namespace) -> None:
 def main(arguments: list[str]) -> int:
     split = arguments.index("--")
     install(parser().parse_args(arguments[:split]))
-    return peer.main(arguments[split + 1:])
+    return peer.main(arguments[split + 1 :])
 
 
 if __name__ == "__main__":

@@ -43,7 +43,18 @@ class Stages(Ours):
         forward_s, backward_s = ((1 - BACKWARD_SHARE) * spec.fragment_s, BACKWARD_SHARE * spec.fragment_s)
         hub = ["--hub", *map(str, self._hub), "--each-s", str(self.each_s)] if self._hub else []
         return [
-            python, str(PEER), "--forward-s", f"{forward_s:.6f}", "--backward-s", f"{backward_s:.6f}",
-            *(["--emulate"] if self._emulate else []), *hub, "--", *argv[3:],
-            "--fragments", f"{spec.part[0]}:{spec.part[1]}", "--spare-disk", "0",  # copies are not a part of the chain
+            python,
+            str(PEER),
+            "--forward-s",
+            f"{forward_s:.6f}",
+            "--backward-s",
+            f"{backward_s:.6f}",
+            *(["--emulate"] if self._emulate else []),
+            *hub,
+            "--",
+            *argv[3:],
+            "--fragments",
+            f"{spec.part[0]}:{spec.part[1]}",
+            "--spare-disk",
+            "0",  # copies are not a part of the chain
         ]

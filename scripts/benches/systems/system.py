@@ -78,9 +78,20 @@ class Script:
             raise ConfigError("this run cannot be compared", why=why, do="add optimizer=adamw to --set")
         until = [] if setup.until_tokens is None else ["--until-tokens", str(setup.until_tokens)]
         return [
-            sys.executable, str(Path(__file__).resolve().parent / self.file), "--run", str(run_file(setup)),
-            "--number", str(number), "--ips", *ips[:setup.num_peers], "--folder", str(setup.folder),
-            "--weights", str(self.weights(setup, number)), *until, *self.flags,
+            sys.executable,
+            str(Path(__file__).resolve().parent / self.file),
+            "--run",
+            str(run_file(setup)),
+            "--number",
+            str(number),
+            "--ips",
+            *ips[: setup.num_peers],
+            "--folder",
+            str(setup.folder),
+            "--weights",
+            str(self.weights(setup, number)),
+            *until,
+            *self.flags,
         ]
 
     def weights(self, setup: Setup, number: int) -> Path:

@@ -56,10 +56,15 @@ class Steps:
     def stepped(self, loss: float, tokens: int) -> None:
         now = self._clock()
         if self._at is not None:
-            self._tell({
-                "event": "step", "seconds": round(now - self._at, 5), "rounds": self._rounds, "turns": self._turns,
-                "turning": round(self._turning_s, 5),
-            })
+            self._tell(
+                {
+                    "event": "step",
+                    "seconds": round(now - self._at, 5),
+                    "rounds": self._rounds,
+                    "turns": self._turns,
+                    "turning": round(self._turning_s, 5),
+                }
+            )
         self._at, self._turns, self._turning_s, self._rounds = now, 0, 0.0, len(self._under_way)
 
 

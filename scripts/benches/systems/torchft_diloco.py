@@ -42,8 +42,17 @@ class Torchft(Script):
 
     def helpers(self, setup: Setup, ips: list[str]) -> list[tuple[int, list[str]]]:
         lighthouse = [
-            "env", QUIET, str(LIGHTHOUSE), "--bind", f"0.0.0.0:{PORT}", "--min_replicas", "1",
-            "--quorum_tick_ms", "100", "--join_timeout_ms", str(round(JOIN_S * 1000)),
+            "env",
+            QUIET,
+            str(LIGHTHOUSE),
+            "--bind",
+            f"0.0.0.0:{PORT}",
+            "--min_replicas",
+            "1",
+            "--quorum_tick_ms",
+            "100",
+            "--join_timeout_ms",
+            str(round(JOIN_S * 1000)),
         ]
         return [(0, lighthouse)]
 
@@ -97,9 +106,19 @@ def main() -> None:
     store = TCPStore(ip, 0, is_master=True, wait_for_workers=False, timeout=timeout)
     group = ProcessGroupGloo(timeout=timeout)
     manager = Manager(
-        pg=group, min_replica_size=1, use_async_quorum=False, timeout=timeout, quorum_timeout=timeout,
-        connect_timeout=timeout, rank=0, world_size=1, store_addr=ip, store_port=store.port,
-        lighthouse_addr=f"http://{options.ips[0]}:{PORT}", replica_id=f"peer-{options.number}", hostname=ip,
+        pg=group,
+        min_replica_size=1,
+        use_async_quorum=False,
+        timeout=timeout,
+        quorum_timeout=timeout,
+        connect_timeout=timeout,
+        rank=0,
+        world_size=1,
+        store_addr=ip,
+        store_port=store.port,
+        lighthouse_addr=f"http://{options.ips[0]}:{PORT}",
+        replica_id=f"peer-{options.number}",
+        hostname=ip,
         init_sync=False,  # all draw the same weights from the run's seed
         load_state_dict=lambda state: _load(work, state),
         state_dict=lambda: {"model": work.model.state_dict(), "inner": work.adamw.state_dict()},
@@ -114,8 +133,14 @@ def main() -> None:
     ]
     delay = min(DELAY_STEPS, steps - 1)  # it has to be shorter than the interval
     diloco = DiLoCo(
-        manager, modules, work.adamw, outer, sync_every=steps * len(modules), use_bucketization=True,
-        fragment_sync_delay=delay, fragment_update_alpha=ALPHA if delay else 0.0,
+        manager,
+        modules,
+        work.adamw,
+        outer,
+        sync_every=steps * len(modules),
+        use_bucketization=True,
+        fragment_sync_delay=delay,
+        fragment_update_alpha=ALPHA if delay else 0.0,
     )
     process.gather(options.folder, options.number, num_peers)  # or the first would commit alone what others then copy
     commits, since, reason = 0, 0, ""

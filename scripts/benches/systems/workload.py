@@ -41,8 +41,10 @@ class Workload:
         self.inner = InnerOptimizer(self.model, self.fragments, self.run)
         train, _ = load_documents(self.run.data, cache=run_file.parent / "cache")
         self._stream = ConcatenatedStream(
-            tokenise_documents(train, load_tokenizer(self.run)), sequence_length=self.run.train.sequence_length,
-            seed=self.run.seed, reader=f"peer-{number}",
+            tokenise_documents(train, load_tokenizer(self.run)),
+            sequence_length=self.run.train.sequence_length,
+            seed=self.run.seed,
+            reader=f"peer-{number}",
         )
         self.step_tokens = self.run.train.batch_sequences * self.run.train.sequence_length
         """Tokens in one inner step of one peer"""

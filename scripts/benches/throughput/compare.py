@@ -62,13 +62,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", type=Path, help="folder with the public data sets (docs/benchmarks.md)")
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
     parser.add_argument(
-        "--text", nargs="+", choices=TEXTS, default=["chats", "pairs"],
+        "--text",
+        nargs="+",
+        choices=TEXTS,
+        default=["chats", "pairs"],
         help="nl2bash as chats with a shared system prompt or as pairs without one, or gsm8k as chats (chats pairs)",
     )
     parser.add_argument("--weights", nargs="+", choices=["lora", "all"], default=["lora", "all"], help="(lora all)")
     parser.add_argument("--trl", nargs="*", choices=SETTINGS, default=[FASTEST], help=f"TRL's settings ({FASTEST})")
     parser.add_argument(
-        "--against", nargs="+", default=[], metavar="COMMIT",
+        "--against",
+        nargs="+",
+        default=[],
+        metavar="COMMIT",
         help="also the peers of these commits (866728e or later), or of folders with a copy of one",
     )
     parser.add_argument("--steps", type=int, default=12, help="timed steps of each system; 0 times rounds only (12)")
@@ -131,8 +137,12 @@ def _started(root: Path, *, is_peer: bool) -> Iterator[_Worker]:
     environment = dict(os.environ)
     environment.pop(HUGE_PAGES_VARIABLE, None)  # set for this process; each system has its own defaults
     with subprocess.Popen(
-        [sys.executable, "-m", "benches.throughput.worker", "peer" if is_peer else "trl"], cwd=root, text=True,
-        env=environment | {"PYTHONPATH": str(ROOT / "scripts")}, stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        [sys.executable, "-m", "benches.throughput.worker", "peer" if is_peer else "trl"],
+        cwd=root,
+        text=True,
+        env=environment | {"PYTHONPATH": str(ROOT / "scripts")},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
     ) as process:
         yield _Worker(process)
 
@@ -159,8 +169,12 @@ def _time_rounds(
 
 
 def _time_steps(
-    peers: Mapping[str, _Worker], rivals: Mapping[str, _Worker], case: dict[str, Any],
-    round_ns: Mapping[str, Mapping[str, float]], *, steps: int,
+    peers: Mapping[str, _Worker],
+    rivals: Mapping[str, _Worker],
+    case: dict[str, Any],
+    round_ns: Mapping[str, Mapping[str, float]],
+    *,
+    steps: int,
 ) -> Iterator[dict[str, Any]]:
     runs = {name: worker.ask({**case, "job": "steps"}) for name, worker in peers.items()}
     shape = {key: runs[PEER][key] for key in ("length", "sequences")}

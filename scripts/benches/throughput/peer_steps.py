@@ -54,15 +54,26 @@ def take_steps(turns: Turns, *, model: str, file: str, lora: bool) -> None:
     held, train = build_held_model(run), run.train
     mode.prepare_model(held.model)
     inner = InnerOptimizer(
-        held.model, held.fragments, run, optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences,
+        held.model,
+        held.fragments,
+        run,
+        optimizer_bits=mode.optimizer_bits,
+        at_once=mode.forward_sequences,
         autocast=mode.autocast,
     )
     step_tokens = train.sequence_length * train.batch_sequences
-    with tempfile.TemporaryDirectory() as cache, contextlib.closing(open_text(
-        run, reader="peer", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=print, files=LocalFiles()
-    )) as text:
+    with (
+        tempfile.TemporaryDirectory() as cache,
+        contextlib.closing(
+            open_text(
+                run, reader="peer", saved={}, cache=Path(cache), swarm_tokens=lambda: 0, warn=print, files=LocalFiles()
+            )
+        ) as text,
+    ):
         goes_on = turns.ready(
-            length=train.sequence_length, sequences=train.batch_sequences, max_round_s=run.averaging.max_round_s,
+            length=train.sequence_length,
+            sequences=train.batch_sequences,
+            max_round_s=run.averaging.max_round_s,
             values=sum(layout.numel for layout in held.layouts.values()),
             round_steps_alone=round_tokens(run, 1) / step_tokens,
             round_steps_of_three=round_tokens(run, 3) / step_tokens,

@@ -24,9 +24,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
 FASTEST = "grouped"
 
 
-def take_steps(
-    turns: Turns, *, model: str, file: str, lora: bool, length: int, sequences: int, settings: str
-) -> None:
+def take_steps(turns: Turns, *, model: str, file: str, lora: bool, length: int, sequences: int, settings: str) -> None:
     import datasets  # these are of the extra `dev`
     import peft
     import transformers
@@ -57,9 +55,18 @@ def take_steps(
     adapters = peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear") if lora else None
     with tempfile.TemporaryDirectory() as folder:
         config = trl.SFTConfig(
-            folder, max_length=length, per_device_train_batch_size=sequences, num_train_epochs=1000, use_cpu=True,
-            optim="adamw_torch_fused", save_strategy="no", logging_strategy="no", report_to="none", disable_tqdm=True,
-            model_init_kwargs={"dtype": torch.float32}, **SETTINGS[settings],
+            folder,
+            max_length=length,
+            per_device_train_batch_size=sequences,
+            num_train_epochs=1000,
+            use_cpu=True,
+            optim="adamw_torch_fused",
+            save_strategy="no",
+            logging_strategy="no",
+            report_to="none",
+            disable_tqdm=True,
+            model_init_kwargs={"dtype": torch.float32},
+            **SETTINGS[settings],
         )
         data = datasets.Dataset.from_list(rows)
         trainer = Trainer(model, config, train_dataset=data, peft_config=adapters, callbacks=[TakesTurns()])

@@ -59,7 +59,12 @@ class _Member:
 
 class ClockedSwarm:
     def __init__(
-        self, start: HeldModel, rows: TextRows, plans: Sequence[PeerPlan], line: Line, *,
+        self,
+        start: HeldModel,
+        rows: TextRows,
+        plans: Sequence[PeerPlan],
+        line: Line,
+        *,
         make_inner: Callable[[HeldModel], InnerOptimizer] | None = None,
     ) -> None:
         self._make_inner = make_inner or partial(inner_optimizer, run=rows.run, compiled=False)
@@ -110,7 +115,9 @@ class ClockedSwarm:
         ledgers = [Ledger(state, Drift(held.layouts[index], parameters)) for index, state in self.states.items()]
         self._reports[name] = {}
         stream = SharedStream(
-            self._rows, reader=name, clock=lambda: self.now_s,
+            self._rows,
+            reader=name,
+            clock=lambda: self.now_s,
             others=lambda: {other: reports for other, reports in self._reports.items() if other != name},
         )
         peer = Peer(name, held, self._make_inner(held), ledgers, {})
@@ -139,15 +146,20 @@ class ClockedSwarm:
         state = self.states[index]
         contributors = [member for member in self.members.values() if member.peer.ledgers[index].pending_tokens]
         pending = [member.peer.ledgers[index].pending_tokens for member in contributors]
-        if not pending or not (any(member.is_leaving for member in contributors) or scaling.is_round_due(
-            self.run, pending, fragment=index, version=state.version, tokens=state.tokens
-        )):
+        if not pending or not (
+            any(member.is_leaving for member in contributors)
+            or scaling.is_round_due(self.run, pending, fragment=index, version=state.version, tokens=state.tokens)
+        ):
             return
         holders = sum(not member.is_leaving or member in contributors for member in self.members.values())
         peers = [member.peer for member in contributors]
         with torch.no_grad():
             result = average(
-                self.run, index, peers, names=[peer.name for peer in peers], trust=self._trusts[index],
+                self.run,
+                index,
+                peers,
+                names=[peer.name for peer in peers],
+                trust=self._trusts[index],
                 alone=holders == 1,
             )
         upload_s = result.bytes_sent / len(peers) / self._line.upload_bytes_per_s

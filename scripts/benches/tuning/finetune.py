@@ -53,16 +53,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def measure(options: argparse.Namespace) -> list[dict[str, Any]]:
     import peft  # of the extra `bench`
 
-    source = str(Path(options.model).absolute()) if Path(options.model).is_dir() else snapshot_download(
-        options.model, allow_patterns=["*.json", "*.jinja", "merges.txt", "model*.safetensors"]
+    source = (
+        str(Path(options.model).absolute())
+        if Path(options.model).is_dir()
+        else snapshot_download(options.model, allow_patterns=["*.json", "*.jinja", "merges.txt", "model*.safetensors"])
     )
     tokenizer, found = AutoTokenizer.from_pretrained(source), []
     for seed in range(1 if options.quick else options.seeds):
         chats = make_chats(options.chats + options.questions, seed)
         examples = [example_of(tokenizer, chat, end=None) for chat in chats]
-        train, questions = examples[:options.chats], examples[options.chats:]
+        train, questions = examples[: options.chats], examples[options.chats :]
         with common.workspace() as folder:
-            run, row = train_swarm(folder, source, chats[:options.chats])
+            run, row = train_swarm(folder, source, chats[: options.chats])
             row["swarm"] = count_right(peft.PeftModel.from_pretrained(load(source), f"{folder}/out"), questions)
         say(f"seed {seed}: {row}")
         torch.manual_seed(seed)

@@ -88,12 +88,12 @@ def load(model: str) -> Any:
 class ChatTask:
     def __init__(self, data: Path, tokenizer: Any, *, size: int) -> None:
         pairs = bash_pairs(task_folder(data, "nl2bash"))
-        self._chats, test = [chat_of(pair) for pair in pairs[:size]], pairs[TRAIN_PAIRS:][:min(size, TEST_PAIRS)]
+        self._chats, test = [chat_of(pair) for pair in pairs[:size]], pairs[TRAIN_PAIRS:][: min(size, TEST_PAIRS)]
         self.train = [example_of(tokenizer, chat) for chat in self._chats]
         self._test = [example_of(tokenizer, chat_of(pair)) for pair in test]
         prose = tokenizer(" ".join(grimm_text(task_folder(data, "grimm"))[50_000:60_000].split())).input_ids
         self._prose: list[Example] = [
-            ([], prose[row * PROSE_ROW_TOKENS:(row + 1) * PROSE_ROW_TOKENS]) for row in range(PROSE_ROWS)
+            ([], prose[row * PROSE_ROW_TOKENS : (row + 1) * PROSE_ROW_TOKENS]) for row in range(PROSE_ROWS)
         ]
 
     def write(self, file: Path) -> None:
@@ -106,7 +106,7 @@ class ChatTask:
 def example_of(tokenizer: Any, chat: Chat, *, end: int | None = -1) -> Example:
     """`end`: of the chat's tokens; by default without the line break that follows the stop token."""
     prompt = tokenizer.apply_chat_template(chat[:-1], add_generation_prompt=True)["input_ids"]
-    return prompt, tokenizer.apply_chat_template(chat)["input_ids"][len(prompt):end]
+    return prompt, tokenizer.apply_chat_template(chat)["input_ids"][len(prompt) : end]
 
 
 def chat_of(pair: Pair) -> Chat:
@@ -115,6 +115,7 @@ def chat_of(pair: Pair) -> Chat:
 
 def train_swarm(folder: Path, model: str, write: Callable[[Path], None], *, peers: int) -> dict[str, Any]:
     """Leaves the model in `folder`/out. The processor time is that of all peers, from their start to their exit."""
+
     def command(name: str, *arguments: str) -> str:
         line = [sys.executable, "-m", "swarm", name, *arguments, "--home", str(starter.home)]
         return output_of(line, folder, timeout_s=LIMIT_S)
@@ -156,7 +157,7 @@ def train_peft(model: Any, examples: Sequence[Example], rate: float) -> Any:
     order = [example for _ in range(PEFT_EPOCHS) for example in rng.sample(examples, len(examples))]
     steps = len(order) // PEFT_CHATS_PER_STEP
     for step in range(steps):
-        batch = order[step * PEFT_CHATS_PER_STEP:(step + 1) * PEFT_CHATS_PER_STEP]
+        batch = order[step * PEFT_CHATS_PER_STEP : (step + 1) * PEFT_CHATS_PER_STEP]
         step_rate = rate * min((step + 1) / PEFT_WARMUP_STEPS, 1 - step / steps)
         take_step(model, optimizer, batch, rate=step_rate, clip_norm=1.0)
     return model

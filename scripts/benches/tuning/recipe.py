@@ -77,8 +77,12 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         starts = _ask(folder / START, folder, options, objectives(documents.values()))
         parameters = parameters_of(run)
     return {
-        "tokens": run.train.total_tokens, "parameters": parameters, "parts": list(PARTS), "start": starts,
-        "ddp_bytes_per_token": ddp_bytes_per_token(run, parameters, len(PARTS)), "runs": found,
+        "tokens": run.train.total_tokens,
+        "parameters": parameters,
+        "parts": list(PARTS),
+        "start": starts,
+        "ddp_bytes_per_token": ddp_bytes_per_token(run, parameters, len(PARTS)),
+        "runs": found,
     }
 
 
@@ -86,10 +90,13 @@ def with_tokens(document: Mapping[str, Any], tokens: int) -> dict[str, Any]:
     """The run made shorter or longer: phases and warm-up keep their shares of it."""
     scale = tokens / document["train"]["total_tokens"]
     train = document["train"] | {
-        "total_tokens": tokens, "warmup_tokens": round(document["train"]["warmup_tokens"] * scale),
+        "total_tokens": tokens,
+        "warmup_tokens": round(document["train"]["warmup_tokens"] * scale),
     }
-    phases = [phase | ({"tokens": round(phase["tokens"] * scale)} if "tokens" in phase else {})
-              for phase in document["phases"]]
+    phases = [
+        phase | ({"tokens": round(phase["tokens"] * scale)} if "tokens" in phase else {})
+        for phase in document["phases"]
+    ]
     return {**document, "train": train, "phases": phases}
 
 
@@ -142,7 +149,8 @@ def _train(
             if now - began > options.limit:
                 raise SwarmError(
                     f"{label}: the swarm did not train {until:,} tokens in {options.limit:.0f} s",
-                    why=said(swarm.peers), do="give a longer --limit, or less --tokens",
+                    why=said(swarm.peers),
+                    do="give a longer --limit, or less --tokens",
                 )
         while swarm.pump():
             pass
@@ -160,7 +168,9 @@ def outcome(peers: Sequence[LocalPeer], *, seconds: float) -> dict[str, Any]:
     """A swarm's figures after all peers have left."""
     tokens = max(peer.last("progress", "swarm_tokens") for peer in peers)
     return {
-        "tokens": tokens, "seconds": round(seconds, 1), "tokens_per_s": round(tokens / seconds),
+        "tokens": tokens,
+        "seconds": round(seconds, 1),
+        "tokens_per_s": round(tokens / seconds),
         "trained": [peer.last("progress", "tokens") for peer in peers],
         "bytes_sent": [peer.last("progress", "bytes_sent") for peer in peers],
         "rounds": max((version for peer in peers for version, _ in peer.tips.values()), default=0),
@@ -172,10 +182,26 @@ def outcome(peers: Sequence[LocalPeer], *, seconds: float) -> dict[str, Any]:
 
 def _ask(target: Path, folder: Path, options: argparse.Namespace, names: Sequence[str]) -> dict[str, Any]:
     """The output of `swarm.evaluate --json` for a home or a checkpoint."""
-    text = output_of([
-        sys.executable, "-m", "swarm.evaluate", str(target), "--tasks", "--json", "--device", "cpu", "--objectives",
-        *names, "--examples", str(options.examples), "--sequences", str(options.sequences),
-    ], folder, timeout_s=ASK_S)
+    text = output_of(
+        [
+            sys.executable,
+            "-m",
+            "swarm.evaluate",
+            str(target),
+            "--tasks",
+            "--json",
+            "--device",
+            "cpu",
+            "--objectives",
+            *names,
+            "--examples",
+            str(options.examples),
+            "--sequences",
+            str(options.sequences),
+        ],
+        folder,
+        timeout_s=ASK_S,
+    )
     answers: dict[str, Any] = json.loads(text)
     return answers
 
@@ -212,30 +238,45 @@ def table(result: Mapping[str, Any]) -> str:
     ]
     for loss in result["start"]["held_out"]:
         which = (loss["source"], loss["objective"])
-        rows.append([f"{which[0]}: loss under {which[1]}, nats a token",
-                     *(f"{nats_per_token(found, which):.3f}" for found in evaluations.values())])
+        rows.append(
+            [
+                f"{which[0]}: loss under {which[1]}, nats a token",
+                *(f"{nats_per_token(found, which):.3f}" for found in evaluations.values()),
+            ]
+        )
     questions = ", ".join(f"{score['name']} {score['questions']}" for score in result["start"]["tasks"])
     runs = {label: run for label, run in runs.items() if label != ALONE}  # which sends nothing
     ddp = result["ddp_bytes_per_token"]
-    sent = [[part, *(f"{format_bytes(run['bytes_sent'][number])}, {run['trained'][number]:,}" for run in runs.values())]
-            for number, part in enumerate(result["parts"])]
+    sent = [
+        [part, *(f"{format_bytes(run['bytes_sent'][number])}, {run['trained'][number]:,}" for run in runs.values())]
+        for number, part in enumerate(result["parts"])
+    ]
     lines = [tables.markdown(["held out", *evaluations], rows), "", f"questions: {questions}", ""]
     lines += [tables.markdown(["fragments of the peer", *(f"{label}: sent, tokens trained" for label in runs)], sent)]
     for label, run in runs.items():
         per_token = sum(run["bytes_sent"]) / len(run["bytes_sent"]) / max(1, run["tokens"])
         times = f"{ddp / per_token:.1f} times less than" if per_token else "nothing against"
         agreed = "all digests agree" if run["digests_agree"] else "digests DISAGREE"
-        lines += ["", f"{label}: {run['tokens']:,} tokens in {run['seconds']:.0f} s ({run['tokens_per_s']:,} a second),"
-                      f" {run['rounds']} rounds, {agreed}; a peer sent {per_token:.1f} bytes a token, {times} the"
-                      f" {ddp:,.0f} of bf16 DDP"]
+        lines += [
+            "",
+            f"{label}: {run['tokens']:,} tokens in {run['seconds']:.0f} s ({run['tokens_per_s']:,} a second),"
+            f" {run['rounds']} rounds, {agreed}; a peer sent {per_token:.1f} bytes a token, {times} the"
+            f" {ddp:,.0f} of bf16 DDP",
+        ]
         lines += [f"  warning: {text}" for text in run["warnings"]]
     return "\n".join(lines)
 
 
 def nats_per_token(evaluation: Mapping[str, Any], which: tuple[str, str]) -> float:
     """The loss of a source under an objective; nan if it was not measured."""
-    return next((float(loss["nats_per_token"]) for loss in evaluation["held_out"]
-                 if (loss["source"], loss["objective"]) == which), float("nan"))
+    return next(
+        (
+            float(loss["nats_per_token"])
+            for loss in evaluation["held_out"]
+            if (loss["source"], loss["objective"]) == which
+        ),
+        float("nan"),
+    )
 
 
 def say(text: str) -> None:

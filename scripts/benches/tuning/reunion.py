@@ -57,7 +57,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     torch.set_num_threads(1)
     keep_freed_memory()
     task = TASKS["banking77"](task_folder(options.data, "banking77"))
-    task = replace(task, train=task.train[:options.rows])
+    task = replace(task, train=task.train[: options.rows])
     if options.quick:
         task = replace(task, train=task.train[:100], test=task.test[:20])
     with common.workspace() as folder:
@@ -88,10 +88,13 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
         one, scores = train(first, options.split, options.meet, stream), {}
         for name, join in JOINS.items():
             side = copy.deepcopy(first)
-            load_states(side[0], [
-                replace(state, weights=join(index, start[index], one[index], other[index]))
-                for index, state in held.states.items()
-            ])
+            load_states(
+                side[0],
+                [
+                    replace(state, weights=join(index, start[index], one[index], other[index]))
+                    for index, state in held.states.items()
+                ],
+            )
             at_reunion = task.score(side[0].model, tokenizer)
             train(side, options.meet, 1.0, new_stream(2))
             scores[name] = [*at_reunion, *task.score(side[0].model, tokenizer)]

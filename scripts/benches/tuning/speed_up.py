@@ -65,11 +65,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--model", default=MODEL, help=f"folder or hub id ({MODEL})")
     parser.add_argument("--lora", action="store_true", help="train adapters instead of all weights")
     parser.add_argument(
-        "--swarms", nargs="*", default=list(SWARMS), metavar="PEERS",
+        "--swarms",
+        nargs="*",
+        default=list(SWARMS),
+        metavar="PEERS",
         help=f"a number of equal peers, their speeds, or {CHURN}: 1, then 4, then 2 peers ({' '.join(SWARMS)})",
     )
     parser.add_argument(
-        "--baselines", nargs="+", default=list(BASELINES), metavar="RATE:BATCH",
+        "--baselines",
+        nargs="+",
+        default=list(BASELINES),
+        metavar="RATE:BATCH",
         help=f"to choose from, as multiples of the swarm's learning rate and batch ({' '.join(BASELINES)})",
     )
     parser.add_argument("--device", default="cpu", choices=list(TOKENS_PER_S), help="whose step time is simulated")
@@ -125,10 +131,15 @@ class Trial:
 
 def as_baseline(run: RunConfig, factors: str) -> RunConfig:
     rate, batch = factors.split(":")
-    return replace(run, train=replace(
-        run.train, learning_rate=run.train.learning_rate * float(rate), betas=BASELINE_BETAS,
-        batch_sequences=run.train.batch_sequences * int(batch),
-    ))
+    return replace(
+        run,
+        train=replace(
+            run.train,
+            learning_rate=run.train.learning_rate * float(rate),
+            betas=BASELINE_BETAS,
+            batch_sequences=run.train.batch_sequences * int(batch),
+        ),
+    )
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
@@ -178,8 +189,10 @@ def seconds_to(curve: Curve, baseline: Curve, *, by_loss: bool) -> float | None:
     """When `curve` comes within the tolerance of the baseline's final score; None if it never does."""
     final = baseline[-1]
     gaps = [
-        point["loss"] - final["loss"] * (1 + TOLERANCE_LOSS) if by_loss
-        else final["right"] - TOLERANCE_POINTS - point["right"] for point in curve
+        point["loss"] - final["loss"] * (1 + TOLERANCE_LOSS)
+        if by_loss
+        else final["right"] - TOLERANCE_POINTS - point["right"]
+        for point in curve
     ]
     if gaps[0] <= 0:
         return curve[0]["seconds"]
@@ -195,10 +208,15 @@ def table(result: Mapping[str, Any]) -> str:
     alone_s = seconds_to(baseline, baseline, by_loss=result["by_loss"])
     for name, curves in result["curves"].items():
         end, reached_s = means[name][-1], seconds_to(means[name], baseline, by_loss=result["by_loss"])
-        rows.append([
-            name, ", ".join(f"{curve[-1]['right']:.1f}" for curve in curves), f"{end['loss']:.3f}",
-            f"{alone_s / reached_s:.2f}" if alone_s and reached_s else "not reached",
-            f"{baseline[-1]['seconds'] / end['seconds']:.2f}", f"{end.get('counted', 1):.0%}",
-        ])
+        rows.append(
+            [
+                name,
+                ", ".join(f"{curve[-1]['right']:.1f}" for curve in curves),
+                f"{end['loss']:.3f}",
+                f"{alone_s / reached_s:.2f}" if alone_s and reached_s else "not reached",
+                f"{baseline[-1]['seconds'] / end['seconds']:.2f}",
+                f"{end.get('counted', 1):.0%}",
+            ]
+        )
     header = ["peers", "% right, each seed", "loss", "times sooner at the score", "at the end", "least counted"]
     return tables.markdown(header, rows)

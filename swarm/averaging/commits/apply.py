@@ -63,7 +63,13 @@ def max_claimed_tokens(run: RunConfig) -> int:
 
 class Applier:
     def __init__(
-        self, context: Context, *, fragment: int, layout: FragmentLayout, ledger: Ledger, start_is_valid: bool = True,
+        self,
+        context: Context,
+        *,
+        fragment: int,
+        layout: FragmentLayout,
+        ledger: Ledger,
+        start_is_valid: bool = True,
         gets_results_pushed: Callable[[str], bool] = lambda proposal_id: False,
         on_applied: Callable[[Commit], None] = lambda commit: None,
     ) -> None:
@@ -153,7 +159,12 @@ class Applier:
         return set(commit.signers) | ({self._context.keypair.peer_id} if is_mine else set())
 
     async def try_apply(
-        self, commit: Commit, *, began_at: float | None = None, source: str = "", backers: Collection[str] = (),
+        self,
+        commit: Commit,
+        *,
+        began_at: float | None = None,
+        source: str = "",
+        backers: Collection[str] = (),
         makes: str | None = None,
     ) -> bool:
         """Apply a commit if it leads on from this peer's version and has a majority, or if it replaces the newest one
@@ -220,9 +231,14 @@ class Applier:
                 del average
                 if makes is not None and new_state.digest != makes:
                     raise BadMessage("a commit that does not belong to the history that it came with")
-                if replaces and mine is not None and not self.voters.prefers(
-                    state, Candidate(mine.signers, self.ledger.state.tokens, self.ledger.state.digest),
-                    Candidate(commit.signers, new_state.tokens, new_state.digest),
+                if (
+                    replaces
+                    and mine is not None
+                    and not self.voters.prefers(
+                        state,
+                        Candidate(mine.signers, self.ledger.state.tokens, self.ledger.state.digest),
+                        Candidate(commit.signers, new_state.tokens, new_state.digest),
+                    )
                 ):
                     self._worse = commit.hash
                     return False
@@ -284,10 +300,12 @@ class Applier:
             # reducers send them to all members at once: what is still missing after that was lost on its way
             size = sum(self.part_bytes(proposal, part) for part in proposal.parts)
             limit_s = min(proposal.push_s, PUSHED_S + size / SLOW_BYTES_PER_S)
-            await asyncio.gather(*(
-                self._await_pushed(result.hash, proposal.reducer_of(part), limit_s)
-                for part, result in zip(proposal.parts, commit.results, strict=True)
-            ))
+            await asyncio.gather(
+                *(
+                    self._await_pushed(result.hash, proposal.reducer_of(part), limit_s)
+                    for part, result in zip(proposal.parts, commit.results, strict=True)
+                )
+            )
 
         async def values(index: int, part: Part, result_hash: str) -> torch.Tensor:
             known = self._prepared.get(index)
@@ -297,10 +315,12 @@ class Applier:
             data = await self._fetch(result_hash, holders, self.part_bytes(proposal, part), relay=relay)
             return await self._decode(proposal, part, data)
 
-        decoded = await asyncio.gather(*(
-            values(index, part, result.hash)
-            for index, (part, result) in enumerate(zip(proposal.parts, commit.results, strict=True))
-        ))
+        decoded = await asyncio.gather(
+            *(
+                values(index, part, result.hash)
+                for index, (part, result) in enumerate(zip(proposal.parts, commit.results, strict=True))
+            )
+        )
         self._prepared.clear()
         return await self._context.compute(lambda: torch.cat(decoded), num_values=self.layout.numel)
 
@@ -308,7 +328,7 @@ class Applier:
         num_blocks, fine = part.end - part.start, self.layout.fine_in(part.start, part.end)
         return await self._context.compute(
             lambda: compress.decompress_values(data, num_blocks, fine, proposal.bits),
-            num_values=num_blocks * BLOCK_VALUES
+            num_values=num_blocks * BLOCK_VALUES,
         )
 
     async def _await_pushed(self, result_hash: str, reducer: str, limit_s: float) -> None:
@@ -331,8 +351,12 @@ class Applier:
                 continue
             try:
                 _, body = await endpoint.call(
-                    holder, "result", {"hash": result_hash, "wait": holder == relay}, deadline_s=FETCH_S,
-                    max_answer=size, maddrs=self._context.directory.maddrs(holder),
+                    holder,
+                    "result",
+                    {"hash": result_hash, "wait": holder == relay},
+                    deadline_s=FETCH_S,
+                    max_answer=size,
+                    maddrs=self._context.directory.maddrs(holder),
                 )
                 if hashlib.sha256(body).hexdigest() != result_hash:
                     raise BadMessage(f"{holder[-6:]} sent other bytes than the hash says")
@@ -366,6 +390,7 @@ class Applier:
     async def _change(self, change: Callable[[], int]) -> None:
         """Update the ledger now, and the working weights at the next boundary. A peer with long microbatches that
         waited for the boundary would miss the next rounds. `change` returns the stale tokens that it has discarded."""
+
         def at_once() -> int:
             with self.ledger.lock:  # no contribution may be taken before stale work is discarded
                 return change()
@@ -390,7 +415,7 @@ class Applier:
         if commits and tip is not None and tip.version == commits[-1].opening.version:
             bases.append(tip.digest)
         for number, commit in enumerate(commits):
-            signers = {peer_id for later in commits[number + 1:] for peer_id in later.signers}
+            signers = {peer_id for later in commits[number + 1 :] for peer_id in later.signers}
             backers, makes = signers | self.voters.standing_at(bases[number:]), next(iter(bases[number:]), None)
             is_there = await self.try_apply(commit, source=peer_id, backers=backers, makes=makes)
         return is_there
@@ -407,8 +432,12 @@ class Applier:
         """Commits of a peer's history, all checked except for their base. `which` is explained at
         `CommitHistory.answer`. Raises NetworkError."""
         _, body = await self._context.endpoint.call(
-            peer_id, "commits", {"fragment": self.fragment, **which}, deadline_s=FETCH_S,
-            max_answer=MAX_COMMITS_BYTES, maddrs=self._context.directory.maddrs(peer_id),
+            peer_id,
+            "commits",
+            {"fragment": self.fragment, **which},
+            deadline_s=FETCH_S,
+            max_answer=MAX_COMMITS_BYTES,
+            maddrs=self._context.directory.maddrs(peer_id),
         )
         raw = frames.parse_json(body).get("commits")
         if not isinstance(raw, list) or len(raw) > COMMITS_AT_ONCE:
@@ -451,8 +480,12 @@ class Applier:
         """Whether this peer leaves its history for the one that leads to `other`. `found`: how they are related."""
         decision = fork_choice.choose(self.voters.view_of(self.history, self.ledger.state, other, found))
         log.info(
-            "fragment %d: %s version %d (%s), by %s", self.fragment, "prefers" if decision.switches else "refuses",
-            other.version, other.digest[:6], decision.reason,
+            "fragment %d: %s version %d (%s), by %s",
+            self.fragment,
+            "prefers" if decision.switches else "refuses",
+            other.version,
+            other.digest[:6],
+            decision.reason,
         )
         return decision.switches
 
@@ -465,8 +498,16 @@ class Applier:
 
     def _emit_round(self, commit: Commit, seconds: float, *, counted: float | None) -> None:
         sent, received = self._context.bytes_since_last_round()
-        self._context.emit(Round(
-            fragment=self.fragment, version=commit.opening.version, digest=self.ledger.state.digest,
-            contributors=len(commit.contributions), tokens=commit.tokens,
-            bytes_sent=sent, bytes_received=received, seconds=round(seconds, 3), counted=counted,
-        ))
+        self._context.emit(
+            Round(
+                fragment=self.fragment,
+                version=commit.opening.version,
+                digest=self.ledger.state.digest,
+                contributors=len(commit.contributions),
+                tokens=commit.tokens,
+                bytes_sent=sent,
+                bytes_received=received,
+                seconds=round(seconds, 3),
+                counted=counted,
+            )
+        )

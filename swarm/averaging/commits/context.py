@@ -107,6 +107,7 @@ class Context:
 
     def schedule_at_boundary(self, function: Callable[[], object]) -> None:
         """Run `function` at the next boundary, without waiting for it. A failure is logged."""
+
         def done(work: asyncio.Future[object]) -> None:
             self.tasks.discard(work)
             if not work.cancelled() and work.exception() is not None:

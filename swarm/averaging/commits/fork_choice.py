@@ -107,8 +107,10 @@ def choose(view: ForkView) -> ForkChoice:
         return ForkChoice(other.is_finished, Rule.F4)
     if is_ancestor:
         return ForkChoice(view.is_outvoted, Rule.F5)
-    if view.is_invite_only and _has_full_rank(view) and (
-        (own.is_finished and other.is_finished) or own.rollback_tokens != other.rollback_tokens
+    if (
+        view.is_invite_only
+        and _has_full_rank(view)
+        and ((own.is_finished and other.is_finished) or own.rollback_tokens != other.rollback_tokens)
     ):
         return ForkChoice(is_outranked, Rule.F6)
     if not view.has_votes:
@@ -147,6 +149,7 @@ def _has_full_rank(view: ForkView) -> bool:
 def _is_outranked(view: ForkView) -> bool:
     """Tokens from before a rollback do not count. Two finished histories have nearly the same tokens, which would
     choose each fragment at random and so mix two models; their finishers choose all fragments alike."""
+
     def rank(branch: Branch) -> tuple[tuple[bool, str], int, int]:
         is_full = _has_full_rank(view)
         finisher = branch.finisher if is_full and view.own.is_finished and view.other.is_finished else (False, "")

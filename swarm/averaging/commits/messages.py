@@ -265,7 +265,9 @@ class Commit(Hashed):
             return frozenset(self.contributions)
         in_order = sorted(self.contributors, key=lambda one: one.member)
         return frozenset(
-            peer_id for place, one in enumerate(in_order) if any(result.kept[place] for result in self.results)
+            peer_id
+            for place, one in enumerate(in_order)
+            if any(result.kept[place] for result in self.results)
             for peer_id in (one.party.tokens if one.party is not None else [self.opening.members[one.member]])
         )
 
@@ -284,7 +286,8 @@ class Commit(Hashed):
         voters = roster.committee if roster is not None else [p for p in proposal.members if p in workers]
         votes = [bits for p, bits in zip(proposal.members, self.endorsements, strict=False) if p in voters]
         endorsed = [
-            peer_id for index, peer_id in enumerate(proposal.seating.applicants if proposal.seating else ())
+            peer_id
+            for index, peer_id in enumerate(proposal.seating.applicants if proposal.seating else ())
             if 2 * sum(bits >> index & 1 for bits in votes) > len(voters)
         ]
         return next_roster(run, roster, RoundOutcome(proposal.base, self.signers, workers, endorsed))
@@ -373,7 +376,11 @@ def is_signed_push(
 
 
 def result_message(
-    proposal_id: str, part: int, contributors: Sequence[Contributor], result_hash: str, worksheet: str = "",
+    proposal_id: str,
+    part: int,
+    contributors: Sequence[Contributor],
+    result_hash: str,
+    worksheet: str = "",
     kept: Sequence[int] = (),
 ) -> bytes:
     """What the reducer of a part signs. It knows the members of the round, but not their subgroups."""
@@ -388,13 +395,21 @@ def commit_message(proposal_id: str, contributors: Sequence[Contributor], result
 
 
 def make_commit(
-    keypair: Keypair, proposal: RoundProposal, contributors: list[Contributor], results: list[PartResult],
-    signatures: list[str] | None = None, endorsements: Sequence[int] = (),
+    keypair: Keypair,
+    proposal: RoundProposal,
+    contributors: list[Contributor],
+    results: list[PartResult],
+    signatures: list[str] | None = None,
+    endorsements: Sequence[int] = (),
 ) -> Commit:
     """`signatures`, `endorsements`: see `Commit`."""
     signature = keypair.sign(commit_message(proposal.id, contributors, results)).hex()
     return Commit(
-        opening=proposal, contributors=contributors, results=results, signature=signature, signatures=signatures or [],
+        opening=proposal,
+        contributors=contributors,
+        results=results,
+        signature=signature,
+        signatures=signatures or [],
         endorsements=list(endorsements) if any(endorsements) else [],
     )
 

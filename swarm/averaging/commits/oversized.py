@@ -26,8 +26,11 @@ def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, average: torc
     """Raises OversizedResult. `average`: the commit's results, fp32 [numel]."""
     proposal, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
     limit = result_size.TOLERATED * result_size.size_limit(run, base, tokens)
-    if limit < math.inf and (reducers := {
-        proposal.reducer_of(part) for part in proposal.parts
-        if result_size.size_of(average[part.start * BLOCK_VALUES:part.end * BLOCK_VALUES]) > limit
-    }):
+    if limit < math.inf and (
+        reducers := {
+            proposal.reducer_of(part)
+            for part in proposal.parts
+            if result_size.size_of(average[part.start * BLOCK_VALUES : part.end * BLOCK_VALUES]) > limit
+        }
+    ):
         raise OversizedResult(reducers)

@@ -33,8 +33,10 @@ class OwnShare:
         return tuple(one._replace(share=1.0) if self._is_stuck(one) else one for one in kept)
 
     def _is_stuck(self, part: KeptShare) -> bool:
-        return not part.share and len(self._unused) == self._unused.maxlen and all(
-            any(old.start < part.end and part.start < old.end for old in unused) for unused in self._unused
+        return (
+            not part.share
+            and len(self._unused) == self._unused.maxlen
+            and all(any(old.start < part.end and part.start < old.end for old in unused) for unused in self._unused)
         )
 
     def gives_up(self, kept: KeptShares) -> bool:
@@ -52,17 +54,23 @@ class OwnShare:
         if self.gives_up(kept):
             self._recent.clear()
             self._unused.clear()
-            self._emit(Warning(
-                f"this peer's work on fragment {self._fragment} was left out of {SHARE_WINDOW_ROUNDS} rounds in a row; "
-                "it is discarded, and training continues from the swarm's weights. Check the loss and your text"
-            ))
+            self._emit(
+                Warning(
+                    f"this peer's work on fragment {self._fragment} was left out of {SHARE_WINDOW_ROUNDS} rounds in a "
+                    "row; it is discarded, and training continues from the swarm's weights. Check the loss and your "
+                    "text"
+                )
+            )
         else:
             if not self._has_discarded and any(map(self._is_stuck, kept)):
                 self._has_discarded = True
-                self._emit(Warning(
-                    f"a part of this peer's work on fragment {self._fragment} differed too much from the others' in "
-                    f"{SHARE_WINDOW_ROUNDS} rounds in a row, as it can after joining or a crash; that part is discarded"
-                ))
+                self._emit(
+                    Warning(
+                        f"a part of this peer's work on fragment {self._fragment} differed too much from the others' "
+                        f"in {SHARE_WINDOW_ROUNDS} rounds in a row, as it can after joining or a crash; that part is "
+                        "discarded"
+                    )
+                )
             self._recent.append(share)
             self._unused.append([one for one in kept if not one.share])
             self._warn_if_low()
@@ -74,11 +82,14 @@ class OwnShare:
         mean = statistics.fmean(self._recent)
         if mean < LOW_SHARE and not self._has_warned:
             self._has_warned = True
-            self._emit(Warning(
-                f"only {mean:.0%} of this peer's update counts in each round, and the rest waits for later rounds: an "
-                "open run limits updates that differ from the others'. In a run started with --private all count in "
-                "full", topic=SHARE_TOPIC,
-            ))
+            self._emit(
+                Warning(
+                    f"only {mean:.0%} of this peer's update counts in each round, and the rest waits for later rounds: "
+                    "an open run limits updates that differ from the others'. In a run started with --private all "
+                    "count in full",
+                    topic=SHARE_TOPIC,
+                )
+            )
         elif mean > RECOVERED_SHARE and self._has_warned:
             self._has_warned = False
             self._emit(Warning("most of this peer's update counts again", topic=SHARE_TOPIC, is_over=True))

@@ -85,10 +85,12 @@ class DiscardReport:
 
     def on_discarded(self, tokens: int, now: float) -> None:
         if tokens and now - self._last_at >= SAME_INCIDENT_S:
-            self._emit(Warning(
-                f"{tokens:,} tokens that this peer trained are discarded: the swarm has moved on without them, and"
-                " adding them now would harm the model. This peer continues from the swarm's weights"
-            ))
+            self._emit(
+                Warning(
+                    f"{tokens:,} tokens that this peer trained are discarded: the swarm has moved on without them, and"
+                    " adding them now would harm the model. This peer continues from the swarm's weights"
+                )
+            )
         if tokens:
             self._last_at = now
 

@@ -114,7 +114,8 @@ class Voters:
                 return False
         weights = self._weights(recent_contributors(state.contributor_history, state.version))
         others = {  # a peer that was caught is not invited, so its signature must not be needed
-            peer_id: self._fragment in status.abstains for peer_id, status in self._holders().items()
+            peer_id: self._fragment in status.abstains
+            for peer_id, status in self._holders().items()
             if peer_id not in supporters and not self._context.reputation.is_caught(peer_id)
         }
         if self._me not in supporters:
@@ -169,15 +170,17 @@ class Voters:
         is_final = finality.is_final(run, state, newest)
         changes = self._context.amendments.newest_changes([state])
         return ForkView(
-            own=self._branch(Manifest.of(state), changes, ours), other=self._branch(other, changes, theirs),
-            common=common, sides=self._sides(own, state, other, found), weights=self._weights(voters),
+            own=self._branch(Manifest.of(state), changes, ours),
+            other=self._branch(other, changes, theirs),
+            common=common,
+            sides=self._sides(own, state, other, found),
+            weights=self._weights(voters),
             remembers_voters=bool(voters) or not common,
             has_votes=not (self.is_newcomer or self.decides_by_tokens() or is_rebuilt),
             is_invite_only=run.access is not None and run.access.join == "invite",
             is_owner_there=run.access is not None and run.access.owner in there,
-            has_older_peers=not rules_of(run).has_final_versions and not all(
-                rules_of_format(status.formats[1]).has_final_versions for status in holders.values()
-            ),
+            has_older_peers=not rules_of(run).has_final_versions
+            and not all(rules_of_format(status.formats[1]).has_final_versions for status in holders.values()),
             closing_tokens=finality.max_closing_tokens(run, state) if is_final else None,
             fresh_tokens=staleness.max_fresh_tokens(run),
             is_outvoted=is_ancestor and self.is_outvoted_at(own, state, other.tip),
@@ -192,7 +195,11 @@ class Voters:
         rollback = min(state.course.changes.rollback_number, changes.rollback_number)
         rollback_tokens = state.course.rollback_tokens if rollback else 0
         return Branch(
-            state.version, state.tokens, state.digest, rollback, rollback_tokens,
+            state.version,
+            state.tokens,
+            state.digest,
+            rollback,
+            rollback_tokens,
             is_finished=rollback_tokens < total <= state.tokens and rollback == changes.rollback_number,
             finisher=(run.access is not None and run.access.owner in last, max(last, default="")),
             supporters=supporters,
@@ -204,7 +211,8 @@ class Voters:
         if not 0 < state.version - tip.version <= long_forks.SHORT_FORK_VERSIONS:
             return False
         there = {
-            peer_id for peer_id, status in self._standing_at({tip.digest}).items()
+            peer_id
+            for peer_id, status in self._standing_at({tip.digest}).items()
             if status.leaving and self._fragment not in status.abstains
         }
         commits = own.since(tip.version, limit=long_forks.SHORT_FORK_VERSIONS)
@@ -223,21 +231,24 @@ class Voters:
         holders, common = self._holders(), found.common or 0
         there = self.standing_at({tip.digest, *(commit.opening.base for commit in found.commits[1:])})
         here = {
-            peer_id for peer_id, status in holders.items()
+            peer_id
+            for peer_id, status in holders.items()
             if (at := status.tip(self._fragment)) and at.version > common and own.includes(at.version, at.digest)
         }
         if not there and not here and found.commits:
             # Rounds can be faster than the comparison, so that all have moved on from `tip`. Signers are weaker
             # evidence than statuses, so they count only for a peer that is alone in its history.
             there = {
-                peer_id for peer_id in holders.keys() & found.commits[-1].signers - found.unattested
+                peer_id
+                for peer_id in holders.keys() & found.commits[-1].signers - found.unattested
                 if (at := holders[peer_id].tip(self._fragment)) and at.version > tip.version
             }
         abstaining = {peer_id for peer_id, status in holders.items() if self._fragment in status.abstains}
         run, access = self._context.run, self._context.run.access
         trained = long_forks.trained_with(run, state, found.commits, self._me).union(self._context.colleagues)
         sides = long_forks.Sides(
-            here=here | {self._me}, there=there,
+            here=here | {self._me},
+            there=there,
             worked_here={entry.peer_id for entry in state.contributor_history if entry.version > common},
             known=there if access and access.join == "invite" else there & {*trained, *self._context.trusted},
             abstaining=abstaining | ({self._me} if self.abstains() else set()),
@@ -253,7 +264,8 @@ class Voters:
 
     def _standing_at(self, digests: Collection[str]) -> dict[str, Status]:
         return {
-            peer_id: status for peer_id, status in self._holders().items()
+            peer_id: status
+            for peer_id, status in self._holders().items()
             if (tip := status.tip(self._fragment)) is not None and tip.digest in digests
         }
 

@@ -48,8 +48,13 @@ def limit_size(average: torch.Tensor, weighting: RobustWeighting, limit: float) 
 
 
 def reduce_part(
-    contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int], feedback: torch.Tensor, *,
-    num_fine: int, bits: int, weighting: RobustWeighting | None = None,
+    contributions: Mapping[str, torch.Tensor],
+    tokens: Mapping[str, int],
+    feedback: torch.Tensor,
+    *,
+    num_fine: int,
+    bits: int,
+    weighting: RobustWeighting | None = None,
 ) -> tuple[bytes, torch.Tensor]:
     """(result bytes, new feedback). The result is the average plus `feedback`, fp32 [numel]: the quantisation error of
     this reducer's earlier results. The new feedback replaces the old one only if the result gets into a commit.

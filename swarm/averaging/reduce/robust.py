@@ -85,8 +85,13 @@ def plain(shares: Mapping[str, float]) -> RobustWeighting:
 
 
 def robust_weighting(
-    contributions: Mapping[str, torch.Tensor], tokens: Mapping[str, int], shares: Mapping[str, float],
-    warmth: Mapping[str, float] | None = None, *, exact: bool = False, trusted: Collection[str] = (),
+    contributions: Mapping[str, torch.Tensor],
+    tokens: Mapping[str, int],
+    shares: Mapping[str, float],
+    warmth: Mapping[str, float] | None = None,
+    *,
+    exact: bool = False,
+    trusted: Collection[str] = (),
 ) -> RobustWeighting:
     """Compare contributions with each other, as the top of this file describes.
 
@@ -120,7 +125,7 @@ def robust_weighting(
     usual = statistics.median(tokens.values())
     lengths = {}
     for peer_id in included:
-        growth = min(tokens[peer_id] ** 0.5, GROWTH_LIMIT * usual ** 0.5)
+        growth = min(tokens[peer_id] ** 0.5, GROWTH_LIMIT * usual**0.5)
         lengths[peer_id] = min(norms[peer_id], math.inf if peer_id in trusted else NORM_LIMIT * typical * growth)
     if len(included) < MIN_FOR_DIRECTION:
         kept = {peer_id: lengths[peer_id] / norms[peer_id] for peer_id in included}
@@ -129,8 +134,10 @@ def robust_weighting(
     radius = statistics.median(distances.values())
     clipped = {p: radius / far if far > radius and p not in trusted else 1.0 for p, far in distances.items()}
     return _weighting(
-        shares, kept={peer_id: clipped[peer_id] * lengths[peer_id] / norms[peer_id] for peer_id in included},
-        centre=centre, along={peer_id: lengths[peer_id] * (1 - clipped[peer_id]) for peer_id in included},
+        shares,
+        kept={peer_id: clipped[peer_id] * lengths[peer_id] / norms[peer_id] for peer_id in included},
+        centre=centre,
+        along={peer_id: lengths[peer_id] * (1 - clipped[peer_id]) for peer_id in included},
         too_large=too_large,
     )
 
@@ -144,16 +151,23 @@ def _usual_cosine(peer_id: str, likely: Sequence[str], products: Mapping[str, Ma
 
 
 def _weighting(
-    shares: Mapping[str, float], *, kept: Mapping[str, float], centre: torch.Tensor | None = None,
-    along: Mapping[str, float] | None = None, too_large: frozenset[str] = frozenset(),
+    shares: Mapping[str, float],
+    *,
+    kept: Mapping[str, float],
+    centre: torch.Tensor | None = None,
+    along: Mapping[str, float] | None = None,
+    too_large: frozenset[str] = frozenset(),
 ) -> RobustWeighting:
     """Peers that are not in `kept` are left out, and the others get their shares. `along`: the length along the centre
     by which each contribution is filled up where its direction was clipped."""
     total = math.fsum(shares[peer_id] for peer_id in kept) or 1.0
     factors = {peer_id: shares[peer_id] * kept.get(peer_id, 0.0) / total for peer_id in shares}
     return RobustWeighting(
-        factors, {peer_id: kept.get(peer_id, 0.0) for peer_id in shares}, centre,
-        math.fsum(shares[peer_id] * length / total for peer_id, length in (along or {}).items()), too_large,
+        factors,
+        {peer_id: kept.get(peer_id, 0.0) for peer_id in shares},
+        centre,
+        math.fsum(shares[peer_id] * length / total for peer_id, length in (along or {}).items()),
+        too_large,
     )
 
 

@@ -109,8 +109,13 @@ class Trust:
     """Weights the contributions to one fragment, at one of its reducers."""
 
     def __init__(
-        self, averaging: AveragingConfig, *, fragment: int, emit: Callable[[Event], None],
-        trusts: Callable[[str], bool] = lambda peer_id: False, requires_standing: bool = False,
+        self,
+        averaging: AveragingConfig,
+        *,
+        fragment: int,
+        emit: Callable[[Event], None],
+        trusts: Callable[[str], bool] = lambda peer_id: False,
+        requires_standing: bool = False,
     ) -> None:
         """`trusts`: see `RunConfig.trusts`; `requires_standing`: see `FormatRules`."""
         self._fragment, self._emit, self._trusts = fragment, emit, trusts
@@ -132,8 +137,12 @@ class Trust:
         return {p: count for p, count in tokens.items() if p not in minor or 2 * len(minor) < len(tokens)}
 
     def judge(
-        self, contributions: Mapping[str, torch.Tensor], believed: Mapping[str, int], warmth: Mapping[str, float],
-        peers: Mapping[str, int] | None = None, claimed: Mapping[str, int] | None = None,
+        self,
+        contributions: Mapping[str, torch.Tensor],
+        believed: Mapping[str, int],
+        warmth: Mapping[str, float],
+        peers: Mapping[str, int] | None = None,
+        claimed: Mapping[str, int] | None = None,
         empty_below: float = 0.0,
     ) -> RobustWeighting:
         """The weighting of these contributions. Changes nothing, so it may run in another thread. `warmth`: see
@@ -144,8 +153,10 @@ class Trust:
         divided by the parallelism, so the result is about as long as the drift of the fastest peer (scaling.py)."""
         claimed = claimed or believed
         with_work = {
-            p: claimed[p] for p, values in contributions.items()
-            if not self._requires_standing or self._trusts(p)
+            p: claimed[p]
+            for p, values in contributions.items()
+            if not self._requires_standing
+            or self._trusts(p)
             or max(float(values.max()), -float(values.min())) > empty_below * claimed[p] ** 0.5
         }
         major = self._compared(with_work)
@@ -166,15 +177,21 @@ class Trust:
         return replace(found, factors=factors, kept=kept)
 
     def _compare(
-        self, contributions: Mapping[str, torch.Tensor], believed: Mapping[str, int], warmth: Mapping[str, float],
-        peers: Mapping[str, int] | None, claimed: Mapping[str, int],
+        self,
+        contributions: Mapping[str, torch.Tensor],
+        believed: Mapping[str, int],
+        warmth: Mapping[str, float],
+        peers: Mapping[str, int] | None,
+        claimed: Mapping[str, int],
     ) -> RobustWeighting:
         adaptive, trusted = self._averaging.adaptive, [peer_id for peer_id in believed if self._trusts(peer_id)]
         shares = policy.contribution_shares(dict.fromkeys(believed, 1) if adaptive else believed, warmth, trusted)
         tokens = robust.tokens_of_one_peer(believed, peers or {}, exact=self._is_exact)
-        weighting = robust.robust_weighting(
-            contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted
-        ) if self._averaging.robust else robust.plain(shares)
+        weighting = (
+            robust.robust_weighting(contributions, tokens, shares, warmth, exact=self._is_exact, trusted=trusted)
+            if self._averaging.robust
+            else robust.plain(shares)
+        )
         if not adaptive:
             return weighting
         included = [claimed[peer_id] for peer_id, kept in weighting.kept.items() if kept]
@@ -188,14 +205,18 @@ class Trust:
             self._report_too_few(len(weighting.kept))
         for peer_id, kept in weighting.kept.items():
             if peer_id in weighting.too_large and version > 1 and self._is_news(f"left out {peer_id}"):
-                self._emit(Warning(
-                    f"what {peer_id[-6:]} contributes to fragment {self._fragment} has an abnormal size and is left"
-                    " out; if it is yours, look at its loss. It can also happen for a while after a crash"
-                ))
+                self._emit(
+                    Warning(
+                        f"what {peer_id[-6:]} contributes to fragment {self._fragment} has an abnormal size and is left"
+                        " out; if it is yours, look at its loss. It can also happen for a while after a crash"
+                    )
+                )
             elif kept < LOG_IF_KEPT_BELOW and peer_id not in weighting.too_large and self._is_news(f"limit {peer_id}"):
                 log.info(
                     "fragment %d: only %.0f %% of what %s contributes counts: it differs from the others' work",
-                    self._fragment, 100 * kept, peer_id[-6:],
+                    self._fragment,
+                    100 * kept,
+                    peer_id[-6:],
                 )
 
     def on_commit(self, commit: Commit) -> None:
@@ -210,11 +231,15 @@ class Trust:
 
     def _report_too_few(self, contributors: int) -> None:
         if contributors == MIN_FOR_DIRECTION - 1 and self._is_news("three"):
-            log.info("fragment %d: three contributors: their sizes can be compared, but not their directions, which"
-                     " takes four", self._fragment)
+            log.info(
+                "fragment %d: three contributors: their sizes can be compared, but not their directions, which"
+                " takes four",
+                self._fragment,
+            )
         elif contributors == 2 and self._is_news("two"):
-            log.info("fragment %d: two contributors: that is too few to compare them, so both count in full",
-                     self._fragment)
+            log.info(
+                "fragment %d: two contributors: that is too few to compare them, so both count in full", self._fragment
+            )
 
     def _is_news(self, words: str) -> bool:
         if words in self._reported or len(self._reported) > 4 * policy.MAX_MEMBERS:

@@ -65,7 +65,7 @@ def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -
         return 0
     named, roster = proposal.seating.applicants, state.course.roster
     places = context.run.averaging.seats if roster is None else roster.open_places(context.run)
-    best = ranked_applicants(context, state)[:places + reserve_places(context.run.averaging.seats)]
+    best = ranked_applicants(context, state)[: places + reserve_places(context.run.averaging.seats)]
     return sum(1 << index for index, peer_id in enumerate(named) if peer_id in best)
 
 
@@ -101,17 +101,18 @@ def invitees(context: Context, state: GlobalState, holders: Sequence[str], statu
     roster, fragment = state.course.roster, state.fragment
     assert roster is not None
     current = [
-        peer_id for peer_id in holders if not statuses[peer_id].stands_by or (
-            (tip := statuses[peer_id].tip(fragment)) and tip.version >= state.version - MAX_VERSIONS_BEHIND
-        )
+        peer_id
+        for peer_id in holders
+        if not statuses[peer_id].stands_by
+        or ((tip := statuses[peer_id].tip(fragment)) and tip.version >= state.version - MAX_VERSIONS_BEHIND)
     ]
     listed = set(roster.peers)
     invited = {peer_id for peer_id in current if peer_id in listed}
-    guests = [p for p in current if p not in listed and statuses[p].pending[fragment:fragment + 1] > [0]]
+    guests = [p for p in current if p not in listed and statuses[p].pending[fragment : fragment + 1] > [0]]
     if roster.rounds:
         seated = {peer_id for other in _other_rosters(context, fragment).values() for peer_id in other.peers}
         guests.sort(key=lambda peer_id: (peer_id not in seated, lot(state.digest, peer_id)))
-        del guests[max(0, min(guest_places(context.run.averaging.seats), policy.MAX_MEMBERS - 1 - len(invited))):]
+        del guests[max(0, min(guest_places(context.run.averaging.seats), policy.MAX_MEMBERS - 1 - len(invited))) :]
     return invited.union(guests)
 
 

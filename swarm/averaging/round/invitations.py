@@ -55,7 +55,11 @@ class Invitations:
     """Of one fragment, for the opener of its rounds or the leader of a subgroup."""
 
     def __init__(
-        self, context: Context, deadlines: RoundDeadlines, *, max_tokens: int,
+        self,
+        context: Context,
+        deadlines: RoundDeadlines,
+        *,
+        max_tokens: int,
         is_stranger: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
         """`max_tokens` is the most that one contribution may claim. Peers for which `is_stranger` is true get only the
@@ -86,7 +90,8 @@ class Invitations:
         tasks = {
             asyncio.ensure_future(
                 take_part(proposal) if peer_id == me else self._ask(peer_id, invitation, proposal.push_s, least_s)
-            ): member for member, peer_id in enumerate(proposal.members)
+            ): member
+            for member, peer_id in enumerate(proposal.members)
         }
         try:
             pending = set(tasks)
@@ -143,9 +148,14 @@ class Invitations:
         tokens = answer.get("tokens")
         if answer.get("elsewhere") is True and one_can_stop:
             replies.at_other_version.append(peer_id)
-        elif type(tokens) is int and 0 <= tokens <= self._max_tokens and self._is_subgroup(  # True is an int
-            answer.get("party"), proposal, member, tokens, replies
-        ) and self._is_signed(answer, proposal, member, tokens, replies):
+        elif (
+            type(tokens) is int
+            and 0 <= tokens <= self._max_tokens
+            and self._is_subgroup(  # True is an int
+                answer.get("party"), proposal, member, tokens, replies
+            )
+            and self._is_signed(answer, proposal, member, tokens, replies)
+        ):
             replies.tokens[member] = tokens
         else:
             replies.failed.add(peer_id)

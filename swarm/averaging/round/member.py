@@ -71,7 +71,11 @@ class Member:
     """Contributes this peer's drift of one fragment to the rounds that it joins."""
 
     def __init__(
-        self, context: Context, applier: Applier, *, on_joined: Callable[[str], None],
+        self,
+        context: Context,
+        applier: Applier,
+        *,
+        on_joined: Callable[[str], None],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
         usual_push_s: Callable[[], float],
     ) -> None:
@@ -157,7 +161,8 @@ class Member:
         """Whether a known contributor is available to open rounds."""
         directory = self._context.directory
         reaches = {self._me: directory.reach} | {
-            p: status.reach for p, status in statuses.items()
+            p: status.reach
+            for p, status in statuses.items()
             if status.tip(self._fragment) is not None and not status.leaving and not status.is_dormant
         }
         leaders = policy.reachable_by_all(reaches, others_outbound=directory.heard_of_outbound())
@@ -323,8 +328,12 @@ class Member:
             done = await self._context.compute(partial(self._encode, proposal, wave, offered), num_values=size)
             encoded.update(done)
             if wave is waves[-1]:  # once all of it is sent, it may be in a commit at any moment
-                error = None if proposal.bits >= 32 else await self._context.compute(
-                    partial(QuantisedVector.of, offered), num_values=self._layout.numel
+                error = (
+                    None
+                    if proposal.bits >= 32
+                    else await self._context.compute(
+                        partial(QuantisedVector.of, offered), num_values=self._layout.numel
+                    )
                 )
                 self._applier.ledger.mark_sent(proposal.id, partial(self._decode, proposal, encoded), error)
             if self._current is current:  # another round may have come first
@@ -354,11 +363,14 @@ class Member:
         return encoded
 
     def _decode(self, proposal: RoundProposal, encoded: dict[int, bytes]) -> torch.Tensor:
-        return torch.cat([
-            compress.decompress_values(
-                encoded[index], part.end - part.start, self._layout.fine_in(part.start, part.end), proposal.bits
-            ) for index, part in enumerate(proposal.parts)
-        ])
+        return torch.cat(
+            [
+                compress.decompress_values(
+                    encoded[index], part.end - part.start, self._layout.fine_in(part.start, part.end), proposal.bits
+                )
+                for index, part in enumerate(proposal.parts)
+            ]
+        )
 
     def _push_all(
         self, current: _Current, proposal: RoundProposal, tokens: int, encoded: dict[int, bytes], *, peers: int = 1

@@ -101,7 +101,8 @@ class Opener:
         everyone = [self._me, *members]
         # one that leaves without a contribution takes no part in this round, nor in a later one
         formats = [
-            status.formats for peer_id, status in self._context.directory.alive().items()
+            status.formats
+            for peer_id, status in self._context.directory.alive().items()
             if status.tip(self._fragment) is not None and (peer_id in members or not status.leaving)
         ]
         parts = [
@@ -111,11 +112,18 @@ class Opener:
             )
         ]
         return RoundProposal(
-            fragment=self._fragment, version=state.version + 1, base=state.digest, members=everyone, parts=parts,
-            nonce=self._context.nonce(), push_s=self.deadlines.push_s(),
+            fragment=self._fragment,
+            version=state.version + 1,
+            base=state.digest,
+            members=everyone,
+            parts=parts,
+            nonce=self._context.nonce(),
+            push_s=self.deadlines.push_s(),
             bits=policy.round_bits(run, state.tokens, crowded=self._crowded, alone=not members),
-            crowded=self._crowded, format=policy.round_format(run, formats),
-            amendment=self._context.amendments.next_for(state), seating=seating_for(self._context, state),
+            crowded=self._crowded,
+            format=policy.round_format(run, formats),
+            amendment=self._context.amendments.next_for(state),
+            seating=seating_for(self._context, state),
         )
 
     async def _attempt(self, proposal: RoundProposal) -> tuple[Commit | None, set[str]]:
@@ -145,10 +153,14 @@ class Opener:
             for member, tokens in contributors
         ]
         tokens_in = dict(contributors)
-        signatures = [
-            replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
-            for member in range(len(proposal.members))
-        ] if proposal.rules.signs_work else []
+        signatures = (
+            [
+                replies.signatures.get(member, "") if replies.tokens.get(member) == tokens_in.get(member, 0) else ""
+                for member in range(len(proposal.members))
+            ]
+            if proposal.rules.signs_work
+            else []
+        )
         endorsements = [replies.endorsements[member] if said else 0 for member, said in enumerate(signatures)]
         commit = make_commit(self._context.keypair, proposal, named, results, signatures, endorsements)
         if not self._applier.has_majority(commit):

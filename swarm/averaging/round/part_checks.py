@@ -88,7 +88,8 @@ class PartChecker:
         if part is not None and before.digest == proposal.base:
             claimed = {proposal.members[one.member]: one.tokens for one in commit.contributors}
             seen = _Before(
-                before.contributor_history, self._trust.believed(claimed, version=proposal.version),
+                before.contributor_history,
+                self._trust.believed(claimed, version=proposal.version),
                 result_size.size_limit(self._applier.run_at(before), before, claimed.values()),
                 result_size.empty_below(before),
             )
@@ -169,8 +170,11 @@ class PartChecker:
 
         async def ask(item: str | int, *, size: int = 0, data_hash: str = "") -> Answer:
             header, data = await self._context.endpoint.call(
-                reducer, "work", {"fragment": proposal.fragment, "worksheet": result.worksheet, "item": item},
-                deadline_s=ANSWER_S + size / SLOWEST_BYTES_PER_S, max_answer=size,
+                reducer,
+                "work",
+                {"fragment": proposal.fragment, "worksheet": result.worksheet, "item": item},
+                deadline_s=ANSWER_S + size / SLOWEST_BYTES_PER_S,
+                max_answer=size,
                 maddrs=self._context.directory.maddrs(reducer),
             )
             if data_hash and hashlib.sha256(data).hexdigest() != data_hash:

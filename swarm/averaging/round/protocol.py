@@ -38,7 +38,10 @@ class FragmentRounds:
 
     def __init__(self, context: Context, applier: Applier) -> None:
         self.member = Member(
-            context, applier, on_joined=self._on_joined, on_result=self._on_result,
+            context,
+            applier,
+            on_joined=self._on_joined,
+            on_result=self._on_result,
             usual_push_s=lambda: self.opener.deadlines.push_s(),
         )
         self.opener = Opener(context, applier, self.member)

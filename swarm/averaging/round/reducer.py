@@ -95,7 +95,11 @@ class PartReducer:
     """Reduces the parts of one fragment that are assigned to this peer, in any proposal."""
 
     def __init__(
-        self, context: Context, applier: Applier, *, is_current: Callable[[str], bool],
+        self,
+        context: Context,
+        applier: Applier,
+        *,
+        is_current: Callable[[str], bool],
         on_result: Callable[[RoundProposal, int, ContributorTokens, PartResult], None],
         send: Callable[[str, str, dict[str, Any], bytes, float], Awaitable[None]],
     ) -> None:
@@ -109,7 +113,10 @@ class PartReducer:
         """by the first and the end block of a part"""
         self.archive = WorkArchive(context)
         self.trust = Trust(
-            context.run.averaging, fragment=applier.fragment, emit=context.emit, trusts=context.run.trusts,
+            context.run.averaging,
+            fragment=applier.fragment,
+            emit=context.emit,
+            trusts=context.run.trusts,
             requires_standing=rules_of(context.run).requires_standing,
         )
 
@@ -138,9 +145,11 @@ class PartReducer:
         """Accept a member's contribution to a part that this peer reduces. Raises NetworkError if it is invalid; the
         sender gets no answer, but the opener sees that it is missing."""
         proposal_id, tokens, peers = header.get("id"), header.get("tokens"), header.get("peers", 1)
-        if not isinstance(
-            proposal_id, str
-        ) or type(tokens) is not int or not 0 <= tokens <= self._applier.max_claimed_tokens:
+        if (
+            not isinstance(proposal_id, str)
+            or type(tokens) is not int
+            or not 0 <= tokens <= self._applier.max_claimed_tokens
+        ):
             raise BadMessage("a push without id, or with an impossible number of tokens")
         if type(peers) is not int or not 1 <= peers <= MAX_SUBGROUP_PEERS:
             raise BadMessage("a push of an impossible number of peers")
@@ -171,7 +180,7 @@ class PartReducer:
             num_blocks, fine = part.end - part.start, self._layout.fine_in(part.start, part.end)
             values = await self._context.compute(
                 lambda: compress.decompress_values(data, num_blocks, fine, proposal.bits),
-                num_values=num_blocks * BLOCK_VALUES
+                num_values=num_blocks * BLOCK_VALUES,
             )
         received[proposal.members.index(sender)] = Received(tokens, values, peers, signed)
         async with self._changed:
@@ -250,7 +259,9 @@ class PartReducer:
             gathered.results[index, contributors] = _Reduced(result, left, worksheet)
         self._on_result(proposal, index, contributors, result)
         header = {
-            "fragment": self._applier.fragment, "id": proposal.id, "part": index,
+            "fragment": self._applier.fragment,
+            "id": proposal.id,
+            "part": index,
             "contributors": [{"member": member, "tokens": count} for member, count in contributors],
             **result.model_dump(),
         }
@@ -269,8 +280,13 @@ class PartReducer:
         return feedback
 
     def _show(
-        self, proposal: RoundProposal, index: int, heard: Mapping[str, Received], believed: Mapping[str, int],
-        before: Feedback | None, left: QuantisedVector | None,
+        self,
+        proposal: RoundProposal,
+        index: int,
+        heard: Mapping[str, Received],
+        believed: Mapping[str, int],
+        before: Feedback | None,
+        left: QuantisedVector | None,
     ) -> Worksheet | None:
         """Archive the inputs of a result for checks by other peers, and return their worksheet. `heard`, `believed`: by
         contributor."""
@@ -278,7 +294,9 @@ class PartReducer:
         if not proposal.rules.signs_work or proposal.party_of or len(contributions) < len(heard):
             return None
         worksheet = Worksheet(
-            opening=proposal.id, part=index, contributions=[one.hash for one in contributions],
+            opening=proposal.id,
+            part=index,
+            contributions=[one.hash for one in contributions],
             believed=[believed[peer_id] for peer_id in heard],
             feedback=before.worksheet.left if before is not None and before.worksheet is not None else "",
             feedback_version=before.version if before is not None else 0,
@@ -300,13 +318,15 @@ class PartReducer:
         if gathered is not None:
             contributors = contributors_of({c.member: c.tokens for c in commit.contributors})
             made = {
-                (part.start, part.end): reduced for index, part in enumerate(commit.opening.parts)
+                (part.start, part.end): reduced
+                for index, part in enumerate(commit.opening.parts)
                 if (reduced := gathered.results.get((index, contributors))) is not None
             }
             if made:
                 self._feedback = {
                     span: Feedback(reduced.left, commit.opening.version, reduced.worksheet)
-                    for span, reduced in made.items() if reduced.left is not None
+                    for span, reduced in made.items()
+                    if reduced.left is not None
                 }
             self.archive.on_commit(commit.opening.id)
         for key in [key for key, other in self._gathered.items() if other.proposal.version <= commit.opening.version]:
@@ -316,6 +336,7 @@ class PartReducer:
 
     async def _comes_to(self, condition: Callable[[], bool], limit_s: float) -> bool:
         """Wait until `condition` holds after something has arrived. Returns False on timeout."""
+
         async def waiting() -> None:  # a task of its own always gives the lock back, also when it is cancelled twice
             async with self._changed:
                 await self._changed.wait_for(condition)

@@ -114,7 +114,9 @@ class ResultCollector:
         """The reducer's result, or the members whose contribution it lacks."""
         reducer = proposal.reducer_of(proposal.parts[part])
         header = {
-            "fragment": proposal.fragment, "id": proposal.id, "part": part,
+            "fragment": proposal.fragment,
+            "id": proposal.id,
+            "part": part,
             "contributors": [{"member": member, "tokens": tokens} for member, tokens in contributors],
         }
         if reducer == self._me:

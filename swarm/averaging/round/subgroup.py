@@ -122,9 +122,17 @@ class SubgroupLeader:
             for index, part in enumerate(proposal.parts)
         ]
         return RoundProposal(
-            fragment=proposal.fragment, version=proposal.version, base=proposal.base, members=members, parts=parts,
-            nonce=self._context.nonce(), push_s=proposal.push_s / STEPS, bits=proposal.bits, crowded=True,
-            party_of=proposal.opener, format=proposal.format,
+            fragment=proposal.fragment,
+            version=proposal.version,
+            base=proposal.base,
+            members=members,
+            parts=parts,
+            nonce=self._context.nonce(),
+            push_s=proposal.push_s / STEPS,
+            bits=proposal.bits,
+            crowded=True,
+            party_of=proposal.opener,
+            format=proposal.format,
         )
 
     async def _attempt(

@@ -75,7 +75,8 @@ class Feedback:
         """Whether others can tell that a result for `version` may contain it: `history` has the commit, in which
         `reducer` made that result of the same blocks."""
         return (
-            self.worksheet is not None and version - self.version <= MAX_FEEDBACK_VERSIONS
+            self.worksheet is not None
+            and version - self.version <= MAX_FEEDBACK_VERSIONS
             and committed_result(history, self.version, part, reducer, self.worksheet) is not None
         )
 
@@ -87,11 +88,15 @@ def committed_result(
     commit = history.commit(version)
     if commit is None:
         return None
-    return next((
-        result for result, other in zip(commit.results, commit.opening.parts, strict=True)
-        if (other.start, other.end, commit.opening.reducer_of(other)) == (part.start, part.end, reducer)
-        and result.worksheet == worksheet.hash
-    ), None)
+    return next(
+        (
+            result
+            for result, other in zip(commit.results, commit.opening.parts, strict=True)
+            if (other.start, other.end, commit.opening.reducer_of(other)) == (part.start, part.end, reducer)
+            and result.worksheet == worksheet.hash
+        ),
+        None,
+    )
 
 
 @dataclass(frozen=True)

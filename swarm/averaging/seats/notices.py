@@ -71,8 +71,8 @@ class RosterWatch:
         if status.stands_by and tip.tokens <= self.applier.ledger.state.tokens:
             return False
         view = self.view
-        return view is None or view.is_own or tip.version >= view.version - MAX_VERSIONS_BEHIND or bool(
-            view.silences(now)
+        return (
+            view is None or view.is_own or tip.version >= view.version - MAX_VERSIONS_BEHIND or bool(view.silences(now))
         )
 
     def introduce(self) -> None:
@@ -92,8 +92,14 @@ class RosterWatch:
         if roster is None:
             return
         self.view = RosterView(
-            state.version, roster, is_dissolved=state.course.roster is None, signed_tokens=state.tokens,
-            claimed_tokens=state.tokens, heard_at=now, is_own=True, is_confirmed=not is_first,
+            state.version,
+            roster,
+            is_dissolved=state.course.roster is None,
+            signed_tokens=state.tokens,
+            claimed_tokens=state.tokens,
+            heard_at=now,
+            is_own=True,
+            is_confirmed=not is_first,
             patience_s=patience_s(self._context.run, commit.opening.push_s if commit is not None else 0.0),
         )
         before = self.applier.roster_before
@@ -113,7 +119,7 @@ class RosterWatch:
         follows = duty in ("training", "following")  # it applies the next commit by itself
         has = self.notice.version + follows if self.notice is not None else 0
         has = max(has, self.applier.ledger.state.version - 1)
-        newer = [p for p, status in statuses.items() if status.notices[self.fragment:self.fragment + 1] > [has]]
+        newer = [p for p, status in statuses.items() if status.notices[self.fragment : self.fragment + 1] > [has]]
         self._shunned = {peer_id: until for peer_id, until in self._shunned.items() if until > now}
         sources = [p for p in newer if p not in self._shunned and (self.view is not None or self.applier.knows(p))]
         if not sources:
@@ -159,7 +165,8 @@ class RosterWatch:
         trusted = self._context.trusted if view is None or not view.is_confirmed else ()
         recent = recent_contributors(state.contributor_history, state.version)
         return [
-            peer_id for peer_id, notice in offers.items()
+            peer_id
+            for peer_id, notice in offers.items()
             if peer_id in trusted or (notice.is_signed_by(recent) if view is None else view.believes(notice, now))
         ]
 
@@ -173,11 +180,16 @@ class RosterWatch:
 
     async def _ask(self, sources: list[str]) -> dict[str, RosterNotice]:
         """Valid notices by the peer that gave them."""
+
         async def ask(peer_id: str) -> RosterNotice | None:
             try:
                 _, body = await self._context.endpoint.call(
-                    peer_id, "roster_notice", {"fragment": self.fragment}, deadline_s=NOTICE_S,
-                    max_answer=MAX_ROSTER_NOTICE_BYTES, maddrs=self._context.directory.maddrs(peer_id),
+                    peer_id,
+                    "roster_notice",
+                    {"fragment": self.fragment},
+                    deadline_s=NOTICE_S,
+                    max_answer=MAX_ROSTER_NOTICE_BYTES,
+                    maddrs=self._context.directory.maddrs(peer_id),
                 )
                 notice = RosterNotice.decode(body)
                 notice.check(self._context.run, self.fragment)

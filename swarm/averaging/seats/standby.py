@@ -41,7 +41,11 @@ class Standby:
     """One for each peer, on the network's event loop. Any thread may read `duty`, `notices` and `tokens`."""
 
     def __init__(
-        self, context: Context, watches: Callable[[], list[RosterWatch]], *, total_tokens: Callable[[], int],
+        self,
+        context: Context,
+        watches: Callable[[], list[RosterWatch]],
+        *,
+        total_tokens: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
         """`watches`: of the fragments held, in their order. `on_change` is called when `duty` changes."""
@@ -97,7 +101,8 @@ class Standby:
     def _decide(self, views: _Views, statuses: Mapping[str, Status], now: float) -> Duty:
         first = next((view for view in views.values() if not view.is_dissolved), None)
         duties = [
-            self._duty_for(view, views, statuses, now) for view in views.values()
+            self._duty_for(view, views, statuses, now)
+            for view in views.values()
             if first is None or view is first or view.is_dissolved or not view.roster.follows(first.roster)
         ]
         if len(views) < len(self._context.rosters):  # a fragment that has never had a roster needs all its holders
@@ -130,7 +135,7 @@ class Standby:
         run = self._context.run
         # if other peers hold as many fragments as this one
         holders = self._context.directory.estimated_peers() * len(self._context.rosters) / run.fragments
-        limit = winning_ticket(run, view.roster, holders) * 2**view.silences(now)
+        limit = winning_ticket(run, view.roster, holders) * 2 ** view.silences(now)
         return is_owner(run, self._me) or bool(view.roster.ticket(self._me) < limit)
 
     def _has_linked(self, now: float) -> bool:

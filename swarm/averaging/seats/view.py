@@ -91,7 +91,7 @@ class RosterView:
     def believes(self, notice: RosterNotice, now: float) -> bool:
         """Most of the committee must have signed. After each silence half as many suffice, since the others may be
         gone for good (I5)."""
-        return notice.is_signed_by(self.roster.committee, share=0.5 / 2**self.silences(now))
+        return notice.is_signed_by(self.roster.committee, share=0.5 / 2 ** self.silences(now))
 
     def tokens(self, now: float) -> int:
         """Of the fragment. Claims count once it is clear that no further commit will confirm them."""
@@ -109,7 +109,12 @@ def view_of_notice(run: RunConfig, notice: RosterNotice, now: float) -> RosterVi
     after = commit.roster_after(run, notice.roster)
     claims = {peer_id: commit.contributions[peer_id].tokens for peer_id in commit.used}
     return RosterView(
-        proposal.version, after or notice.roster, is_dissolved=after is None, signed_tokens=proposal.seating.tokens,
+        proposal.version,
+        after or notice.roster,
+        is_dissolved=after is None,
+        signed_tokens=proposal.seating.tokens,
         claimed_tokens=proposal.seating.tokens + sum(outer_step.progress_of_commit(run, claims).values()),
-        heard_at=now, patience_s=patience_s(run, proposal.push_s), is_own=False,
+        heard_at=now,
+        patience_s=patience_s(run, proposal.push_s),
+        is_own=False,
     )

@@ -85,7 +85,8 @@ class _Assignment:
     def _candidates(self, index: int) -> list[str]:
         if index not in self._ranked:
             able = [
-                peer_id for peer_id, peer in self._peers.items()
+                peer_id
+                for peer_id, peer in self._peers.items()
                 if index not in peer.held and peer.room_bytes >= self._sizes[index]
             ]
             self._ranked[index] = spare_order(able, fragment=index)

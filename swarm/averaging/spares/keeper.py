@@ -61,7 +61,11 @@ class SpareKeeper:
     """One for each peer, on the network's event loop; files are read and written in other threads."""
 
     def __init__(
-        self, context: Context, store: Store, layouts: Mapping[int, FragmentLayout], synchroniser: Synchroniser,
+        self,
+        context: Context,
+        store: Store,
+        layouts: Mapping[int, FragmentLayout],
+        synchroniser: Synchroniser,
         held: Callable[[], Collection[int]],
     ) -> None:
         """`layouts`: of all fragments of the run; `held`: those that this peer holds or is about to hold."""

@@ -43,8 +43,13 @@ class Rebuilder:
     """Rebuilds fragments that this peer is about to hold and that no peer has."""
 
     def __init__(
-        self, context: Context, synchroniser: Synchroniser, fragments: Sequence[FragmentSpec],
-        layouts: Mapping[int, FragmentLayout], *, own: Callable[[], Mapping[int, GlobalState]],
+        self,
+        context: Context,
+        synchroniser: Synchroniser,
+        fragments: Sequence[FragmentSpec],
+        layouts: Mapping[int, FragmentLayout],
+        *,
+        own: Callable[[], Mapping[int, GlobalState]],
         blocks_at: Callable[[], str],
     ) -> None:
         """`fragments`, `layouts`: of the whole run; `own`: states of the fragments that this peer has at the time of
@@ -82,10 +87,12 @@ class Rebuilder:
         if not self.is_lost(applier):
             return False
         await applier.adopt(state)
-        self._context.emit(Warning(
-            f"FRAGMENT {index} WAS LOST AND {how}: nobody here has its state, or a copy of it; if a peer that has"
-            " one comes back, its version wins"
-        ))
+        self._context.emit(
+            Warning(
+                f"FRAGMENT {index} WAS LOST AND {how}: nobody here has its state, or a copy of it; if a peer that has"
+                " one comes back, its version wins"
+            )
+        )
         return True
 
     async def _from_neighbours(self, index: int, start: GlobalState) -> GlobalState:
@@ -128,11 +135,13 @@ class Rebuilder:
 def of_block(tensors: Mapping[str, torch.Tensor], blocks_at: str, number: int) -> dict[str, torch.Tensor]:
     """The tensors of one block, by their names inside it."""
     start = f"{blocks_at}.{number}."
-    return {name[len(start):]: values for name, values in tensors.items() if name.startswith(start)}
+    return {name[len(start) :]: values for name, values in tensors.items() if name.startswith(start)}
 
 
 def interpolate_blocks(
-    start: Mapping[str, torch.Tensor], blocks_at: str, span: tuple[int, int],
+    start: Mapping[str, torch.Tensor],
+    blocks_at: str,
+    span: tuple[int, int],
     neighbours: Mapping[int, Mapping[str, torch.Tensor]],
 ) -> dict[str, torch.Tensor]:
     """`start` with the tensors of blocks `span` [first, end) linearly interpolated between the neighbours; fp32.
@@ -147,7 +156,8 @@ def interpolate_blocks(
     for number in range(*span):
         for inside, values in of_block(start, blocks_at, number).items():
             found = {
-                near: neighbours[near][inside] for near in (before, after)
+                near: neighbours[near][inside]
+                for near in (before, after)
                 if near is not None and inside in neighbours[near] and neighbours[near][inside].shape == values.shape
             }
             if before in found and after in found:

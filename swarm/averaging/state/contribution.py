@@ -1,8 +1,8 @@
 """What a peer contributes to one proposal. It is sent to the reducers of the parts, and a commit may absorb it.
 
-    OfferedContribution     it is being encoded and sent, and cannot be committed yet
-    SentContribution        all of it was sent: a commit may absorb it at any moment
-    SetAsideContribution    only what was sent can be decoded again, and the bytes are an eighth of the values
+OfferedContribution     it is being encoded and sent, and cannot be committed yet
+SentContribution        all of it was sent: a commit may absorb it at any moment
+SetAsideContribution    only what was sent can be decoded again, and the bytes are an eighth of the values
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Contribution:
         if held_back:
             values = values.clone()
         for start, end, share in held_back:
-            values[start * BLOCK_VALUES:end * BLOCK_VALUES].mul_(share)
+            values[start * BLOCK_VALUES : end * BLOCK_VALUES].mul_(share)
         return values
 
     def all_values(self) -> torch.Tensor:

@@ -81,7 +81,9 @@ def with_votes_of(before: ContributorHistory, after: ContributorHistory) -> Cont
     earlier = {entry.peer_id: entry for entry in before}
     return tuple(
         replace(entry, version=max(entry.version, old.version + 1), tokens=max(entry.tokens, old.tokens))
-        if (old := earlier.get(entry.peer_id)) else entry for entry in after
+        if (old := earlier.get(entry.peer_id))
+        else entry
+        for entry in after
     )
 
 
@@ -115,9 +117,7 @@ def warmth(history: ContributorHistory, tokens: Mapping[str, int], run: RunConfi
         return {}
     trained = {entry.peer_id: entry.trained for entry in history}
     usual = statistics.median(tokens.values()) / 2
-    return {
-        peer_id: min(1.0, max(LEAST_WARMTH, (trained.get(peer_id, 0) + usual) / warm_tokens)) for peer_id in tokens
-    }
+    return {peer_id: min(1.0, max(LEAST_WARMTH, (trained.get(peer_id, 0) + usual) / warm_tokens)) for peer_id in tokens}
 
 
 def to_json(history: ContributorHistory) -> list[dict[str, Any]]:

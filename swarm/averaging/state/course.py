@@ -56,11 +56,15 @@ class Changes(Strict):
         """The run with this schedule. It has another `run_id`, which must not be used. Raises ConfigError."""
         if self.learning_rate is None and self.total_tokens is None and self.added_text is None:
             return run
-        return dataclasses.replace(run, train=dataclasses.replace(
-            run.train, learning_rate=self.learning_rate or run.train.learning_rate,
-            total_tokens=self.total_tokens or run.train.total_tokens,
-            warmup_tokens=max(run.train.warmup_tokens, self.added_text.restart_tokens if self.added_text else 0),
-        ))
+        return dataclasses.replace(
+            run,
+            train=dataclasses.replace(
+                run.train,
+                learning_rate=self.learning_rate or run.train.learning_rate,
+                total_tokens=self.total_tokens or run.train.total_tokens,
+                warmup_tokens=max(run.train.warmup_tokens, self.added_text.restart_tokens if self.added_text else 0),
+            ),
+        )
 
     def describe(self, before: Changes) -> str:
         """What differs from `before`, for a person."""

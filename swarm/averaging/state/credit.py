@@ -65,7 +65,8 @@ def median_credit(tables: Collection[Credit]) -> Credit:
     """Of each peer the median of what the tables say, or the lower of two: one table alone cannot add credit."""
     peers = {peer_id for table in tables for peer_id in table}
     return {
-        peer_id: tokens for peer_id in sorted(peers)
+        peer_id: tokens
+        for peer_id in sorted(peers)
         if (tokens := statistics.median_low(table.get(peer_id, 0) for table in tables))
     }
 

@@ -25,7 +25,9 @@ class Drift:
     """What a peer of a `local` run learns: the distance between working and global weights."""
 
     def __init__(
-        self, layout: FragmentLayout, parameters: Mapping[str, torch.nn.Parameter],
+        self,
+        layout: FragmentLayout,
+        parameters: Mapping[str, torch.nn.Parameter],
         before_write: BeforeWrite = lambda: None,
     ) -> None:
         self._layout, self._parameters, self._before_write = layout, parameters, before_write
@@ -95,7 +97,9 @@ class GradientAccumulator:
     working weights are the global ones, and `move` runs between two microbatches, so nothing is owed to them."""
 
     def __init__(
-        self, layout: FragmentLayout, parameters: Mapping[str, torch.nn.Parameter],
+        self,
+        layout: FragmentLayout,
+        parameters: Mapping[str, torch.nn.Parameter],
         before_write: BeforeWrite = lambda: None,
     ) -> None:
         self._layout, self._parameters, self._before_write = layout, parameters, before_write

@@ -62,7 +62,7 @@ class GlobalState:
         per_tensor = _chunks_of(self.weights.numel())
         tensor = (self.weights, *self.buffers)[index // per_tensor]
         start = index % per_tensor * STATE_CHUNK_BYTES
-        return tensor.numpy().data.cast("B")[start:start + STATE_CHUNK_BYTES]
+        return tensor.numpy().data.cast("B")[start : start + STATE_CHUNK_BYTES]
 
 
 class Ranked(Protocol):
@@ -106,7 +106,11 @@ def initial_state(fragment: int, weights: torch.Tensor, num_buffers: int) -> Glo
 
 
 def digest_of(
-    fragment: int, version: int, tokens: int, chunk_hashes: bytes, history: ContributorHistory = (),
+    fragment: int,
+    version: int,
+    tokens: int,
+    chunk_hashes: bytes,
+    history: ContributorHistory = (),
     course: ControlState = NO_COURSE,
 ) -> str:
     tip = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)

@@ -56,7 +56,7 @@ class FragmentLayout:
         with reading_stream(sources[0].device if sources else flat.device):
             for slot, source in zip(self.slots, sources, strict=True):
                 for start, end in split_bf16.value_ranges(source):
-                    to_host(split_bf16.read_fp32(source, start, end), flat[slot.start + start:slot.start + end])
+                    to_host(split_bf16.read_fp32(source, start, end), flat[slot.start + start : slot.start + end])
         return flat
 
     def decay_mask(self) -> torch.Tensor:
@@ -64,13 +64,13 @@ class FragmentLayout:
         mask = torch.zeros(self.numel)
         for slot in self.slots:
             if len(slot.shape) >= 2:
-                mask[slot.start:slot.start + slot.numel] = 1.0
+                mask[slot.start : slot.start + slot.numel] = 1.0
         return mask
 
     def views(self, flat: torch.Tensor) -> Iterable[tuple[str, torch.Tensor]]:
         """Each tensor's view into a flat vector [numel]."""
         for slot in self.slots:
-            yield slot.name, flat[slot.start:slot.start + slot.numel].view(slot.shape)
+            yield slot.name, flat[slot.start : slot.start + slot.numel].view(slot.shape)
 
 
 def fragment_layout(fragment: FragmentSpec) -> FragmentLayout:

@@ -64,6 +64,7 @@ class _Applied:
 
 def _alone(method: Callable[Concatenate[Ledger, P], T]) -> Callable[Concatenate[Ledger, P], T]:
     """Hold the ledger's lock while `method` runs."""
+
     @functools.wraps(method)
     def locked(ledger: Ledger, /, *args: P.args, **options: P.kwargs) -> T:
         with ledger.lock:
@@ -155,7 +156,13 @@ class Ledger:
                 self._work.snapshot(snapshot)
             values = self._work.pseudo_gradient(self.state.weights, snapshot)
             contribution = OfferedContribution(
-                proposal_id, version, tokens, self.state.digest, self.state.tokens, values, self._feedback,
+                proposal_id,
+                version,
+                tokens,
+                self.state.digest,
+                self.state.tokens,
+                values,
+                self._feedback,
                 self.state.contributor_history,
             )
             self._contributions[proposal_id] = contribution
@@ -169,7 +176,12 @@ class Ledger:
         offered = self._contributions.get(proposal_id)
         if isinstance(offered, OfferedContribution):
             self._contributions[proposal_id] = SentContribution(
-                proposal_id, offered.version, offered.tokens, offered.values, decode_sent, quantisation_error,
+                proposal_id,
+                offered.version,
+                offered.tokens,
+                offered.values,
+                decode_sent,
+                quantisation_error,
                 feedback=offered.feedback,
             )
             self._remember(offered)
@@ -186,7 +198,8 @@ class Ledger:
         if lost is None or proposal_id in {*self._contributions, *(old.proposal_id for old in self._passed_over)}:
             return
         similar = min(
-            [*all_set_aside(self._contributions.values()), *self._passed_over, *self._absorbed], default=None,
+            [*all_set_aside(self._contributions.values()), *self._passed_over, *self._absorbed],
+            default=None,
             key=lambda other: (abs(other.version - lost.version), abs(other.tokens - lost.tokens)),
         )
 
@@ -211,10 +224,11 @@ class Ledger:
         if isinstance(contribution, SentContribution) and contribution is not applied:
             self._contributions[proposal_id] = contribution.set_aside()
             aside = [
-                key for key, other in self._contributions.items()
+                key
+                for key, other in self._contributions.items()
                 if isinstance(other, SetAsideContribution) and other is not applied
             ]
-            for key in aside[:-self._set_aside]:  # rounds may fail for hours
+            for key in aside[: -self._set_aside]:  # rounds may fail for hours
                 del self._contributions[key]
 
     @_alone
@@ -309,7 +323,11 @@ class Ledger:
 
     @_alone
     def adopt(
-        self, state: GlobalState, *, absorbed: Sequence[str], lost: Sequence[str] = (),
+        self,
+        state: GlobalState,
+        *,
+        absorbed: Sequence[str],
+        lost: Sequence[str] = (),
         kept: Mapping[str, KeptShares] | None = None,
     ) -> None:
         """Move to a downloaded state, and keep the drift. `absorbed` and `lost` name proposals to which this peer has

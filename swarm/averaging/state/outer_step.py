@@ -144,8 +144,14 @@ def advance(
     if rules_of(run).bounds_results and contributions:
         course = course.model_copy(update={"result_size": result_size.usual_size(course.result_size, average)})
     return GlobalState(
-        state.fragment, version, tokens, weights, tuple(buffers), history,
-        credit.with_commit(state.credit, contributions, history, tokens), course,
+        state.fragment,
+        version,
+        tokens,
+        weights,
+        tuple(buffers),
+        history,
+        credit.with_commit(state.credit, contributions, history, tokens),
+        course,
     )
 
 

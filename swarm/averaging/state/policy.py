@@ -88,10 +88,11 @@ def select_subgroup(
     Each peer is assigned to one member, in a way that does not depend on which other peers one knows. If a member gets
     too many, the best-ranked ones contribute."""
     mine = [
-        peer_id for peer_id in peers
+        peer_id
+        for peer_id in peers
         if members[int.from_bytes(_weight(peer_id, fragment, version)[-4:], "big") % len(members)] == leader
     ]
-    return rendezvous_order(mine, fragment=fragment, version=version)[:MAX_SUBGROUP_PEERS - 1]
+    return rendezvous_order(mine, fragment=fragment, version=version)[: MAX_SUBGROUP_PEERS - 1]
 
 
 def target_tokens(run: RunConfig, *, fragment: int, version: int, tokens: int, staggered: bool) -> int:
@@ -166,12 +167,16 @@ def split_into_parts(num_blocks: int, reducers: Sequence[str], *, fragment: int 
     If there are too many reducers for the blocks, some get none. Which ones differs between fragments, but not between
     rounds, because a reducer's error feedback belongs to the parts that it had before.
     """
-    reducers = sorted(rendezvous_order(reducers, fragment=fragment, version=0)[:max_reducers(num_blocks)])
+    reducers = sorted(rendezvous_order(reducers, fragment=fragment, version=0)[: max_reducers(num_blocks)])
     blocks_each = num_blocks // len(reducers)
-    parts_each = min(
-        max(PARTS_PER_REDUCER, -(-blocks_each // MAX_PART_BLOCKS)), MAX_PARTS // len(reducers),
-        blocks_each // MIN_PART_BLOCKS,
-    ) or 1
+    parts_each = (
+        min(
+            max(PARTS_PER_REDUCER, -(-blocks_each // MAX_PART_BLOCKS)),
+            MAX_PARTS // len(reducers),
+            blocks_each // MIN_PART_BLOCKS,
+        )
+        or 1
+    )
     count = parts_each * len(reducers)
     edges = [num_blocks * i // count for i in range(count + 1)]
     return [(edges[i], edges[i + 1], reducers[i // parts_each]) for i in range(count)]

@@ -53,7 +53,10 @@ class Seat(Strict):
 
     def after_round(self, *, is_active: bool) -> Seat:
         return Seat(
-            peer_id=self.peer_id, role=self.role, rounds=self.rounds + 1, missed=0 if is_active else self.missed + 1,
+            peer_id=self.peer_id,
+            role=self.role,
+            rounds=self.rounds + 1,
+            missed=0 if is_active else self.missed + 1,
             was_active=self.was_active or is_active,
         )
 
@@ -157,10 +160,10 @@ def next_roster(run: RunConfig, roster: Roster | None, outcome: RoundOutcome) ->
     ready = sorted((seat for seat in reserve if not seat.missed), key=lambda seat: seat.peer_id not in outcome.workers)
     due = [s for s in trainers if s.was_active and s.rounds >= MIN_TURN_ROUNDS and not is_owner(run, s.peer_id)]
     # besides the free seats, one successor a round begins while the trainer that it will replace continues
-    for seat in ready[:max(most - len(trainers), int(len(trainers) < most + len(due)))]:
+    for seat in ready[: max(most - len(trainers), int(len(trainers) < most + len(due)))]:
         reserve.remove(seat)
         trainers.append(Seat(peer_id=seat.peer_id, was_active=seat.peer_id in outcome.workers))
-    for seat in due[:max(0, sum(seat.was_active for seat in trainers) - most)]:
+    for seat in due[: max(0, sum(seat.was_active for seat in trainers) - most)]:
         trainers.remove(seat)
         leaving.append(Seat(peer_id=seat.peer_id, role="leaving"))
     if 2 * sum(seat.was_active for seat in trainers) < most:

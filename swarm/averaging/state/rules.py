@@ -33,14 +33,22 @@ FORMAT_RULES = {
     1: FormatRules(),
     2: FormatRules(signs_work=True, is_protected=True),
     3: FormatRules(
-        signs_work=True, is_protected=True, holds_back=True, bounds_results=True, requires_standing=True,
-        is_amendable=True, allows_rollback=True, has_seats=True,
+        signs_work=True,
+        is_protected=True,
+        holds_back=True,
+        bounds_results=True,
+        requires_standing=True,
+        is_amendable=True,
+        allows_rollback=True,
+        has_seats=True,
     ),
 }
 FORMAT_RULES[4] = replace(FORMAT_RULES[3], has_final_versions=True)
 _SYNC_RULES = {
     number: FormatRules(
-        signs_work=rules.signs_work, is_protected=rules.is_protected, is_amendable=rules.is_amendable,
+        signs_work=rules.signs_work,
+        is_protected=rules.is_protected,
+        is_amendable=rules.is_amendable,
         has_final_versions=rules.has_final_versions,
     )
     for number, rules in FORMAT_RULES.items()

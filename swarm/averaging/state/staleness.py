@@ -45,6 +45,7 @@ def max_fresh_tokens(run: RunConfig, parallelism: float = 1.0) -> float:
 def is_stale(run: RunConfig, base: Position | None, now: Position) -> bool:
     """Whether work that was trained at `base` is stale at `now`. None: it is unknown how long ago that was."""
     return (
-        base is None or now.version - base.version > STALE_VERSIONS
+        base is None
+        or now.version - base.version > STALE_VERSIONS
         or now.tokens - base.tokens > max_fresh_tokens(run, base.parallelism)
     )

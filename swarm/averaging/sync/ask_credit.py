@@ -20,17 +20,27 @@ ASK_AGAIN_S = 30.0
 
 
 async def ask_credit(
-    endpoint: Endpoint, fragment: int, peers: Sequence[str], maddrs: Callable[[str], list[str]], *,
-    digest: str | None = None, deadlines_s: Sequence[float] = (ASK_S,),
+    endpoint: Endpoint,
+    fragment: int,
+    peers: Sequence[str],
+    maddrs: Callable[[str], list[str]],
+    *,
+    digest: str | None = None,
+    deadlines_s: Sequence[float] = (ASK_S,),
 ) -> list[Credit]:
     """The tables that the first `WITNESSES` of these peers have for the state with this digest, or the first pages
     for their newest one. Each is asked once per deadline, and left out if it refuses or never answers."""
+
     async def ask(peer_id: str) -> Credit | None:
         header = {"fragment": fragment, "digest": digest, "all": digest is not None}
         for deadline_s in deadlines_s:
             try:
                 answer, rest = await endpoint.call(
-                    peer_id, "credit", header, deadline_s=deadline_s, max_answer=credit.MAX_REST_BYTES,
+                    peer_id,
+                    "credit",
+                    header,
+                    deadline_s=deadline_s,
+                    max_answer=credit.MAX_REST_BYTES,
                     maddrs=maddrs(peer_id),
                 )
                 return credit.parse_credit(answer.get("credit"), rest)

@@ -68,17 +68,20 @@ class Departures:
                 self._kept = {state.fragment: (state.version, state.digest) for state in states}
                 is_whole = len(states) == self._context.run.fragments
                 where = (
-                    f"Its previous model is saved; to use it: swarm export FOLDER --home {path}" if is_whole
+                    f"Its previous model is saved; to use it: swarm export FOLDER --home {path}"
+                    if is_whole
                     else f"Its part of the previous model is saved in {path}"
                 )
             cause = "the swarm was split" if certain else "the swarm may have been split"
             if applier.is_work_stale_in(new, found):
                 self._context.discards.on_reported(asyncio.get_running_loop().time())
                 where = f"What this side trained since the split is discarded: adding it would harm the model. {where}"
-            self._context.emit(Warning(
-                f"{cause}, and this peer continues with the other side: fragment {left.fragment} goes from"
-                f" version {left.version} ({left.tokens} tokens) to {new.version} ({new.tokens} tokens). {where}"
-            ))
+            self._context.emit(
+                Warning(
+                    f"{cause}, and this peer continues with the other side: fragment {left.fragment} goes from"
+                    f" version {left.version} ({left.tokens} tokens) to {new.version} ({new.tokens} tokens). {where}"
+                )
+            )
 
     def _tokens_since_crash(self, applier: Applier, new: GlobalState, found: Reconciliation) -> int:
         """Credit does not show a fork that began at an old checkpoint: the other history credits this peer with rounds
@@ -107,8 +110,11 @@ class Departures:
         self._refused_since[applier.fragment] = first, now
         if now - first >= APART_S:
             self._has_reported_refusal = True
-            self._context.emit(Warning(
-                f"other peers train a different history of this run, with {tip.tokens} tokens against"
-                f" {applier.ledger.state.tokens} here. This peer does not follow them, because too few of them have"
-                " trained with it. If you trust them, start again with their join line; this model is then kept on disk"
-            ))
+            self._context.emit(
+                Warning(
+                    f"other peers train a different history of this run, with {tip.tokens} tokens against"
+                    f" {applier.ledger.state.tokens} here. This peer does not follow them, because too few of them have"
+                    " trained with it. If you trust them, start again with their join line; this model is then kept on "
+                    "disk"
+                )
+            )

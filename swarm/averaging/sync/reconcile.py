@@ -53,9 +53,7 @@ async def reconcile_with(
         if version not in commits:
             here = Tip(version=version, digest=digest, tokens=tip.tokens)
             found = await _leading_to(context, applier, here, donors=donors, waited_s=waited_s)
-            if not found and here == tip and may_retry and not await _is_known(
-                context, applier.fragment, tip, donors
-            ):
+            if not found and here == tip and may_retry and not await _is_known(context, applier.fragment, tip, donors):
                 raise StateError(
                     f"fragment {applier.fragment}: version {tip.version} was abandoned during its download",
                     do="the version that replaced it is downloaded",
@@ -79,9 +77,12 @@ async def reconcile_with(
     older = max(version, applier.ledger.state.version - history.KEPT_COMMITS)
     since = tuple(commits[number] for number in sorted(commits) if number > version)
     return Reconciliation(
-        known=frozenset(recent), absorbed=tuple(absorbed), kept=kept,
+        known=frozenset(recent),
+        absorbed=tuple(absorbed),
+        kept=kept,
         lost=tuple(key for key, made in recent.items() if made > older and not has(key, made)),
-        common=version if is_related else None, commits=since,
+        common=version if is_related else None,
+        commits=since,
         unattested=await _unattested_signers(context, applier, tip, since, donors=donors),
     )
 
@@ -94,6 +95,7 @@ async def _unattested_signers(
     A signature covers the base of a commit and not the state that it makes, so anybody can present real commits with
     an invented state. Over authenticated links, most live signers must therefore say that they have had this state.
     If all of them are gone, the word of one known peer is enough."""
+
     def is_known(peer_id: str) -> bool:
         return applier.knows(peer_id) or peer_id in context.colleagues
 
@@ -101,8 +103,11 @@ async def _unattested_signers(
         return frozenset()
     signers = frozenset(filter(is_known, {peer_id for commit in commits for peer_id in commit.signers}))
     witnesses = [
-        peer_id for peer_id, status in context.directory.alive().items()
-        if peer_id in signers and not status.is_dormant and (at := status.tip(applier.fragment)) is not None
+        peer_id
+        for peer_id, status in context.directory.alive().items()
+        if peer_id in signers
+        and not status.is_dormant
+        and (at := status.tip(applier.fragment)) is not None
         and not applier.history.includes(at.version, at.digest)
     ][:MAX_TIP_QUERIES]
     missing = [peer_id for peer_id in witnesses if peer_id not in donors]
@@ -143,7 +148,8 @@ async def _leading_to(
         names = ", ".join(peer_id[-6:] for peer_id in silent)
         raise StateError(
             f"fragment {applier.fragment}: cannot yet determine which local work version {tip.version} includes",
-            why=f"{names} did not answer", do="retrying",
+            why=f"{names} did not answer",
+            do="retrying",
         )
     return []
 

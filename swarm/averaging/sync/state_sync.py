@@ -48,7 +48,9 @@ class Synchroniser:
     """Brings the fragments of this peer to the newest version that the swarm has."""
 
     def __init__(
-        self, context: Context, appliers: Callable[[], Iterable[Applier]],
+        self,
+        context: Context,
+        appliers: Callable[[], Iterable[Applier]],
         own_copy: Callable[[int, int], Awaitable[GlobalState | None]] = _no_copy,
     ) -> None:
         """`appliers`: one for each fragment that this peer holds at the time of the call; `own_copy(fragment, tokens)`:
@@ -102,6 +104,7 @@ class Synchroniser:
     async def download(self, applier: Applier, *, source: str | None = None) -> None:
         """Download the swarm's newest tip, or that of the peer `source`, and switch to it, keeping the drift; but only
         where its history is preferred to this peer's. Raises StateError."""
+
         async def is_preferred(manifest: Manifest, donors: list[str]) -> bool:
             found = await self._reconcile(applier, manifest.tip, donors)
             if applier.start_is_valid and not applier.prefers_history(manifest, found):
@@ -134,10 +137,12 @@ class Synchroniser:
             self._unanswered.pop(applier.fragment, None)
             statuses = self._context.directory.alive().values()
             if all(status.tip(state.fragment) is None for status in statuses):
-                self._context.emit(Warning(
-                    f"fragment {state.fragment}: no peer holds it; resumed from a spare copy of version"
-                    f" {state.version}, {state.tokens} tokens"
-                ))
+                self._context.emit(
+                    Warning(
+                        f"fragment {state.fragment}: no peer holds it; resumed from a spare copy of version"
+                        f" {state.version}, {state.tokens} tokens"
+                    )
+                )
 
     async def _reconcile(self, applier: Applier, tip: Tip, donors: list[str]) -> Reconciliation:
         """Raises StateError while a peer does not answer, but only for a limited time, so that silence cannot keep this
@@ -164,8 +169,12 @@ class Synchroniser:
         return fragment in self._moving or asyncio.get_running_loop().time() - last < SWITCHING_S
 
     async def fetch(
-        self, shape: StateShape, *, better_than: Ranked | None,
-        before: Callable[[Manifest, list[str]], Awaitable[bool]] = _accept, source: str | None = None,
+        self,
+        shape: StateShape,
+        *,
+        better_than: Ranked | None,
+        before: Callable[[Manifest, list[str]], Awaitable[bool]] = _accept,
+        source: str | None = None,
     ) -> tuple[GlobalState, list[str]] | None:
         """(state of the newest tip, peers that know the tip); None: it is no better than `better_than`, or `before`,
         which is called with its manifest and these peers before the download, has refused it. `source`: the peer whose
@@ -182,7 +191,10 @@ class Synchroniser:
             wanted = DownloadTarget(shape.fragment, manifest.digest, shape.numel, shape.num_buffers)
             try:
                 return await download(
-                    self._context.endpoint, wanted, donors, maddrs=self._context.directory.maddrs,
+                    self._context.endpoint,
+                    wanted,
+                    donors,
+                    maddrs=self._context.directory.maddrs,
                 ), donors
             except StateError as error:  # the swarm replaced this version during the download: take a newer one
                 log.info("download of fragment %d: %s", shape.fragment, error)
@@ -219,7 +231,8 @@ class Synchroniser:
     def _known_tips(self, tips: dict[str, Tip]) -> dict[str, Tip]:
         appliers = list(self._appliers())
         return {
-            peer_id: tip for peer_id, tip in tips.items()
+            peer_id: tip
+            for peer_id, tip in tips.items()
             if peer_id in self._context.trusted or any(applier.knows(peer_id) for applier in appliers)
         }
 
@@ -235,7 +248,8 @@ class Synchroniser:
         if self._listens_until is None:
             self._listens_until = clock() + ATTEST_S
         while (
-            rules_of(self._context.run).is_protected and clock() < self._listens_until
+            rules_of(self._context.run).is_protected
+            and clock() < self._listens_until
             and self._depends_on_strangers(index, self.tips(index))
         ):
             await asyncio.sleep(TIP_RETRY_S)
@@ -281,8 +295,10 @@ class Synchroniser:
         if found.num_holders == 1:
             self.attested_by_one = True
         elif len(found.peers) == 1:
-            self._context.emit(Warning(
-                f"fragment {index}: only one peer knows version {found.tip.version}; it is used, since no peer has"
-                " more tokens"
-            ))
+            self._context.emit(
+                Warning(
+                    f"fragment {index}: only one peer knows version {found.tip.version}; it is used, since no peer has"
+                    " more tokens"
+                )
+            )
         return manifests[found.tip.digest], found.peers

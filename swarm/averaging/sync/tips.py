@@ -44,8 +44,12 @@ def rank_tips(tips: Iterable[Tip]) -> list[Tip]:
 
 
 async def choose_tip(
-    endpoint: Endpoint, directory: PeerDirectory, ask_holders: Callable[[], Awaitable[Mapping[str, Tip | None]]], *,
-    fragment: int, keep: bool = False,
+    endpoint: Endpoint,
+    directory: PeerDirectory,
+    ask_holders: Callable[[], Awaitable[Mapping[str, Tip | None]]],
+    *,
+    fragment: int,
+    keep: bool = False,
 ) -> AttestedTip | None:
     """The best tip that two holders attest, or one where there is no other. After `ATTEST_S` it is the best tip that
     any peer has; None: no peer has named one.
@@ -80,6 +84,7 @@ async def peers_with_tip(
 ) -> list[str]:
     """Which of these peers have the tip in their history. The first `MAX_TIP_QUERIES` peers are asked, and one that
     does not answer does not count. `keep`: asks them to keep this version, since it is about to be downloaded."""
+
     async def knows(peer_id: str) -> bool:
         header = {"fragment": fragment, "version": tip.version, "digest": tip.digest, "keep": keep}
         try:

@@ -77,7 +77,9 @@ class Batch:
 
     def slice_rows(self, rows: slice) -> Batch:
         return Batch(
-            self.tokens[rows], self.segments and self.segments[rows], self.weights and self.weights[rows],
+            self.tokens[rows],
+            self.segments and self.segments[rows],
+            self.weights and self.weights[rows],
             self.records and self.records[rows],
         )
 

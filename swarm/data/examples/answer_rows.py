@@ -73,6 +73,7 @@ def pack_groups(groups: Iterable[Sequence[Continuation]], *, length: int, pad: i
 
 def weighted_batch(answers: Sequence[Continuation], weights: Sequence[float], *, max_length: int, pad: int) -> Batch:
     """The answers in their order, in as few rows as `max_length` allows. The rows are as short as possible."""
+
     def fill(length: int) -> list[_Row]:
         rows = [_Row()]
         for answer in answers:

@@ -38,8 +38,14 @@ class ChatExamples:
     """An ExampleMaker for sources with `format: chat`."""
 
     def __init__(
-        self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, train_on_inputs: bool = False,
-        warn: Callable[[str], None] = lambda text: None, is_legacy: bool = False,
+        self,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        length: int,
+        end: int,
+        train_on_inputs: bool = False,
+        warn: Callable[[str], None] = lambda text: None,
+        is_legacy: bool = False,
     ) -> None:
         """`tokenizer` must have a chat template. `length` is the row length and `end` the end-of-text token. With
         `train_on_inputs`, all turns have a loss. With `is_legacy`, rendered rows are rendered again."""
@@ -68,7 +74,8 @@ class ChatExamples:
             yield from examples
         if refusals and len(refusals) == len(groups):
             raise ConfigError(
-                "the tokenizer's chat template refuses these chats", why=one_line(refusals[-1]),
+                "the tokenizer's chat template refuses these chats",
+                why=one_line(refusals[-1]),
                 do="check their roles and order, or use a tokenizer with another template",
             )
         if refusals:

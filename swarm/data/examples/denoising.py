@@ -36,14 +36,20 @@ class Denoiser:
 
 
 UL2 = (
-    Denoiser(NLU, 1 / 7, 0.15, 3), Denoiser(NLU, 1 / 7, 0.15, 8),
-    Denoiser(NLG, 1 / 7, 0.5, 3), Denoiser(NLG, 1 / 7, 0.5, 8),
-    Denoiser(NLG, 1 / 7, 0.15, 64), Denoiser(NLG, 1 / 7, 0.5, 64),
+    Denoiser(NLU, 1 / 7, 0.15, 3),
+    Denoiser(NLU, 1 / 7, 0.15, 8),
+    Denoiser(NLG, 1 / 7, 0.5, 3),
+    Denoiser(NLG, 1 / 7, 0.5, 8),
+    Denoiser(NLG, 1 / 7, 0.15, 64),
+    Denoiser(NLG, 1 / 7, 0.5, 64),
     Denoiser(S2S, 1 / 7, 0.25),
 )
 """The denoisers in table 1 of the paper, with equal shares"""
 UL2R = (
-    Denoiser(S2S, 0.5, 0.5), Denoiser(NLU, 0.25, 0.15, 3), Denoiser(NLG, 0.125, 0.15, 32), Denoiser(NLG, 0.125, 0.5, 3),
+    Denoiser(S2S, 0.5, 0.5),
+    Denoiser(NLU, 0.25, 0.15, 3),
+    Denoiser(NLG, 0.125, 0.15, 32),
+    Denoiser(NLG, 0.125, 0.5, 3),
 )
 """The denoisers with which PaLM was adapted in UL2R. S may split a text anywhere"""
 

@@ -28,7 +28,12 @@ class WordedExamples:
     """An ExampleMaker for documents and tasks. Tasks are rendered with a prompt template first."""
 
     def __init__(
-        self, objective: Objective, tokenizer: PreTrainedTokenizerBase, *, length: int, warn: Callable[[str], None],
+        self,
+        objective: Objective,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        length: int,
+        warn: Callable[[str], None],
         is_legacy: bool,
     ) -> None:
         self._objective, self._tokenizer, self._length, self._is_legacy = objective, tokenizer, length, is_legacy
@@ -58,8 +63,15 @@ class WordedExamples:
 
 
 def make_example_maker(
-    format_name: str, objective: str, tokenizer: PreTrainedTokenizerBase, special: SpecialTokens, *, length: int,
-    train_on_inputs: bool = False, warn: Callable[[str], None] = lambda text: None, is_legacy: bool = False,
+    format_name: str,
+    objective: str,
+    tokenizer: PreTrainedTokenizerBase,
+    special: SpecialTokens,
+    *,
+    length: int,
+    train_on_inputs: bool = False,
+    warn: Callable[[str], None] = lambda text: None,
+    is_legacy: bool = False,
 ) -> ExampleMaker:
     """`length` is the row length; `is_legacy`: that of the source. Raises ConfigError if the length or the vocabulary
     does not suit the objective."""

@@ -64,7 +64,9 @@ class PrefixLMObjective:
 
 
 PLAIN_OBJECTIVES: dict[str, Callable[[int, int], Objective]] = {
-    "causal": CausalObjective, "answers": AnswersObjective, "prefix": PrefixLMObjective,
+    "causal": CausalObjective,
+    "answers": AnswersObjective,
+    "prefix": PrefixLMObjective,
 }
 
 
@@ -72,12 +74,11 @@ def make_objective(name: str, *, sequence_length: int, special: SpecialTokens) -
     """Create the objective `name` (see `OBJECTIVES` in config/data.py). Raises ConfigError if the name is unknown, the
     sequences are too short, or the vocabulary has no room for the special tokens."""
     if name not in OBJECTIVES:
-        raise ConfigError(
-            f"no objective {name!r}", why=f"there are {', '.join(OBJECTIVES)}", do="correct `objective`"
-        )
+        raise ConfigError(f"no objective {name!r}", why=f"there are {', '.join(OBJECTIVES)}", do="correct `objective`")
     if sequence_length < MIN_LENGTH:
         raise ConfigError(
-            f"sequences of {sequence_length} tokens are too short", why=f"examples need {MIN_LENGTH}",
+            f"sequences of {sequence_length} tokens are too short",
+            why=f"examples need {MIN_LENGTH}",
             do="set a longer train.sequence_length",
         )
     if name not in DENOISERS_BY_OBJECTIVE:

@@ -29,7 +29,10 @@ class AnswerEncoder:
     """Tokenises prompts and answers as they are in supervised training and at inference."""
 
     def __init__(
-        self, tokenizer: PreTrainedTokenizerBase, *, warn: Callable[[str], None] = lambda text: None,
+        self,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        warn: Callable[[str], None] = lambda text: None,
         is_legacy: bool = False,
     ) -> None:
         """With `is_legacy`, rendered rows are rendered again."""
@@ -88,7 +91,12 @@ class PairRows:
     """An ExampleMaker for DPO. It packs its rows itself, since a pair must stay in one row."""
 
     def __init__(
-        self, tokenizer: PreTrainedTokenizerBase, *, length: int, end: int, warn: Callable[[str], None],
+        self,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        length: int,
+        end: int,
+        warn: Callable[[str], None],
         is_legacy: bool = False,
     ) -> None:
         self._encoder, self._length, self._pad = AnswerEncoder(tokenizer, warn=warn, is_legacy=is_legacy), length, end
@@ -110,7 +118,8 @@ class PairRows:
             )
         if groups and not pairs:
             raise ConfigError(
-                "none of these pairs can be learnt", why="they have no prompt, or the chat template refuses them",
+                "none of these pairs can be learnt",
+                why="they have no prompt, or the chat template refuses them",
                 do="check the roles and the order of their messages",
             )
         return pack_groups(pairs, length=self._length, pad=self._pad)

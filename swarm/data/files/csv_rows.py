@@ -38,7 +38,9 @@ def read_csv(path: Path, pick: Pick, position: FilePosition, *, is_always_quoted
         skipped, delimiter = _find_header_line(first, path, pick)
         is_quoted = is_always_quoted or delimiter != "\t" or _has_quoted_cells(path, skipped)
         rows = csv.reader(
-            chain(["\n"] * skipped, first[skipped:], lines), delimiter=delimiter, strict=True,
+            chain(["\n"] * skipped, first[skipped:], lines),
+            delimiter=delimiter,
+            strict=True,
             quoting=csv.QUOTE_MINIMAL if is_quoted else csv.QUOTE_NONE,
             skipinitialspace=f"{delimiter} " in first[skipped],  # typed by hand, as in "question, answer"
         )
@@ -120,7 +122,7 @@ def _bounded_lines(text: io.TextIOWrapper, path: Path) -> Iterator[str]:
 def _find_header_line(lines: list[str], path: Path, pick: Pick) -> tuple[int, str]:
     """The index of the header, and the delimiter with which it has the wanted columns. Lines above it, such as a title,
     have fewer cells. Raises the errors of `find_header`."""
-    order = sorted(DELIMITERS, key=lambda delimiter: (ending(path) == TSV and delimiter != "\t"))
+    order = sorted(DELIMITERS, key=lambda delimiter: ending(path) == TSV and delimiter != "\t")
     candidates: dict[tuple[int, str], list[str]] = {}
     widest = dict.fromkeys(order, 0)
     for index, line in enumerate(lines):

@@ -138,7 +138,8 @@ def explain(path: Path, error: Exception) -> ConfigError:
 def not_utf8(where: str, error: UnicodeError) -> ConfigError:
     why = f"byte {error.start}: {error.reason}" if isinstance(error, UnicodeDecodeError) else one_line(error)
     return ConfigError(
-        f"{where} is not UTF-8 text", why=why,
+        f"{where} is not UTF-8 text",
+        why=why,
         do="save it as UTF-8; if it is Latin-1: iconv -f WINDOWS-1252 -t UTF-8 OLD > NEW",
     )
 

@@ -72,7 +72,8 @@ def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
     """How many rows of a parquet row group to decode at a time, judged from its metadata. Raises ConfigError if the
     group is too large to be decoded at all."""
     columns = [
-        column for column in map(group.column, range(group.num_columns))
+        column
+        for column in map(group.column, range(group.num_columns))
         if any(f"{column.path_in_schema}.".startswith(f"{name}.") for name in wanted)
     ]
     unpacked, rows = sum(column.total_uncompressed_size for column in columns), max(1, group.num_rows)
@@ -82,8 +83,11 @@ def _rows_at_once(group: Any, wanted: Sequence[str], path: Path) -> int:
         raise too_large(f"the unpacked content of a row group of {path}", limit, do="write smaller row groups")
     # A dictionary stores a repeated text once, so each row can be as large as the whole dictionary.
     dictionaries = sum(
-        (column.data_page_offset - column.dictionary_page_offset) * column.total_uncompressed_size
-        // max(1, column.total_compressed_size) for column in columns if column.dictionary_page_offset is not None
+        (column.data_page_offset - column.dictionary_page_offset)
+        * column.total_uncompressed_size
+        // max(1, column.total_compressed_size)
+        for column in columns
+        if column.dictionary_page_offset is not None
     )
     return int(max(1, min(ROWS_AT_ONCE, BATCH_BYTES // max(1, unpacked // rows, dictionaries))))
 

@@ -60,7 +60,8 @@ class LocalFiles:
             readable = {path: path.resolve() for path in matches}
             if excluded and not readable:
                 raise ConfigError(
-                    f"every file that matches {pattern!r} is left out", why=describe_excluded(excluded),
+                    f"every file that matches {pattern!r} is left out",
+                    why=describe_excluded(excluded),
                     do=self._to_include,
                 )
             if excluded:
@@ -68,7 +69,8 @@ class LocalFiles:
             if not readable:
                 raise ConfigError(
                     f"no file matches {pattern!r}",
-                    why=f"looked for {printable(str(Path(*self._locate(pattern))))}", do=self._if_none,
+                    why=f"looked for {printable(str(Path(*self._locate(pattern))))}",
+                    do=self._if_none,
                 )
             real_top = top.resolve()
             names = {path: path.relative_to(top) for path in readable}
@@ -141,7 +143,8 @@ class LocalFiles:
         paths = list(islice(matches, MAX_FILES + 1))
         if len(paths) > MAX_FILES:
             raise ConfigError(
-                f"{pattern!r} matches more than {MAX_FILES:,} files", why="every peer lists them at each start",
+                f"{pattern!r} matches more than {MAX_FILES:,} files",
+                why="every peer lists them at each start",
                 do="name a smaller folder, or join the files into .jsonl files with one text per line",
             )
         return top, list(filter(self.may_read, paths))
@@ -258,7 +261,8 @@ class FilesBelow(LocalFiles):
 
 def no_such_folder(folder: Path) -> ConfigError:
     return ConfigError(
-        f"there is no folder {folder}", why="--data is the folder, or the file, with the text that the run may read",
+        f"there is no folder {folder}",
+        why="--data is the folder, or the file, with the text that the run may read",
         do="check the path, or name another folder: --data FOLDER",
     )
 

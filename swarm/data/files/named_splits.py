@@ -50,7 +50,7 @@ def divide_files(found: Sequence[NamedPath], split: str = "train") -> SplitFiles
 
 
 def _split_of(name: str) -> str:
-    """"train", "validation", "test" or "". The last word decides, as in train_data/test.csv. Titles of documents have
+    """ "train", "validation", "test" or "". The last word decides, as in train_data/test.csv. Titles of documents have
     such words by chance, so only a whole component of their path counts."""
     kind = ending(Path(name))
     words = (_WORD if kind in TABLES else _COMPONENT).findall(name.lower()) if kind in TABLES + TEXTS else []

@@ -1,10 +1,10 @@
 """Folders that `datasets` writes with `save_to_disk`.
 
-    letters/dataset_dict.json             {"splits": ["train", "test"]}; only if there are several
-    letters/train/state.json              {"_data_files": [{"filename": "data-00000-of-00001.arrow"}]}
-    letters/train/dataset_info.json
-    letters/train/data-00000-of-00001.arrow
-    letters/train/cache-0123456789.arrow  results of later processing
+letters/dataset_dict.json             {"splits": ["train", "test"]}; only if there are several
+letters/train/state.json              {"_data_files": [{"filename": "data-00000-of-00001.arrow"}]}
+letters/train/dataset_info.json
+letters/train/data-00000-of-00001.arrow
+letters/train/cache-0123456789.arrow  results of later processing
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ def _has_split(path: Path, split: str) -> bool:
     splits = _load(path).get("splits")
     if isinstance(splits, list) and split not in splits:
         raise ConfigError(
-            f"the data set in {path.parent} has no split {split!r}", why=f"it has: {', '.join(map(str, splits))}",
+            f"the data set in {path.parent} has no split {split!r}",
+            why=f"it has: {', '.join(map(str, splits))}",
             do="set `split` to one of them",
         )
     return isinstance(splits, list)

@@ -15,13 +15,21 @@ from pathlib import Path
 
 from swarm.errors import ConfigError
 
-SKIPPED_FOLDERS = frozenset({
-    "test", "tests", "idle_test", "__pycache__",  # 20 MB of repetitive code
-    "site-packages", "dist-packages",  # not the standard library, and different on each machine
-    "encodings", "lib2to3", "idlelib",  # tables of numbers; an old copy of the parser; a program, not a library
-    "pydoc_data",  # read by `_topics`, one document for each topic
-    "lib-dynload",
-})
+SKIPPED_FOLDERS = frozenset(
+    {
+        "test",
+        "tests",
+        "idle_test",
+        "__pycache__",  # 20 MB of repetitive code
+        "site-packages",
+        "dist-packages",  # not the standard library, and different on each machine
+        "encodings",
+        "lib2to3",
+        "idlelib",  # tables of numbers; an old copy of the parser; a program, not a library
+        "pydoc_data",  # read by `_topics`, one document for each topic
+        "lib-dynload",
+    }
+)
 
 
 def standard_library(folder: Path | None = None) -> list[tuple[str, str]]:

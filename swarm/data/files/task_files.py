@@ -1,8 +1,8 @@
 """JSON files of task data sets that are not rows: those of the Natural-Instructions repository, and chains of thought.
 
-    natural-instructions/splits/default/train_tasks.txt     task names, one per line
-    natural-instructions/tasks/task001_x.json               {Definition: [..], Instances: [{id, input, output: [..]}]}
-    mmlu-cot.json                                           {subject: few-shot text with chains of thought}
+natural-instructions/splits/default/train_tasks.txt     task names, one per line
+natural-instructions/tasks/task001_x.json               {Definition: [..], Instances: [{id, input, output: [..]}]}
+mmlu-cot.json                                           {subject: few-shot text with chains of thought}
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ def task_paths(folder: Path, may_read: Callable[[Path], bool] = os.path.isfile) 
     tasks = sorted(filter(may_read, (folder / "tasks").glob("*.json")))
     if not tasks:
         raise ConfigError(
-            f"{folder} does not hold Natural-Instructions", why=f"there is no {folder / 'tasks'}/*.json",
+            f"{folder} does not hold Natural-Instructions",
+            why=f"there is no {folder / 'tasks'}/*.json",
             do="give the folder of a clone of allenai/natural-instructions",
         )
     split = folder / TRAIN_TASKS
@@ -39,7 +40,8 @@ def task_paths(folder: Path, may_read: Callable[[Path], bool] = os.path.isfile) 
     missing = named - {path.stem for path in tasks}
     if missing:
         raise ConfigError(
-            f"{split} names tasks that are not there", why=f"{len(missing)} of them, such as {min(missing)}",
+            f"{split} names tasks that are not there",
+            why=f"{len(missing)} of them, such as {min(missing)}",
             do="fetch all of the folder",
         )
     return [path for path in tasks if path.stem in named]
@@ -53,7 +55,8 @@ def read_task(path: Path) -> Iterator[Sample]:
     if not isinstance(instances, list) or not isinstance(words, str):
         raise ConfigError(
             f"{path} is not a Natural-Instructions task",
-            why=f"it needs Definition and Instances; found: {_keys(document)}", do="check the file",
+            why=f"it needs Definition and Instances; found: {_keys(document)}",
+            do="check the file",
         )
     for number, instance in enumerate(instances):
         answers = instance.get("output") if isinstance(instance, dict) else None
@@ -62,7 +65,8 @@ def read_task(path: Path) -> Iterator[Sample]:
             found = _keys(instance) if isinstance(instance, dict) else type(instance).__name__
             raise ConfigError(
                 f"{path}: instance {number} has the wrong fields",
-                why=f"it needs input, a text, and output, a list of texts; found: {found}", do="check the file",
+                why=f"it needs input, a text, and output, a list of texts; found: {found}",
+                do="check the file",
             )
         name = f"{path.stem}#{instance.get('id') or number}"
         yield Sample(name, _clean(answer), _clean(instance["input"]), path.stem, _clean(words).strip())
@@ -73,7 +77,8 @@ def read_subjects(path: Path) -> Iterator[Sample]:
     for subject, text in _load(path).items():
         if not _is_text(text):
             raise ConfigError(
-                f"{path}: {subject[:60]!r} is not text", why=f"it is a {type(text).__name__}",
+                f"{path}: {subject[:60]!r} is not text",
+                why=f"it is a {type(text).__name__}",
                 do="a file of chains of thought is one JSON object of subject: text",
             )
         yield Sample(f"{path.name}#{subject}", _clean(text))

@@ -53,7 +53,8 @@ class TextCache:
             partial.rename(path)
         except OSError as error:
             raise DiskFull(
-                f"the text of this run cannot be prepared in {self._folder}", why=error.strerror or str(error),
+                f"the text of this run cannot be prepared in {self._folder}",
+                why=error.strerror or str(error),
                 do="free up space there, or choose another folder with --home; a source with `streaming` needs none",
             ) from None
         finally:

@@ -46,6 +46,7 @@ def note_texts(archive: zipfile.ZipFile) -> str:
 
 def parts_left_out(archive: zipfile.ZipFile, *, with_formulas_and_notes: bool) -> list[str]:
     """The kinds of content that the document has and its text lacks."""
+
     def has_text(pattern: str) -> bool:
         return any(re.fullmatch(pattern, name) and _HAS_TEXT.search(archive.read(name)) for name in archive.namelist())
 

@@ -156,7 +156,10 @@ def _is_same_json(found: Any, wanted: Any) -> bool:
 
 
 BUILTIN_FUNCTIONS: dict[str, Callable[[str, str], float]] = {
-    "exact": exact_reward, "number": number_reward, "regex": regex_reward, "json": json_reward,
+    "exact": exact_reward,
+    "number": number_reward,
+    "regex": regex_reward,
+    "json": json_reward,
 }
 """Each takes (completion, answer), and raises ValueError for an answer that it cannot use"""
 

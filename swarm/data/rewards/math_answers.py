@@ -84,7 +84,8 @@ def _in_plain_spelling(text: str) -> str:
     text = re.sub(r"(?<=\d )([cdkm]m|ft|in|units)\^\{?[23]\}?", r"\1", text)
     return re.sub(
         rf"\b(\d{{1,3}}(?:\.\d{{1,3}})?) ({'|'.join(_MAGNITUDES)})\b",
-        lambda match: str(Fraction(match[1]) * _MAGNITUDES[match[2]]), text,
+        lambda match: str(Fraction(match[1]) * _MAGNITUDES[match[2]]),
+        text,
     )
 
 

@@ -79,13 +79,15 @@ def reward_source(phase: PhaseConfig, option: str | None) -> RewardSource:
     is_builtin = phase.reward in BUILTIN_REWARDS
     if option is None and not is_builtin:
         raise ConfigError(
-            f"this run needs your copy of its reward function, {phase.reward}", why="code is never sent between peers",
+            f"this run needs your copy of its reward function, {phase.reward}",
+            why="code is never sent between peers",
             do=f"get the file from the person who started the run, read it, and add --reward {phase.reward}",
         )
     source = RewardSource.read(option or phase.reward)
     if source.function != phase.reward.rpartition(":")[2] or is_builtin != (source.path is None):
         raise ConfigError(
-            f"the reward of this run is {phase.reward}, not {source.name}", why="all peers must use the same one",
+            f"the reward of this run is {phase.reward}, not {source.name}",
+            why="all peers must use the same one",
             do="leave out --reward" if is_builtin else f"use --reward {phase.reward}",
         )
     if source.digest != phase.reward_digest:
@@ -120,8 +122,10 @@ class Reward:
             if self._process is not None or self._is_closed:
                 return
             self._process = subprocess.Popen(
-                [sys.executable, str(Path(__file__).with_name("worker.py"))], stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE, start_new_session=True,  # Ctrl+C is for the peer, which finishes its round
+                [sys.executable, str(Path(__file__).with_name("worker.py"))],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                start_new_session=True,  # Ctrl+C is for the peer, which finishes its round
             )
         name, path, code = self.source.function, self.source.path, self.source.code.decode("latin-1")
         try:
@@ -228,7 +232,12 @@ def _trl_arguments(completions: Sequence[Completion], step: int, steps: int) -> 
         ],
         "completion_ids": [list(one.ids) for one in completions],
         "trainer_state": {
-            "global_step": step, "max_steps": steps, "epoch": step / steps, "num_train_epochs": 1, "log_history": [],
-            "is_local_process_zero": True, "is_world_process_zero": True,
+            "global_step": step,
+            "max_steps": steps,
+            "epoch": step / steps,
+            "num_train_epochs": 1,
+            "log_history": [],
+            "is_local_process_zero": True,
+            "is_world_process_zero": True,
         },
     }

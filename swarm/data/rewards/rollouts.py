@@ -44,8 +44,13 @@ class RolloutSampler:
     """Samples and scores answers for training, validation and `--check`. `close` ends the reward process."""
 
     def __init__(
-        self, run: RunConfig, tokenizer: PreTrainedTokenizerBase, source: RewardSource, *,
-        warn: Callable[[str], None] = lambda text: None, swarm_tokens: Callable[[], int] = lambda: 0,
+        self,
+        run: RunConfig,
+        tokenizer: PreTrainedTokenizerBase,
+        source: RewardSource,
+        *,
+        warn: Callable[[str], None] = lambda text: None,
+        swarm_tokens: Callable[[], int] = lambda: 0,
     ) -> None:
         self._phase, self._tokenizer, self.reward = run.all_phases()[0], tokenizer, Reward(source)
         is_legacy = any(one.is_legacy for one in run.named_sources().values())
@@ -77,17 +82,29 @@ class RolloutSampler:
         return prompts
 
     def sample(
-        self, model: Any, prompts: Sequence[Prompt], *, generator: torch.Generator | None, at_once: int,
+        self,
+        model: Any,
+        prompts: Sequence[Prompt],
+        *,
+        generator: torch.Generator | None,
+        at_once: int,
         between: Callable[[], None] = lambda: None,
     ) -> list[list[Rollout]]:
         """A group of answers for each prompt; without a `generator`, only the greedy answer. `at_once`: prompts in one
         forward pass. `between` is called before each token. Raises RewardError."""
         size = 1 if generator is None else self._phase.group_size
         groups = [
-            group for first in range(0, len(prompts), at_once) for group in sample_answers(
-                model, [prompt.ids for prompt in prompts[first : first + at_once]], per_prompt=size,
-                max_tokens=self._phase.max_answer_tokens, stops=self._stops, num_tokens=len(self._tokenizer),
-                generator=generator, between=between,
+            group
+            for first in range(0, len(prompts), at_once)
+            for group in sample_answers(
+                model,
+                [prompt.ids for prompt in prompts[first : first + at_once]],
+                per_prompt=size,
+                max_tokens=self._phase.max_answer_tokens,
+                stops=self._stops,
+                num_tokens=len(self._tokenizer),
+                generator=generator,
+                between=between,
             )
         ]
         answers = [(prompt, answer) for prompt, group in zip(prompts, groups, strict=True) for answer in group]

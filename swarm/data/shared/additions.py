@@ -73,7 +73,8 @@ def plan_addition(
     name, phases = part.source, run.all_phases()
     if name not in phases[-1].mixture:
         raise ConfigError(
-            f"text cannot be added to the source {name!r}", why="the last phase of the run does not read it",
+            f"text cannot be added to the source {name!r}",
+            why="the last phase of the run does not read it",
             do=f"choose another source with --source: {', '.join(phases[-1].mixture)}",
         )
     if len(before.parts) >= MAX_ADDED_PARTS:

@@ -209,7 +209,8 @@ def write_private(path: Path, content: bytes) -> None:
 
 def no_room_for_text(folder: Path, error: OSError) -> DiskFull:
     return DiskFull(
-        f"the shared text cannot be written to {folder}", why=error.strerror or str(error),
+        f"the shared text cannot be written to {folder}",
+        why=error.strerror or str(error),
         do="free up space there, or choose another folder with --home",
     )
 
@@ -239,6 +240,7 @@ def _decode_samples(content: bytes) -> list[Sample]:
         if all(isinstance(field, str) for sample in samples for field in sample):
             return samples
     raise ConfigError(
-        "a chunk of this run's shared text does not hold samples", why="it was written by another program or version",
+        "a chunk of this run's shared text does not hold samples",
+        why="it was written by another program or version",
         do="update swarm, or ask the person who started the run to start it again",
     )

@@ -64,7 +64,8 @@ def parse_list(kind: type[Record], content: bytes) -> Record:
         return kind.model_validate_json(content)
     except ValidationError as error:
         raise ConfigError(
-            "the list of this run's shared text cannot be read", why=error.errors()[0]["msg"],
+            "the list of this run's shared text cannot be read",
+            why=error.errors()[0]["msg"],
             do="update swarm, or ask the person who started the run to start it again",
         ) from None
 

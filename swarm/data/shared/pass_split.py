@@ -50,8 +50,11 @@ class PassSplit:
         """`others`: the newest report of each living peer that reads this text or is about to, by id."""
         with self._lock:
             news = [
-                (first, end) for peer_id, report in others.items() if report != self._others.get(peer_id)
-                for first, end in report.read if end <= LAST_BELIEVED_SLOT
+                (first, end)
+                for peer_id, report in others.items()
+                if report != self._others.get(peer_id)
+                for first, end in report.read
+                if end <= LAST_BELIEVED_SLOT
             ]
             self._others = dict(others)
             if news:

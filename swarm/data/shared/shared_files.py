@@ -35,7 +35,8 @@ class SharedFiles(LocalFiles):
         samples = None if store is None else store.held_out(source)
         if samples is None:
             raise ConfigError(
-                "the held-out part of this run's shared text is not on this machine", why=f"looked in {self.folder}",
+                "the held-out part of this run's shared text is not on this machine",
+                why=f"looked in {self.folder}",
                 do="start the peer while another one is online, and it fetches the text",
             )
         return iter(samples)

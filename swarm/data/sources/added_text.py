@@ -97,7 +97,8 @@ def _samples(store: ChunkStore, chunks: list[TextChunk]) -> Iterator[Sample]:
         samples = store.samples(chunk)
         if samples is None:
             raise ConfigError(
-                "this machine does not have all of the run's shared text", why="new text is compared with it",
+                "this machine does not have all of the run's shared text",
+                why="new text is compared with it",
                 do="start your peer while another one is online, and try again once it says that all text is here",
             )
         yield from samples

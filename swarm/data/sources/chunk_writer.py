@@ -52,7 +52,11 @@ PIECE_CHARS = 2**16
 
 
 def write_shared_text(
-    run: RunConfig, folder: Path, *, files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None,
+    run: RunConfig,
+    folder: Path,
+    *,
+    files: LocalFiles | None = None,
+    warn: Callable[[str], None] = lambda text: None,
     on_file: Callable[[str], None] = lambda name: None,
 ) -> str:
     """Write the run's files to `folder` as chunks, and return the run's `text_digest`. `on_file` gets the name of each
@@ -87,7 +91,12 @@ def write_own_text(run: RunConfig, folder: Path, shards: dict[str, list[Shard]],
 
 
 def _write_source(
-    folder: Path, shards: list[Shard], rule: HeldOutRule, *, key: str, on_file: Callable[[str], None],
+    folder: Path,
+    shards: list[Shard],
+    rule: HeldOutRule,
+    *,
+    key: str,
+    on_file: Callable[[str], None],
     warn: Callable[[str], None],
 ) -> SharedSource | None:
     digests: dict[int, str] = {}
@@ -114,7 +123,9 @@ def _write_source(
         for shard in rule.eval_shards or ():
             on_file(shard.name)
         return SharedSource(
-            train=train.write_chunks(key), held_out=held_out.write_sample(key), samples=len(train),
+            train=train.write_chunks(key),
+            held_out=held_out.write_sample(key),
+            samples=len(train),
             files=sorted(set(digests.values()))[:MAX_FILE_DIGESTS],
         )
 
@@ -147,7 +158,8 @@ def _write_manifest(folder: Path, manifest: TextManifest) -> str:
 
 def _too_much_text() -> ConfigError:
     return ConfigError(
-        "there is too much text to share", why=f"the limit is {format_bytes(MAX_CHUNKS * TEXT_CHUNK_BYTES)}",
+        "there is too much text to share",
+        why=f"the limit is {format_bytes(MAX_CHUNKS * TEXT_CHUNK_BYTES)}",
         do="share a part of it, or put it on the Hugging Face hub and name the data set in the run file",
     )
 
@@ -180,7 +192,8 @@ class SampleSpool:
             line = encode_sample(piece._replace(name="", task=task))
             if len(line) > MAX_CHUNK_BYTES - HELD_OUT_BYTES:
                 raise ConfigError(
-                    f"{printable(sample.name)} is too long to share", why=f"it has {format_bytes(len(line))}",
+                    f"{printable(sample.name)} is too long to share",
+                    why=f"it has {format_bytes(len(line))}",
                     do="divide it into several rows, or leave it out",
                 )
             try:

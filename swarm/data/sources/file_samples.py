@@ -52,7 +52,8 @@ def read_samples(
             yield from read_documents(path, name, position, is_streamed=source.streaming)
         else:
             raise ConfigError(
-                f"{path} has no rows", why=f"the format {source.format} needs them, and {kind or 'this'} is text",
+                f"{path} has no rows",
+                why=f"the format {source.format} needs them, and {kind or 'this'} is text",
                 do=f"name files of these types: {', '.join(ROW_READERS)}",
             )
     except (OSError, UnicodeError, csv.Error) as error:
@@ -71,8 +72,12 @@ def _is_own_structure(path: Path, source: SourceConfig) -> bool:
 
 
 def _read_rows(
-    read: Callable[[Path, Pick, FilePosition], Iterator[Row]], path: Path, name: str, source: SourceConfig,
-    position: FilePosition, note: Note,
+    read: Callable[[Path, Pick, FilePosition], Iterator[Row]],
+    path: Path,
+    name: str,
+    source: SourceConfig,
+    position: FilePosition,
+    note: Note,
 ) -> Iterator[Sample | ConfigError]:
     if read is read_csv:
         read = partial(read_csv, is_always_quoted=source.is_legacy)

@@ -72,7 +72,10 @@ def open_rows(source: SourceConfig, cache: Path | None) -> list[Iterator[dict[st
         subset = None
     try:
         builder = load_dataset_builder(
-            hub, subset, revision=source.revision, data_files=files,
+            hub,
+            subset,
+            revision=source.revision,
+            data_files=files,
             cache_dir=None if cache is None else str(cache),
         )
         if not _is_local(hub):
@@ -136,7 +139,8 @@ def _check_files(hub: str, builder: DatasetBuilder) -> None:
         for name in names:
             if "::" in name or not name.startswith(("hf://", f"{config.HF_ENDPOINT}/")):
                 raise ConfigError(
-                    f"the data set {hub!r} names files that are not on the hub", why=f"it asks for {printable(name)}",
+                    f"the data set {hub!r} names files that are not on the hub",
+                    why=f"it asks for {printable(name)}",
                     do="use another data set",
                 )
 
@@ -144,7 +148,8 @@ def _check_files(hub: str, builder: DatasetBuilder) -> None:
 def _refused(source: SourceConfig, error: Exception) -> ConfigError:
     if "zstd not supported" in str(error):
         return ConfigError(
-            f"the data set {source.hub!r} is compressed with zstandard", why="`datasets` needs a package to read it",
+            f"the data set {source.hub!r} is compressed with zstandard",
+            why="`datasets` needs a package to read it",
             do=install_command("zstandard"),
         )
     advice = REPLACED.get(str(source.hub).lower())
@@ -152,7 +157,8 @@ def _refused(source: SourceConfig, error: Exception) -> ConfigError:
     if isinstance(error, DatasetNotFoundError):
         general = f"check hub and revision; if it is gated or private, {LOG_IN}"
     return ConfigError(
-        f"cannot load the data set {source.hub!r} from the hub", why=one_line(error),
+        f"cannot load the data set {source.hub!r} from the hub",
+        why=one_line(error),
         do=f"{general}. For this one: {advice}" if advice else general,
     )
 
@@ -177,6 +183,7 @@ def _stamp(part: Any) -> str:
 
 def _read_part(part: Any, source: SourceConfig, name: str, note: Note) -> Iterator[Sample | ConfigError]:
     """Raises ConfigError if a part is damaged or has other columns, and NetworkError if the download is interrupted."""
+
     def rows(pick: Pick) -> Iterator[Row]:
         table, is_picked = part, isinstance(part, Dataset)
         if is_picked:  # on disk: other columns, which may be long, need not be read

@@ -31,8 +31,14 @@ class RowReader:
 
         def find() -> Columns:
             return find_columns(
-                source.format, fields, where, text_field=source.text_field, prompt_field=source.prompt_field,
-                named=named, system_prompt=source.system_prompt, is_legacy=source.is_legacy,
+                source.format,
+                fields,
+                where,
+                text_field=source.text_field,
+                prompt_field=source.prompt_field,
+                named=named,
+                system_prompt=source.system_prompt,
+                is_legacy=source.is_legacy,
             )
 
         self._columns = find()

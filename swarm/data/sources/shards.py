@@ -61,7 +61,10 @@ class ShardFile(NamedTuple):
 
 
 def find_shards(
-    source: SourceConfig, *, cache: Path | None = None, warn: Callable[[str], None] = lambda text: None,
+    source: SourceConfig,
+    *,
+    cache: Path | None = None,
+    warn: Callable[[str], None] = lambda text: None,
     files: LocalFiles | None = None,
 ) -> list[Shard]:
     """`cache`: folder for what is downloaded from the hub; `warn` receives warnings about skipped data; `files`: those
@@ -108,7 +111,11 @@ def _local_files(paths: list[NamedPath], source: SourceConfig) -> list[ShardFile
 
 
 def _as_shards(
-    found: list[ShardFile], source: SourceConfig, *, cache: Path | None, warn: Callable[[str], None],
+    found: list[ShardFile],
+    source: SourceConfig,
+    *,
+    cache: Path | None,
+    warn: Callable[[str], None],
     max_tried: int | None = None,
 ) -> list[Shard]:
     left_out = LeftOut([file.name for file in found], is_streamed=source.streaming, warn=warn, max_tried=max_tried)
@@ -151,7 +158,8 @@ def find_paths(
     found = [file for split in splits for file in split.train if not validation or file[1].resolve() not in validation]
     if validation and not found:
         raise ConfigError(
-            "all training files are validation files as well", why="a run never trains on those",
+            "all training files are validation files as well",
+            why="a run never trains on those",
             do="name other files with --eval-data (eval_files), or leave it out to hold out a part of the data",
         )
     unused = [name for split in splits for name, _ in split.test]

@@ -247,8 +247,14 @@ class PartialTokenStream:
 
 
 def open_data(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, reader: str, is_resumed: bool, cache: Path,
-    files: LocalFiles | None = None, warn: Callable[[str], None] = lambda text: None,
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    reader: str,
+    is_resumed: bool,
+    cache: Path,
+    files: LocalFiles | None = None,
+    warn: Callable[[str], None] = lambda text: None,
 ) -> TextStream:
     """Open the text of a run with `data`. `cache` is the folder for downloads and token files. `is_resumed`: the peer
     has a position in the whole text, and waits until it can resume there.
@@ -330,7 +336,8 @@ def _hub_errors(samples: SampleSource) -> Iterator[None]:
         yield
     except NetworkError as error:
         raise ConfigError(
-            f"cannot load the data set {samples.source.hub!r} from the hub", why=error.why or error.what,
+            f"cannot load the data set {samples.source.hub!r} from the hub",
+            why=error.why or error.what,
             do=error.do or "check the internet connection",
         ) from None
 

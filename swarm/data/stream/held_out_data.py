@@ -54,8 +54,14 @@ class HeldOutQuestion:
 
 
 def held_out_rows(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, objective: str | None = None,
-    sequences: int = MAX_ROWS_PER_SOURCE, cache: Path | None = None, files: LocalFiles | None = None,
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    vocabulary: int,
+    objective: str | None = None,
+    sequences: int = MAX_ROWS_PER_SOURCE,
+    cache: Path | None = None,
+    files: LocalFiles | None = None,
 ) -> dict[str, Batch]:
     """Source -> at most `sequences` rows. Sources without held-out text are left out.
 
@@ -112,7 +118,8 @@ def held_out_chats(
     """Map each chat source to at most `most` held-out chats (see chat_rows.py). Raises as `held_out_rows`."""
     sources = (
         SampleSource(name, source, files=files, cache=cache if source.hub is not None else None)
-        for name, source in run.named_sources().items() if source.format in CHAT_FORMATS
+        for name, source in run.named_sources().items()
+        if source.format in CHAT_FORMATS
     )
     found = {one.name: [json.loads(held.sample.text) for held in sample_held_out(one, count=most)] for one in sources}
     return {name: chats for name, chats in found.items() if chats}

@@ -82,9 +82,15 @@ class Mixture:
     may_wait = True
 
     def __init__(
-        self, phases: list[PhaseConfig], sources: Callable[[int, str], ChunkSource], *, sequence_length: int,
-        swarm_tokens: Callable[[], int], phase_at: Callable[[int], int],
-        warn: Callable[[str], None] = lambda text: None, clock: Callable[[], float] = time.monotonic,
+        self,
+        phases: list[PhaseConfig],
+        sources: Callable[[int, str], ChunkSource],
+        *,
+        sequence_length: int,
+        swarm_tokens: Callable[[], int],
+        phase_at: Callable[[int], int],
+        warn: Callable[[str], None] = lambda text: None,
+        clock: Callable[[], float] = time.monotonic,
         pause: Pause = threading.Event.wait,
     ) -> None:
         """`sources(phase number, source name)` gives the rows of a source, `phase_at(swarm tokens)` the number of the
@@ -122,13 +128,18 @@ class Mixture:
 
     def state(self) -> dict[str, Any]:
         with self._changed:
-            return {"phases": {
-                str(number): {
-                    "places": {name: [*cursor.chunk, cursor.rows_taken] for name, cursor in progress.cursors.items()},
-                    "tokens": dict(progress.tokens), "rows": progress.rows,
+            return {
+                "phases": {
+                    str(number): {
+                        "places": {
+                            name: [*cursor.chunk, cursor.rows_taken] for name, cursor in progress.cursors.items()
+                        },
+                        "tokens": dict(progress.tokens),
+                        "rows": progress.rows,
+                    }
+                    for number, progress in self._progress.items()
                 }
-                for number, progress in self._progress.items()
-            }}
+            }
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Can be called before `start` and after it; rows that are ready are then dropped."""
@@ -188,8 +199,11 @@ class Mixture:
             phase = self._active[number] = ActivePhase(shares, self._progress[number])
             for name in shares:
                 phase.prefetchers[name] = Prefetcher(
-                    self._sources(number, name), phase.progress.cursors[name], clock=self._clock,
-                    changed=self._changed, pause=self._pause,
+                    self._sources(number, name),
+                    phase.progress.cursors[name],
+                    clock=self._clock,
+                    changed=self._changed,
+                    pause=self._pause,
                 )
             for prefetcher in phase.prefetchers.values():
                 prefetcher.start()
@@ -235,9 +249,16 @@ def _without(phase: PhaseConfig, names: Container[str]) -> PhaseConfig:
 
 
 def open_mixture(
-    run: RunConfig, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int, reader: str,
-    swarm_tokens: Callable[[], int], warn: Callable[[str], None] = lambda text: None, cache: Path | None = None,
-    files: LocalFiles | None = None, without: Container[str] = (),
+    run: RunConfig,
+    tokenizer: PreTrainedTokenizerBase,
+    *,
+    vocabulary: int,
+    reader: str,
+    swarm_tokens: Callable[[], int],
+    warn: Callable[[str], None] = lambda text: None,
+    cache: Path | None = None,
+    files: LocalFiles | None = None,
+    without: Container[str] = (),
 ) -> Mixture:
     """The mixture of a run for one peer. Call `load_state`, if there is a state, and then `start`.
 
@@ -249,7 +270,8 @@ def open_mixture(
     phases, special = [_without(phase, without) for phase in run.all_phases()], SpecialTokens.of(tokenizer, vocabulary)
     samples = {
         name: SampleSource(name, source, cache=cache, warn=warn, files=files)
-        for name, source in run.named_sources().items() if name not in without
+        for name, source in run.named_sources().items()
+        if name not in without
     }
     for found in samples.values():
         if found.source.hub is None:
@@ -258,9 +280,14 @@ def open_mixture(
         (number, name): RowSource(
             samples[name], phase.objective, run, tokenizer, special, key=f"{run.seed}/{reader}/{name}/{number}"
         )
-        for number, phase in enumerate(phases) for name in phase.mixture
+        for number, phase in enumerate(phases)
+        for name in phase.mixture
     }
     return Mixture(
-        phases, lambda number, name: sources[number, name], sequence_length=run.train.sequence_length,
-        swarm_tokens=swarm_tokens, phase_at=run.phase_at, warn=warn,
+        phases,
+        lambda number, name: sources[number, name],
+        sequence_length=run.train.sequence_length,
+        swarm_tokens=swarm_tokens,
+        phase_at=run.phase_at,
+        warn=warn,
     )

@@ -58,7 +58,12 @@ class Prefetcher:
     """`next_row` and `cursor` are for the training thread only."""
 
     def __init__(
-        self, source: ChunkSource, cursor: RowCursor, *, clock: Callable[[], float], changed: threading.Condition,
+        self,
+        source: ChunkSource,
+        cursor: RowCursor,
+        *,
+        clock: Callable[[], float],
+        changed: threading.Condition,
         pause: Pause = threading.Event.wait,
     ) -> None:
         """`changed` is notified when there are rows, and when the source fails. Its lock guards all prefetchers of a

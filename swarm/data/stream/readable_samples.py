@@ -67,7 +67,8 @@ def parts_of_first(segments: Sequence[Segment]) -> list[tuple[bool, int]]:
 
 def _marked(margin: str, text: str, width: int) -> Iterator[str]:
     lines = [
-        part for line in text.removesuffix("\n").split("\n")
+        part
+        for line in text.removesuffix("\n").split("\n")
         for part in textwrap.wrap(printable(line, max_chars=10**6), width - len(margin)) or [""]
     ]
     if len(lines) > SAMPLE_LINES:

@@ -55,8 +55,13 @@ class SampleSource:
     """The samples of one source, shared by all phases. Safe from any thread."""
 
     def __init__(
-        self, name: str, source: SourceConfig, *, cache: Path | None = None,
-        warn: Callable[[str], None] = lambda text: None, files: LocalFiles | None = None,
+        self,
+        name: str,
+        source: SourceConfig,
+        *,
+        cache: Path | None = None,
+        warn: Callable[[str], None] = lambda text: None,
+        files: LocalFiles | None = None,
     ) -> None:
         """`files`: those of this machine that may be read (default: all)."""
         self.name, self.source = name, source
@@ -151,8 +156,13 @@ class RowSource:
     """The packed rows of one source in one phase."""
 
     def __init__(
-        self, samples: SampleSource, objective: str, run: RunConfig, tokenizer: PreTrainedTokenizerBase,
-        special: SpecialTokens, *,
+        self,
+        samples: SampleSource,
+        objective: str,
+        run: RunConfig,
+        tokenizer: PreTrainedTokenizerBase,
+        special: SpecialTokens,
+        *,
         key: str,
     ) -> None:
         """`key` seeds the order of the rows. Raises ConfigError if the run's sequence length or vocabulary does not
@@ -162,8 +172,14 @@ class RowSource:
         self._samples, self._key = samples, key
         self._length, self._pad = length, special.end
         self._examples = make_example_maker(
-            samples.source.format, objective, tokenizer, special, length=length, warn=samples.warn,
-            train_on_inputs=samples.source.train_on_inputs, is_legacy=samples.source.is_legacy,
+            samples.source.format,
+            objective,
+            tokenizer,
+            special,
+            length=length,
+            warn=samples.warn,
+            train_on_inputs=samples.source.train_on_inputs,
+            is_legacy=samples.source.is_legacy,
         )
         self._settings = make_read_settings(run, samples.source, tokenizer)
         self._reader: SampleReader | None = None

@@ -119,8 +119,9 @@ class ShuffledReader:
         if cursor.pass_number != self._pass:
             settings, rng = self._settings, seeded_rng(self._key, cursor.pass_number)
             self._groups = (
-                ShuffledTexts(self._samples, rng) if isinstance(self._samples, SampleFile) else
-                group_samples(self._samples, rng, shots=settings.shots, room_chars=settings.room_chars)
+                ShuffledTexts(self._samples, rng)
+                if isinstance(self._samples, SampleFile)
+                else group_samples(self._samples, rng, shots=settings.shots, room_chars=settings.room_chars)
             )
             self._pass = cursor.pass_number
         found: list[SampleGroup] = []

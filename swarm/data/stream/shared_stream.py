@@ -48,7 +48,12 @@ class TextRows:
     pass once."""
 
     def __init__(
-        self, run: RunConfig, store: ChunkStore, tokenizer: PreTrainedTokenizerBase, *, vocabulary: int,
+        self,
+        run: RunConfig,
+        store: ChunkStore,
+        tokenizer: PreTrainedTokenizerBase,
+        *,
+        vocabulary: int,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         """`vocabulary`: rows of the model's embedding. Raises ConfigError for an objective that does not fit it."""
@@ -56,7 +61,9 @@ class TextRows:
         self._rows = partial(ChunkRows, run, store, tokenizer, SpecialTokens.of(tokenizer, vocabulary), warn=warn)
         self.by_key = {
             _key(number, name): self._rows(name=name, phase=number)
-            for number, phase in enumerate(run.all_phases()) for name in phase.mixture if name in store.manifest.sources
+            for number, phase in enumerate(run.all_phases())
+            for name in phase.mixture
+            if name in store.manifest.sources
         }
 
     def of_part(self, part: AddedPart) -> dict[str, ChunkRows]:
@@ -64,7 +71,8 @@ class TextRows:
         name = part.source
         return {
             _key(number, part_name(name, part.text)): self._rows(name=name, phase=number, part=part.text)
-            for number, phase in enumerate(self.run.all_phases()) if name in phase.mixture
+            for number, phase in enumerate(self.run.all_phases())
+            if name in phase.mixture
         }
 
 
@@ -76,8 +84,14 @@ class SharedStream:
     _saved_read: Mapping[str, list[Slots]]
 
     def __init__(
-        self, shared: TextRows, *, reader: str, others: Callable[[], Mapping[str, ReadingReports]] = dict,
-        swarm_tokens: Callable[[], int] = lambda: 0, own: TextRows | None = None, unshared: TextStream | None = None,
+        self,
+        shared: TextRows,
+        *,
+        reader: str,
+        others: Callable[[], Mapping[str, ReadingReports]] = dict,
+        swarm_tokens: Callable[[], int] = lambda: 0,
+        own: TextRows | None = None,
+        unshared: TextStream | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """`reader`: this peer's id; `others()`: the newest `reports()` of each other living peer that reads the text,
@@ -134,7 +148,8 @@ class SharedStream:
         return {
             "shared": {**self._saved_read, **{key: one.split.read_ranges() for key, one in self._readers.items()}},
             "own": {key: reader.split.read_ranges() for key, reader in self._own_readers.items()},
-            "unshared": self._unshared.state() if self._unshared is not None else {}, **counts,
+            "unshared": self._unshared.state() if self._unshared is not None else {},
+            **counts,
         }
 
     def load_state(self, state: dict[str, Any]) -> None:
@@ -157,7 +172,10 @@ class SharedStream:
             self._unshared.close()
 
     def _restart(
-        self, shared: Mapping[str, list[Slots]], own: Mapping[str, list[Slots]], tokens: Mapping[str, int],
+        self,
+        shared: Mapping[str, list[Slots]],
+        own: Mapping[str, list[Slots]],
+        tokens: Mapping[str, int],
         own_rows: Mapping[str, int],
     ) -> None:
         def readers(text: TextRows | None, read: Mapping[str, list[Slots]]) -> dict[str, SplitReader]:

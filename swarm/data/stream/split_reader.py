@@ -70,8 +70,16 @@ class ChunkRows:
     can share one."""
 
     def __init__(
-        self, run: RunConfig, store: ChunkStore, tokenizer: PreTrainedTokenizerBase, special: SpecialTokens, *,
-        name: str, phase: int, part: SharedSource | None = None, warn: Callable[[str], None] = lambda text: None,
+        self,
+        run: RunConfig,
+        store: ChunkStore,
+        tokenizer: PreTrainedTokenizerBase,
+        special: SpecialTokens,
+        *,
+        name: str,
+        phase: int,
+        part: SharedSource | None = None,
+        warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         """`part`: text that was added to the source; by default its first text. Raises ConfigError for an objective
         that the run's sequence length or vocabulary does not allow."""
@@ -81,8 +89,14 @@ class ChunkRows:
         self._tokenizer, self._pad, self._is_packed = tokenizer, special.end, run.is_mixture
         self._key, self._settings = f"{run.seed}/shared/{name}/{phase}", make_read_settings(run, source, tokenizer)
         self._examples = make_example_maker(
-            source.format, run.all_phases()[phase].objective, tokenizer, special, length=self._length, warn=warn,
-            train_on_inputs=source.train_on_inputs, is_legacy=source.is_legacy,
+            source.format,
+            run.all_phases()[phase].objective,
+            tokenizer,
+            special,
+            length=self._length,
+            warn=warn,
+            train_on_inputs=source.train_on_inputs,
+            is_legacy=source.is_legacy,
         )
         self._is_legacy = source.is_legacy
         self._order: tuple[int, list[TextChunk]] = -1, []

@@ -141,11 +141,17 @@ def find_chat_columns(fields: Sequence[str], format_name: str, named: Mapping[st
     others = tuple(filter(None, map(free.take, CONTEXTS))) if prompt and "prompt" not in named else ()
     contexts = tuple(filter(None, [named["context"]])) if "context" in named else others if extends else ()
     return ChatColumns(
-        answer, prompt, messages, contexts, not_asked=others if is_whole and "context" not in named else (),
+        answer,
+        prompt,
+        messages,
+        contexts,
+        not_asked=others if is_whole and "context" not in named else (),
         choices=free.take(*(("choices", "options") if extends else ()), part="choices"),
         reasoning=free.take(*(REASONINGS if extends else ()), part="reasoning"),
-        system=free.take(*SYSTEMS, part="system"), history=free.take("history", part="history"),
-        tools=free.take(*TOOLS, part="tools"), verdict="" if is_scored else free.take(*VERDICTS, *LABELS, part="label"),
+        system=free.take(*SYSTEMS, part="system"),
+        history=free.take("history", part="history"),
+        tools=free.take(*TOOLS, part="tools"),
+        verdict="" if is_scored else free.take(*VERDICTS, *LABELS, part="label"),
         rejected=free.take(*REJECTED, part="rejected") if format_name == "pairs" else "",
         replaces_answer=is_scored or bool(named.get("answer")),
     )

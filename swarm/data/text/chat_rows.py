@@ -191,7 +191,8 @@ def _transcript(column: str, text: str) -> list[Message]:
     messages = read_transcript(text)
     if text and not messages:
         raise ConfigError(
-            f"{column!r} holds text and no list of messages", why=f"it begins {text[:40]!r}",
+            f"{column!r} holds text and no list of messages",
+            why=f"it begins {text[:40]!r}",
             do="write the messages as JSON, or name the column of the question with --prompt-field (prompt_field)",
         )
     return messages
@@ -267,8 +268,10 @@ def _lines(value: object) -> str:
 
 
 def _is_text_part(item: object) -> bool:
-    return isinstance(item, dict) and isinstance(item.get("text"), str) and item in (
-        {"text": item["text"]}, {"type": "text", "text": item["text"]}
+    return (
+        isinstance(item, dict)
+        and isinstance(item.get("text"), str)
+        and item in ({"text": item["text"]}, {"type": "text", "text": item["text"]})
     )
 
 

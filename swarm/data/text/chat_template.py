@@ -64,7 +64,8 @@ class ChatTemplate:
         if len(turns) <= TURNS_AT_ONCE:
             return self._write(messages, tools)
         blocks = [
-            text for first in range(0, len(turns), TURNS_AT_ONCE)
+            text
+            for first in range(0, len(turns), TURNS_AT_ONCE)
             for text in self._write(turns.excerpt(first, min(first + TURNS_AT_ONCE, len(turns)), context=2), tools)
         ]
         return self._joined(blocks, messages, tools) or blocks

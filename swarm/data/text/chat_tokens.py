@@ -67,7 +67,8 @@ class ChatTokens:
         tokenizer, plain = self._tokenizer, self._plain_chat()
         source = str(tokenizer.chat_template)
         names = {tokenizer.bos_token, tokenizer.eos_token, tokenizer.pad_token, tokenizer.unk_token} | {
-            token.content for token in tokenizer.added_tokens_decoder.values()
+            token.content
+            for token in tokenizer.added_tokens_decoder.values()
             if (token.special and token.content in source) or (token.content[:1] in "<[" and token.content in plain)
         }
         control = [str(name) for name in names if name and len(name) > 2 and not _CONTENT_TAGS.fullmatch(name)]

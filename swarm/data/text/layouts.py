@@ -69,7 +69,8 @@ def _nested_value(column: str, keys: list[str], is_required: bool, row: Cells, n
                 return None
             has = f"the keys {', '.join(list(value)[:20])[:300]}" if isinstance(value, dict) else cell_text(value)[:40]
             raise ConfigError(
-                f"no field {path!r}", why=f"in place of {key!r} there is {has or 'nothing'}",
+                f"no field {path!r}",
+                why=f"in place of {key!r} there is {has or 'nothing'}",
                 do="name a nested column as column.key, and an item of a list as column.0",
             ) from None
     return value
@@ -120,6 +121,7 @@ def join_trees(messages: Iterable[Cells]) -> Iterator[Cells]:
 
 def _questions_on_a_story(fields: Sequence[str], format_name: str) -> dict[str, Derived]:
     """CoQA: a conversation about a text."""
+
     def texts(value: Any) -> list[Any]:
         value = parse_cell(value)
         items = value.get("input_text") if isinstance(value, dict) else value
@@ -140,6 +142,7 @@ def _questions_on_a_story(fields: Sequence[str], format_name: str) -> dict[str, 
 
 def _contest(fields: Sequence[str], format_name: str) -> dict[str, Derived]:
     """Two answers, and a column that says which is better."""
+
     def column(name: str) -> Derived:
         return Derived((name,), lambda row, note: row.get(name))
 

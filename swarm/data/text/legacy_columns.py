@@ -76,8 +76,15 @@ def _find(fields: Sequence[str], text_field: str, prompt_field: str | None) -> C
         return None
     extends = bool(prompt) and prompt_field is None  # a question and an answer that are named stay as they are
     return ChatColumns(
-        answer, prompt, messages, contexts=tuple(filter(None, map(take, _CONTEXTS))) if extends else (),
-        choices=take("choices", "options") if extends else "", reasoning=take(*REASONINGS) if extends else "",
-        system=take("system", "system_prompt", "system_message", "system_instruction"), history=take("history"),
-        tools=take("tools", "functions"), verdict=take("kto_tag", "label", "labels", "is_correct"), is_legacy=True,
+        answer,
+        prompt,
+        messages,
+        contexts=tuple(filter(None, map(take, _CONTEXTS))) if extends else (),
+        choices=take("choices", "options") if extends else "",
+        reasoning=take(*REASONINGS) if extends else "",
+        system=take("system", "system_prompt", "system_message", "system_instruction"),
+        history=take("history"),
+        tools=take("tools", "functions"),
+        verdict=take("kto_tag", "label", "labels", "is_correct"),
+        is_legacy=True,
     )

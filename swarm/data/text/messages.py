@@ -52,7 +52,8 @@ def read_messages(items: Sequence[object], note: Note) -> list[Message]:
     for item in items:
         if not isinstance(item, dict):
             raise ConfigError(
-                "a message has no role", why=f"it is a {type(item).__name__}",
+                "a message has no role",
+                why=f"it is a {type(item).__name__}",
                 do='write each as {"role": "user", "content": "..."}',
             )
         keys = _by_key(item)
@@ -160,7 +161,8 @@ def _add_part(part: str | dict[str, Any], message: Message, results: list[Messag
         results += _read_message("tool", _by_key(result), lambda remark: None)
     else:
         raise ConfigError(
-            "a part of the chat is not text", why=f"it is of type {str(kind)[:40]!r}",
+            "a part of the chat is not text",
+            why=f"it is of type {str(kind)[:40]!r}",
             do="only text is trained: leave the part or the row out",
         )
 
@@ -190,7 +192,8 @@ def _role(spelling: object) -> str:
     role = _ROLES.get(normalise_key(spelling))
     if role is None:
         raise ConfigError(
-            f"a message of {str(spelling)[:60]!r}", why=f"the roles are {', '.join(_SPELLINGS)}",
+            f"a message of {str(spelling)[:60]!r}",
+            why=f"the roles are {', '.join(_SPELLINGS)}",
             do="rename the role, or leave the row out",
         )
     return role

@@ -66,6 +66,7 @@ def _is_plain_text(value: object) -> bool:
 
 def to_prompt(columns: ChatColumns, row: dict[str, Any], where: str, note: Note) -> dict[str, Any] | None:
     """The record without `row`; None if the row has no prompt. Raises ConfigError."""
+
     def note_others(remark: str) -> None:
         if remark != NO_ANSWER:
             note(remark)

@@ -114,8 +114,15 @@ class MissingColumn(ConfigError):
 
 
 def find_columns(
-    format_name: str, fields: Sequence[str], where: str, *, text_field: str, prompt_field: str | None = None,
-    named: Mapping[str, str] | None = None, system_prompt: str = "", is_legacy: bool = False,
+    format_name: str,
+    fields: Sequence[str],
+    where: str,
+    *,
+    text_field: str,
+    prompt_field: str | None = None,
+    named: Mapping[str, str] | None = None,
+    system_prompt: str = "",
+    is_legacy: bool = False,
 ) -> Columns:
     """The columns to read of rows that have these `fields`. `where` names the file or row in errors. The keywords are
     those of a `SourceConfig`, whose `columns` are `named`.
@@ -135,7 +142,11 @@ def find_columns(
 
 
 def _find_derived_columns(
-    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None,
+    format_name: str,
+    fields: Sequence[str],
+    where: str,
+    text_field: str,
+    prompt_field: str | None,
     named: Mapping[str, str],
 ) -> Columns:
     """`_find_columns` among the file's own columns, the nested ones that the run names, and those of its layout."""
@@ -193,7 +204,11 @@ def _listed(names: Sequence[str]) -> str:
 
 
 def _find_columns(
-    format_name: str, fields: Sequence[str], where: str, text_field: str, prompt_field: str | None,
+    format_name: str,
+    fields: Sequence[str],
+    where: str,
+    text_field: str,
+    prompt_field: str | None,
     chat: ChatColumns | None,
 ) -> Columns:
     """`chat`: the columns of these rows as chats, if they can be read so."""
@@ -202,12 +217,14 @@ def _find_columns(
         return Columns(text)
     if format_name == "prompts" and chat is None:
         raise ConfigError(
-            f"{where}: these are not prompts", why=_fields_are(fields),
+            f"{where}: these are not prompts",
+            why=_fields_are(fields),
             do="name the columns of the prompt and the answer with --prompt-field and --text-field",
         )
     if format_name == "pairs" and not (chat and chat.answer and chat.rejected):
         raise ConfigError(
-            f"{where}: these are not preference pairs", why=_fields_are(fields),
+            f"{where}: these are not preference pairs",
+            why=_fields_are(fields),
             do="give each row the columns prompt, chosen and rejected, or name them with --column",
         )
     if not wanted.prompt_and_answer:
@@ -246,7 +263,8 @@ def _no_columns(
     pair = "question and answer with --prompt-field and --text-field (in a run config: prompt_field, text_field)"
     if prompt_field is None and any({*names} <= keys for names in UNRANKED_PAIRS):
         return ConfigError(
-            f"{where}: these are preference pairs", why=f"no column is called chosen; {found}",
+            f"{where}: these are preference pairs",
+            why=f"no column is called chosen; {found}",
             do="put the better answer of each row into a column `chosen`, or name it: --column chosen=A rejected=B",
         )
     if format_name == "chat" and prompt_field is None and text_field == "text":
@@ -334,6 +352,7 @@ def clean_text(value: object, where: str, column: str) -> str:
     if isinstance(value, str):
         return value.encode("utf-8", "replace").decode()  # JSON can spell half a surrogate pair, from a cut emoji
     raise ConfigError(
-        f"{where}: {column!r} is not text", why=f"it is a {type(value).__name__}",
+        f"{where}: {column!r} is not text",
+        why=f"it is a {type(value).__name__}",
         do="name a column of strings with --text-field (text_field)",
     )

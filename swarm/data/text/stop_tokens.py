@@ -21,7 +21,8 @@ def stop_ids(tokenizer: PreTrainedTokenizerBase) -> frozenset[int]:
     settings = _read_settings(tokenizer, "generation_config.json") or _read_settings(tokenizer, "config.json")
     listed = settings.get("eos_token_id")
     special = [
-        token for token in (listed if isinstance(listed, list) else [listed])
+        token
+        for token in (listed if isinstance(listed, list) else [listed])
         if isinstance(token, int) and token in tokenizer.added_tokens_decoder
     ]
     end_of_turn = ChatTemplate(tokenizer).end_of_turn() if tokenizer.chat_template else None

@@ -46,7 +46,8 @@ class TemplateTraits:
             except TemplateError as error:
                 why = why if as_parts else one_line(error)
         raise ConfigError(
-            "the tokenizer's chat template cannot write a question and its answer", why=why,
+            "the tokenizer's chat template cannot write a question and its answer",
+            why=why,
             do="correct its chat_template.jinja, or use another tokenizer",
         )
 

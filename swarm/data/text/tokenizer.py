@@ -116,7 +116,8 @@ def _load(run: RunConfig, base: str | None) -> PreTrainedTokenizerBase:
         raise ConfigError(
             f"the tokenizer of {printable(source)} differs from the one that this run started with",
             why="the digest of its files differs from the run config's, so token ids could have other meanings",
-            do="put the original files back, or get them from other peers: --base swarm" if is_path(source)
+            do="put the original files back, or get them from other peers: --base swarm"
+            if is_path(source)
             else "it has changed on the hub: export the model at a peer that still has it, and start a new run",
         )
     return tokenizer

@@ -14,11 +14,22 @@ from huggingface_hub import try_to_load_from_cache
 from swarm.config import RunConfig
 
 VOCABULARY_FILES = (
-    "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json", "merges.txt", "vocab.txt",
+    "tokenizer.model",
+    "spiece.model",
+    "sentencepiece.bpe.model",
+    "vocab.json",
+    "merges.txt",
+    "vocab.txt",
 )
 TOKENIZER_FILES = (
-    "tokenizer.json", *VOCABULARY_FILES, "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json",
-    "chat_template.jinja", "generation_config.json", "config.json",
+    "tokenizer.json",
+    *VOCABULARY_FILES,
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+    "generation_config.json",
+    "config.json",
 )
 """The last two belong to the model, but name the stop tokens and the tokenizer's class."""
 

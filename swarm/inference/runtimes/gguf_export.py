@@ -59,7 +59,8 @@ class GgufExport:
                 made = made if file is None else made.replace(file)
             except OSError as error:
                 raise HomeError(
-                    f"cannot write the GGUF file in {place.parent}", why=one_line(error),
+                    f"cannot write the GGUF file in {place.parent}",
+                    why=one_line(error),
                     do="check permissions, and that there is free space for twice the model",
                 ) from None
             yield made

@@ -65,7 +65,8 @@ def find_llama_server(program: str = SERVER_PROGRAM) -> str:
     if found := shutil.which(program):
         return found
     raise ConfigError(
-        "llama.cpp is not installed", why=f"there is no program {program} on the PATH",
+        "llama.cpp is not installed",
+        why=f"there is no program {program} on the PATH",
         do="brew install llama.cpp, or conda install -c conda-forge llama.cpp",
     )
 
@@ -77,13 +78,26 @@ def running_llama_server(file: Path, program: str = SERVER_PROGRAM) -> Iterator[
         port = free.getsockname()[1]
     server, deadline = LlamaServer(f"http://127.0.0.1:{port}"), time.monotonic() + SERVER_TIMEOUT_S
     command = [
-        find_llama_server(program), "-m", str(file), "--host", "127.0.0.1", "--port", str(port), "--jinja",
-        "-c", "4096", "--parallel", "1", "--reasoning-format", "none",
+        find_llama_server(program),
+        "-m",
+        str(file),
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--jinja",
+        "-c",
+        "4096",
+        "--parallel",
+        "1",
+        "--reasoning-format",
+        "none",
     ]
     environment = {name: value for name, value in os.environ.items() if name != "LLAMA_API_KEY"}
-    with tempfile.TemporaryFile() as log, subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
-    ) as process:
+    with (
+        tempfile.TemporaryFile() as log,
+        subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment) as process,
+    ):
         try:
             while not server.is_ready():
                 if process.poll() is not None or time.monotonic() > deadline:

@@ -30,7 +30,8 @@ class OllamaModel:
         """Checks the name and that Ollama is running, so call it before a long export."""
         if not _NAME.fullmatch(name) or re.search(r"[:-]cloud$", name, re.IGNORECASE):
             raise ConfigError(
-                f"{name!r} is not a name for a local Ollama model", do="use a name such as my-model or my-model:v2",
+                f"{name!r} is not a name for a local Ollama model",
+                do="use a name such as my-model or my-model:v2",
                 why="it has up to 80 letters, digits and . _ -, an optional :TAG, and does not end in cloud",
             )
         self.name = name
@@ -71,7 +72,8 @@ def _explained(action: str) -> Iterator[None]:
         if shutil.which("ollama"):
             raise ConfigError("Ollama is not running", why=why, do="start its app, or run: ollama serve") from None
         raise ConfigError(
-            "Ollama is not installed", why=f"there is no program ollama, and {why}",
+            "Ollama is not installed",
+            why=f"there is no program ollama, and {why}",
             do="install it from https://ollama.com/download, and start it",
         ) from None
     except (ollama.ResponseError, httpx.HTTPError, httpx.InvalidURL, ValueError) as error:

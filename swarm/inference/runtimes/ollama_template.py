@@ -41,14 +41,18 @@ def go_template(tokenizer: PreTrainedTokenizerBase) -> tuple[str, bool]:
     alone, with_system = between("user"), between("system", "user")
     if not alone or not with_system:
         raise ConfigError(
-            "the chat template cannot be translated for Ollama", do="use --gguf with llama.cpp, or swarm serve",
+            "the chat template cannot be translated for Ollama",
+            do="use --gguf with llama.cpp, or swarm serve",
             why="it repeats or reorders the messages",
         )
     (before_first, ask), (before_system, after_system, ask_with_system) = alone, with_system
     turns = between("user", "assistant", "user")
     before_answer, after_answer = turns[1:3] if turns else (ask, f"{tokenizer.eos_token}{before_first}")
     is_exact = between("system", *["user", "assistant"] * 2, "user") == [
-        before_system, after_system, *[before_answer, after_answer] * 2, ask_with_system,
+        before_system,
+        after_system,
+        *[before_answer, after_answer] * 2,
+        ask_with_system,
     ] and turns == [before_first, before_answer, after_answer, ask]
     template = (
         f"{{{{ if .System }}}}{_literal(before_system)}{{{{ .System }}}}{_literal(after_system)}"

@@ -44,7 +44,8 @@ def make_app(
     api = _Api(target, name, context_length, api_key, is_local)
     return Starlette(
         routes=[
-            Route("/v1/models", api.models), Route("/v1/models/{name:path}", api.models),
+            Route("/v1/models", api.models),
+            Route("/v1/models/{name:path}", api.models),
             Route("/v1/chat/completions", partial(api.complete, is_chat=True), methods=["POST"]),
             Route("/v1/completions", partial(api.complete, is_chat=False), methods=["POST"]),
         ],
@@ -70,7 +71,10 @@ class _Api:
     async def models(self, request: Request) -> Response:
         self._admit(request)
         model = {
-            "id": self._name, "object": "model", "created": self._created, "owned_by": "swarm",
+            "id": self._name,
+            "object": "model",
+            "created": self._created,
+            "owned_by": "swarm",
             "max_model_len": self._context_length,
         }
         if request.path_params.get("name", self._name) != self._name:
@@ -129,8 +133,10 @@ class _Reply:
     def __init__(self, model: str, is_chat: bool) -> None:
         self._is_chat = is_chat
         self._head = {
-            "id": ("chatcmpl-" if is_chat else "cmpl-") + secrets.token_hex(12), "created": int(time.time()),
-            "model": model, "object": "chat.completion.chunk" if is_chat else "text_completion",
+            "id": ("chatcmpl-" if is_chat else "cmpl-") + secrets.token_hex(12),
+            "created": int(time.time()),
+            "model": model,
+            "object": "chat.completion.chunk" if is_chat else "text_completion",
         }
 
     def whole(self, text: str, completion: ServedAnswer) -> dict[str, Any]:

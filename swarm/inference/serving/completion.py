@@ -30,12 +30,14 @@ class ServedAnswer:
         if room < 1:
             raise RequestError(
                 f"the prompt has {len(self._prompt):,} tokens, and the maximum context length is {context_length:,}:"
-                " shorten it", param="messages" if isinstance(request, ChatRequest) else "prompt",
+                " shorten it",
+                param="messages" if isinstance(request, ChatRequest) else "prompt",
                 code="context_length_exceeded",
             )
         self._max_tokens = min(request.max_completion_tokens or request.max_tokens or room, room)
         self._sample = make_token_sampler(
-            self._format, temperature=0 if request.temperature < GREEDY_BELOW else request.temperature,
+            self._format,
+            temperature=0 if request.temperature < GREEDY_BELOW else request.temperature,
             seed=secrets.randbits(63) if request.seed is None else request.seed,
         )
         self._ids: list[int] = []
@@ -55,7 +57,7 @@ class ServedAnswer:
             self._ids.append(token)
             text = self._text()
             if ends := [text.index(stop) for stop in stops if stop in text]:
-                yield text[sent:min(ends)]
+                yield text[sent : min(ends)]
                 return
             whole = text.rstrip("\ufffd")
             final = next(
@@ -72,10 +74,10 @@ class ServedAnswer:
         if isinstance(self._request, ChatRequest):
             return ids_to_text(tokenizer, self._ids).lstrip()  # some templates write a space before an answer
         before = self._prompt[-8:]  # SentencePiece drops the space in front of the first token that it decodes
-        return ids_to_text(tokenizer, before + self._ids)[len(ids_to_text(tokenizer, before)):]
+        return ids_to_text(tokenizer, before + self._ids)[len(ids_to_text(tokenizer, before)) :]
 
     def _choose(self, logits: torch.Tensor) -> int:
-        request, scores = self._request, logits[:self._format.num_tokens]
+        request, scores = self._request, logits[: self._format.num_tokens]
         if request.presence_penalty or request.frequency_penalty:
             counts = torch.bincount(torch.tensor(self._ids, dtype=torch.long), minlength=len(scores))
             scores = scores - request.frequency_penalty * counts - request.presence_penalty * (counts > 0)

@@ -11,8 +11,16 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_valida
 
 MAX_MESSAGES, MAX_STOP_STRINGS, MAX_STOP_CHARS = 4096, 64, 1024
 UNSUPPORTED_FIELDS: dict[str, list[Any]] = {
-    "n": [1], "best_of": [1], "logprobs": [False], "top_logprobs": [0], "logit_bias": [{}], "echo": [False],
-    "suffix": [""], "tools": [[]], "functions": [[]], "response_format": [{"type": "text"}],
+    "n": [1],
+    "best_of": [1],
+    "logprobs": [False],
+    "top_logprobs": [0],
+    "logit_bias": [{}],
+    "echo": [False],
+    "suffix": [""],
+    "tools": [[]],
+    "functions": [[]],
+    "response_format": [{"type": "text"}],
 }
 """field -> its values, beside null, that ask for nothing special"""
 

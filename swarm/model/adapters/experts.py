@@ -101,11 +101,13 @@ def _project(module: Any, key: str, inputs: torch.Tensor, counts: list[int]) -> 
     """Apply each expert's matrix `key` to `inputs`, which are sorted by expert. `counts`: inputs per expert."""
     stack: LoraStack = getattr(module, key)
     biases = getattr(module, f"{key}_bias") if module.has_bias else [None] * stack.num_matrices
-    return torch.cat([
-        adapted_linear(part, stack.matrix(expert), biases[expert], a, b, stack.scale)
-        for expert, (part, (a, b)) in enumerate(zip(torch.split(inputs, counts), stack.factors(), strict=True))
-        if len(part)
-    ])
+    return torch.cat(
+        [
+            adapted_linear(part, stack.matrix(expert), biases[expert], a, b, stack.scale)
+            for expert, (part, (a, b)) in enumerate(zip(torch.split(inputs, counts), stack.factors(), strict=True))
+            if len(part)
+        ]
+    )
 
 
 def _freeze(matrices: torch.Tensor, kind: str) -> tuple[torch.Tensor, torch.Tensor | None]:

@@ -30,7 +30,12 @@ def fused_product(
 class _Product(torch.autograd.Function):
     @staticmethod
     def forward(
-        ctx: Any, inputs: torch.Tensor, a: torch.Tensor, b: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None,
+        ctx: Any,
+        inputs: torch.Tensor,
+        a: torch.Tensor,
+        b: torch.Tensor,
+        matrix: Matrix,
+        bias: torch.Tensor | None,
         scale: float,
     ) -> torch.Tensor:
         low = inputs @ a.T

@@ -19,7 +19,11 @@ EQUIVALENT_CLASSES = ("FalconLinear",)
 
 
 def adapted_linear(
-    inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None, a: torch.Tensor | None, b: torch.Tensor | None,
+    inputs: torch.Tensor,
+    matrix: Matrix,
+    bias: torch.Tensor | None,
+    a: torch.Tensor | None,
+    b: torch.Tensor | None,
     scale: float,
 ) -> torch.Tensor:
     """W x + bias + scale * B A x. Without `a` and `b`, only the frozen product."""
@@ -40,8 +44,16 @@ class FrozenLayer(nn.Module):
     base: torch.Tensor
     base_scales: torch.Tensor | None
 
-    def __init__(self, values: torch.Tensor, scales: torch.Tensor | None, shape: tuple[int, int, int], *, rank: int,
-                 scale: float, is_transposed: bool) -> None:
+    def __init__(
+        self,
+        values: torch.Tensor,
+        scales: torch.Tensor | None,
+        shape: tuple[int, int, int],
+        *,
+        rank: int,
+        scale: float,
+        is_transposed: bool,
+    ) -> None:
         """`shape`: (matrices, out_features, in_features). `is_transposed`: the model stores them as [in, out]."""
         super().__init__()
         self.num_matrices, self.out_features, self.in_features = shape
@@ -86,7 +98,11 @@ class LoraLinear(FrozenLayer):
         is_transposed = isinstance(layer, Conv1D)
         matrix = frozen_matrix.freeze_matrix(layer.weight.T.contiguous() if is_transposed else layer.weight, lora.base)
         super().__init__(
-            matrix.values, matrix.scales, (1, *matrix.shape), rank=rank, scale=lora.alpha / lora.rank,
+            matrix.values,
+            matrix.scales,
+            (1, *matrix.shape),
+            rank=rank,
+            scale=lora.alpha / lora.rank,
             is_transposed=is_transposed,
         )
         self.bias = layer.bias
@@ -116,7 +132,8 @@ class LoraLinear(FrozenLayer):
         """A layer of the original class with the merged weights."""
         with torch.device("meta"):
             layer: Any = (
-                Conv1D(self.out_features, self.in_features) if self.is_transposed  # type: ignore[no-untyped-call]
+                Conv1D(self.out_features, self.in_features)  # type: ignore[no-untyped-call]
+                if self.is_transposed
                 else nn.Linear(self.in_features, self.out_features)
             )
         layer.weight = nn.Parameter(self.merged())

@@ -96,7 +96,8 @@ class PeftAdapter:
 
     def _error(self, error: Exception) -> ConfigError:
         return ConfigError(
-            f"cannot load the adapter {self.name} onto {self.base}", why=one_line(error, whole=True),
+            f"cannot load the adapter {self.name} onto {self.base}",
+            why=one_line(error, whole=True),
             do="check that its files are complete, and that it was trained on this model",
         )
 

@@ -22,7 +22,7 @@ def decode_swapped(
     Raises ImportError without bitsandbytes, and whatever it raises on a device that it does not support."""
     library = _library()
     state = library.QuantState(scales.float(), shape=torch.Size(shape), blocksize=block, quant_type="nf4", dtype=dtype)
-    values: torch.Tensor = library.dequantize_4bit(codes[:shape[0] * shape[1] // 2, None], state)
+    values: torch.Tensor = library.dequantize_4bit(codes[: shape[0] * shape[1] // 2, None], state)
     return values
 
 

@@ -21,10 +21,27 @@ from swarm.model.compute.tree_attention import tree_mask
 from swarm.model.fragments import find_blocks
 from swarm.model.recompute import is_compiled
 
-TREE_FAMILIES = frozenset({
-    "falcon", "gemma", "gpt2", "gpt_neox", "gptj", "llama", "mistral", "olmo", "olmo2", "opt", "phi", "phi3", "qwen2",
-    "qwen3", "smollm3", "stablelm", "starcoder2",
-})
+TREE_FAMILIES = frozenset(
+    {
+        "falcon",
+        "gemma",
+        "gpt2",
+        "gpt_neox",
+        "gptj",
+        "llama",
+        "mistral",
+        "olmo",
+        "olmo2",
+        "opt",
+        "phi",
+        "phi3",
+        "qwen2",
+        "qwen3",
+        "smollm3",
+        "stablelm",
+        "starcoder2",
+    }
+)
 """families for which the tests show that trees give the same losses and gradients"""
 GPU_LENGTH_MULTIPLE = 8
 """fused attention on a GPU copies a mask whose rows are not aligned"""
@@ -92,7 +109,8 @@ def _are_causal_texts(segments: Segments) -> bool:
     """False if a text has a prefix whose tokens see each other. Padding at the end of a row and forks have none."""
     return all(
         prefix <= 1 or not length or (prefix == length and index == len(row) - 1)
-        for row in segments for index, (prefix, length) in enumerate(row)
+        for row in segments
+        for index, (prefix, length) in enumerate(row)
     )
 
 
@@ -104,7 +122,9 @@ def _takes_trees(model: Any, length: int) -> bool:
         "original_max_position_embeddings", config.max_position_embeddings
     )
     return (
-        config.model_type in TREE_FAMILIES and not is_rescaled and not getattr(config, "alibi", False)
+        config.model_type in TREE_FAMILIES
+        and not is_rescaled
+        and not getattr(config, "alibi", False)
         and length <= (getattr(config, "sliding_window", None) or length)
         and not is_compiled(model)  # each new length would be compiled again
         and not (model.training and _has_dropout(model))  # texts would share its random numbers
@@ -114,5 +134,6 @@ def _takes_trees(model: Any, length: int) -> bool:
 def _has_dropout(model: nn.Module) -> bool:
     return any(
         isinstance(value, float) and value > 0 and (isinstance(module, nn.Dropout) or "drop" in name)
-        for module in model.modules() for name, value in vars(module).items()
+        for module in model.modules()
+        for name, value in vars(module).items()
     )

@@ -27,8 +27,13 @@ def repeat_heads(grouped: torch.Tensor, heads: int) -> torch.Tensor:
 
 
 def _attention(
-    module: torch.nn.Module, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor,
-    attention_mask: torch.Tensor | None, *args: Any, **kwargs: Any,
+    module: torch.nn.Module,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    attention_mask: torch.Tensor | None,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     is_unfused = query.is_cuda and not (has_fast_bf16(query.device) and product_dtype(query) != torch.float32)
     if is_unfused and query.shape[2] > 1 and use_gqa_in_sdpa(attention_mask, key, value):

@@ -24,7 +24,9 @@ GROUP_TOKENS, FEWEST_GROUPS = 512, 4
 """in rows of at least this many groups, shorter texts and forks are attended in groups, each under a mask of its own"""
 _METADATA = {
     *(getattr(torch.Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device", "requires_grad")),
-    torch.Tensor.size, torch.Tensor.dim, torch.Tensor.get_device,
+    torch.Tensor.size,
+    torch.Tensor.dim,
+    torch.Tensor.get_device,
 }
 
 Row = Sequence[tuple[int, int]]
@@ -119,8 +121,10 @@ def _attend_in_groups(
     """`masks`: None for a causal group. `tensors`: queries, keys and values [rows, heads, length, size]."""
     by_group = (torch.split(one.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2), lengths, dim=2) for one in tensors)
     found = [
-        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options)
-        .transpose(1, 2) for mask, query, key, value in zip(masks, *by_group, strict=True)
+        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options).transpose(
+            1, 2
+        )
+        for mask, query, key, value in zip(masks, *by_group, strict=True)
     ]
     return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)
 

@@ -106,4 +106,4 @@ def value_ranges(values: torch.Tensor) -> Iterator[tuple[int, int]]:
 def _random_bytes(count: int, generator: torch.Generator) -> torch.Tensor:
     """uint8 [count], eight from each random number."""
     drawn = torch.empty(-(-count // 8), dtype=torch.int64, device=generator.device)
-    return drawn.random_(-2**63, None, generator=generator).view(torch.uint8)[:count]
+    return drawn.random_(-(2**63), None, generator=generator).view(torch.uint8)[:count]

@@ -50,7 +50,7 @@ def tree_mask(trees: Sequence[TokenTree], ends: torch.Tensor, dtype: torch.dtype
 
     def mask_of(block: _Block) -> torch.Tensor:
         row = block.queries.start // length
-        spans = [order[span.start - row * length:span.stop - row * length] for span in block.keys]
+        spans = [order[span.start - row * length : span.stop - row * length] for span in block.keys]
         seen = torch.cat(spans)
         return _additive_mask(spans[-1], seen, ends[row].index_select(0, seen), dtype)
 
@@ -85,12 +85,17 @@ def _attend_in_blocks(
     """`masks`: None for a causal block. `tensors`: queries, keys and values [rows, heads, length, size]."""
     queries, keys, values = (tensor.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2) for tensor in tensors)
     parts = zip(
-        masks, torch.split(queries, [len(block.queries) for block in blocks], dim=2), _keys_of(blocks, keys),
-        _keys_of(blocks, values), strict=True,
+        masks,
+        torch.split(queries, [len(block.queries) for block in blocks], dim=2),
+        _keys_of(blocks, keys),
+        _keys_of(blocks, values),
+        strict=True,
     )
     found = [
-        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options)
-        .transpose(1, 2) for mask, query, key, value in parts
+        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options).transpose(
+            1, 2
+        )
+        for mask, query, key, value in parts
     ]
     return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)
 
@@ -102,5 +107,5 @@ def _keys_of(blocks: list[_Block], keys: torch.Tensor) -> Iterator[torch.Tensor]
     pieces = torch.split(keys, [end - start for start, end in itertools.pairwise(cuts)], dim=2)
     numbers = {cut: number for number, cut in enumerate(cuts)}
     for block in blocks:
-        own = [piece for span in block.keys for piece in pieces[numbers[span.start]:numbers[span.stop]]]
+        own = [piece for span in block.keys for piece in pieces[numbers[span.start] : numbers[span.stop]]]
         yield own[0] if len(own) == 1 else torch.cat(own, dim=2)

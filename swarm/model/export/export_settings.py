@@ -60,18 +60,25 @@ def _tokenizer_settings(values: dict[str, Any], tokenizer: PreTrainedTokenizerBa
         values["add_bos_token"] = False  # llama.cpp's default is to begin each text with a start token
     values["added_tokens_decoder"] = {  # llama.cpp's converter looks for chat markers here
         str(token): {
-            "content": added.content, "lstrip": added.lstrip, "normalized": added.normalized, "rstrip": added.rstrip,
-            "single_word": added.single_word, "special": added.special,
-        } for token, added in sorted(tokenizer.added_tokens_decoder.items())
+            "content": added.content,
+            "lstrip": added.lstrip,
+            "normalized": added.normalized,
+            "rstrip": added.rstrip,
+            "single_word": added.single_word,
+            "special": added.special,
+        }
+        for token, added in sorted(tokenizer.added_tokens_decoder.items())
     }
     return values
 
 
 def stop_tokens(*tokens: int | list[int] | None) -> int | list[int]:
     """The given stop tokens without duplicates."""
-    found = list(dict.fromkeys(
-        token for group in tokens if group is not None for token in (group if isinstance(group, list) else [group])
-    ))
+    found = list(
+        dict.fromkeys(
+            token for group in tokens if group is not None for token in (group if isinstance(group, list) else [group])
+        )
+    )
     return found[0] if len(found) == 1 else found
 
 

@@ -26,7 +26,9 @@ from swarm.model.export.export_settings import GENERATION_FILE
 from swarm.model.export.gguf_vocabulary import add_vocabulary, pre_tokenizer_name
 
 GGUF_FAMILIES = {
-    "llama": gguf.MODEL_ARCH.LLAMA, "mistral": gguf.MODEL_ARCH.LLAMA, "qwen2": gguf.MODEL_ARCH.QWEN2,
+    "llama": gguf.MODEL_ARCH.LLAMA,
+    "mistral": gguf.MODEL_ARCH.LLAMA,
+    "qwen2": gguf.MODEL_ARCH.QWEN2,
     "qwen3": gguf.MODEL_ARCH.QWEN3,
 }
 CONVERTER_SCRIPT = "convert_hf_to_gguf.py"
@@ -69,7 +71,8 @@ def write_gguf(folder: Path, file: Path, *, name: str, dtype: torch.dtype, conve
         command = [sys.executable, "-c", _RUN_CONVERTER, str(converter), str(folder), *options]
         if (done := subprocess.run(command, capture_output=True, text=True, errors="replace")).returncode:
             raise SwarmError(
-                "llama.cpp's converter cannot convert this model", why=done.stderr.strip().rpartition("\n")[2][:500],
+                "llama.cpp's converter cannot convert this model",
+                why=done.stderr.strip().rpartition("\n")[2][:500],
                 do="update llama.cpp, or use the model with swarm serve or transformers",
             )
         return
@@ -129,8 +132,11 @@ def _write_tensors(writer: gguf.GGUFWriter, folder: Path, config: Any, dtype: to
                 shape = tensors.get_slice(name).get_shape()
                 kind = dtype if len(shape) > 1 else torch.float32  # llama.cpp computes norms and biases in fp32
                 writer.add_tensor_info(
-                    str(names.get_name(name, try_suffixes=(".weight", ".bias"))), shape, np.dtype(np.float32),
-                    int(np.prod(shape)) * kind.itemsize, gguf.GGMLQuantizationType[_TYPES[kind]],
+                    str(names.get_name(name, try_suffixes=(".weight", ".bias"))),
+                    shape,
+                    np.dtype(np.float32),
+                    int(np.prod(shape)) * kind.itemsize,
+                    gguf.GGMLQuantizationType[_TYPES[kind]],
                 )
                 stored.append((shard, name, kind))
     writer.write_header_to_file()

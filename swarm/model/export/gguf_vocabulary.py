@@ -16,8 +16,10 @@ from transformers import PreTrainedTokenizerBase
 
 _WORDS = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|%s| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 PRE_TOKENIZERS: dict[tuple[str, ...], str] = {
-    ("ByteLevel",): "gpt-2", ("Digits", "ByteLevel"): "smollm",
-    (_WORDS % r"\p{N}{1,3}",): "llama-bpe", (_WORDS % r"\p{N}",): "qwen2",
+    ("ByteLevel",): "gpt-2",
+    ("Digits", "ByteLevel"): "smollm",
+    (_WORDS % r"\p{N}{1,3}",): "llama-bpe",
+    (_WORDS % r"\p{N}",): "qwen2",
 }
 """The steps that split a text -> llama.cpp's name for them"""
 _SPACE = "\u2581"

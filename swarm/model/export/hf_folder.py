@@ -32,9 +32,15 @@ FILE_MANAGER_FILES = {".DS_Store", "Thumbs.db", "desktop.ini", ".directory"}
 
 
 def export(
-    model: PreTrainedModel | PlainWeights, tokenizer: PreTrainedTokenizerBase, folder: Path, *,
-    dtype: torch.dtype = torch.float32, max_shard_bytes: int = MAX_SHARD_BYTES, generation: Mapping[str, Any] = {},
-    more_files: Mapping[str, bytes] = {}, extras: Extras = NO_EXTRAS,
+    model: PreTrainedModel | PlainWeights,
+    tokenizer: PreTrainedTokenizerBase,
+    folder: Path,
+    *,
+    dtype: torch.dtype = torch.float32,
+    max_shard_bytes: int = MAX_SHARD_BYTES,
+    generation: Mapping[str, Any] = {},
+    more_files: Mapping[str, bytes] = {},
+    extras: Extras = NO_EXTRAS,
 ) -> None:
     """Write config.json, the weights, generation_config.json and the tokenizer's files to `folder`.
 

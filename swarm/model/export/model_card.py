@@ -87,12 +87,17 @@ def render_model_card(facts: ModelCardFacts) -> str:
         f"{_what(facts)} of {facts.parameters:,} parameters, trained for {facts.tokens:,} tokens by a swarm: people"
         f"'s own computers on ordinary links, without a server. Run `{run.run_id}`.",
         *(["## Results", facts.results] if facts.results else []),
-        "## Use", _use(facts), *facts.limits,
-        "## Evaluation", f"{BEGIN}\n{NOT_YET}\n{END}",
-        "## Training", _sources(facts),
+        "## Use",
+        _use(facts),
+        *facts.limits,
+        "## Evaluation",
+        f"{BEGIN}\n{NOT_YET}\n{END}",
+        "## Training",
+        _sources(facts),
         _folded("The run config", "```json\n" + _config(run) + "\n```"),
         *_amendments(facts.amendments),
-        "## Who trained it", _people(facts.contributors, facts.names),
+        "## Who trained it",
+        _people(facts.contributors, facts.names),
         "## What is in it",
         *([] if facts.dtype == "float32" else [f"The weights are rounded to {facts.dtype}."]),
         *_adapters(facts),
@@ -111,13 +116,16 @@ def add_evaluation(folder: Path, table: str) -> None:
         place = re.search(rf"^{BEGIN} *$.*?^{END} *$", text, re.MULTILINE | re.DOTALL)
         if place is None:
             raise ConfigError(
-                f"{path} has no section for an evaluation", why=f"it lacks the lines {BEGIN} and {END}",
+                f"{path} has no section for an evaluation",
+                why=f"it lacks the lines {BEGIN} and {END}",
                 do="export the model again with swarm export, or put these two lines where the table belongs",
             )
-        path.write_text(f"{text[:place.start()]}{BEGIN}\n{table}\n{END}{text[place.end():]}", encoding="utf-8")
+        path.write_text(f"{text[: place.start()]}{BEGIN}\n{table}\n{END}{text[place.end() :]}", encoding="utf-8")
     except FileNotFoundError:
         raise ConfigError(
-            f"there is no model card {path}", why="only an export of swarm export has one", do="export it again",
+            f"there is no model card {path}",
+            why="only an export of swarm export has one",
+            do="export it again",
         ) from None
     except (OSError, UnicodeDecodeError) as error:
         raise HomeError(f"cannot write the model card {path}", why=str(error), do="check permissions") from None
@@ -149,7 +157,8 @@ def _front_matter(facts: ModelCardFacts) -> str:
     """The YAML that the hub reads. Its values are written as JSON, which is valid YAML."""
     run = facts.run
     values: dict[str, object] = {
-        "library_name": "peft" if facts.is_adapter else "transformers", "pipeline_tag": "text-generation",
+        "library_name": "peft" if facts.is_adapter else "transformers",
+        "pipeline_tag": "text-generation",
         "tags": ["swarm", *(["prefix-lm"] if facts.has_bidirectional_prompt else [])],
     }
     if run.model.source is not None:
@@ -162,10 +171,13 @@ def _front_matter(facts: ModelCardFacts) -> str:
 def _use(facts: ModelCardFacts) -> str:
     auto = "AutoModelForImageTextToText" if facts.is_adapter and facts.is_multimodal else "AutoModelForCausalLM"
     lines = [
-        "```python", *(["import torch"] if facts.leading_ids else []),
+        "```python",
+        *(["import torch"] if facts.leading_ids else []),
         *(["from peft import PeftModel"] if facts.is_adapter else []),
-        f"from transformers import {auto}, AutoTokenizer", "",
-        'folder = "."  # or where you downloaded it to', "tokenizer = AutoTokenizer.from_pretrained(folder)",
+        f"from transformers import {auto}, AutoTokenizer",
+        "",
+        'folder = "."  # or where you downloaded it to',
+        "tokenizer = AutoTokenizer.from_pretrained(folder)",
         *(_load_adapter(facts.run, auto) if facts.is_adapter else [f"model = {auto}.from_pretrained(folder)"]),
     ]
     if facts.has_bidirectional_prompt:
@@ -184,11 +196,13 @@ def _use(facts: ModelCardFacts) -> str:
         lines.append(f"ids = torch.cat([torch.tensor([[{leading}]]), ids], dim=1)  # the token for continuing a text")
     lines += [
         "output = model.generate(ids, max_new_tokens=100)",
-        "print(tokenizer.decode(output[0, ids.shape[1]:], skip_special_tokens=True))", "```",
+        "print(tokenizer.decode(output[0, ids.shape[1]:], skip_special_tokens=True))",
+        "```",
     ]
     if facts.has_bidirectional_prompt:
         lines += [
-            "", "It was trained with a causal mask with prefix: the tokens of the prompt see each other, those that are"
+            "",
+            "It was trained with a causal mask with prefix: the tokens of the prompt see each other, those that are"
             " written see what is before them. `generate` does so with `is_causal = False`, since each new token sees"
             " the cache and nothing else. Do not compute a text's likelihood in one pass that way: each token would"
             " see itself. Leave `is_causal` alone for that, or pass a 4D attention mask.",
@@ -248,9 +262,7 @@ def _adapters(facts: ModelCardFacts) -> list[str]:
     if facts.is_adapter:
         return [f"{trained}. {ADAPTER_COST[lora.base]}", *([TOKEN_ROWS] if lora.tokens else [])]
     cost = "" if lora.base == "fp32" and facts.dtype != "float32" else f"{MERGE_COST[lora.base]} "
-    return [
-        f"{trained}, merged into it here. {cost}Only the adapters were trained, and the digests refer to them:"
-    ]
+    return [f"{trained}, merged into it here. {cost}Only the adapters were trained, and the digests refer to them:"]
 
 
 def _tips(tips: Sequence[tuple[int, int, str]]) -> str:

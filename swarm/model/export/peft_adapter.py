@@ -44,11 +44,19 @@ def adapter_files(
         stored = renamed(_wrapper_name(layer, modules) if layer in stacks else layer, prefixes)
         tensors |= {f"{stored}.{theirs}": parameters[f"{layer}.{ours}"] for ours, theirs in PEFT_NAMES.items()}
     config: dict[str, Any] = {
-        "base_model_name_or_path": run.model.source or base, "bias": "none", "inference_mode": True,
+        "base_model_name_or_path": run.model.source or base,
+        "bias": "none",
+        "inference_mode": True,
         "fan_in_fan_out": any(modules[name].is_transposed for name in linears),
-        "lora_alpha": _number(lora.alpha), "lora_dropout": 0.0, "modules_to_save": None, "peft_type": "LORA",
-        "r": lora.rank, "revision": run.model.revision, "target_modules": _targets(linears, modules, prefixes),
-        "task_type": "CAUSAL_LM", "use_rslora": False,
+        "lora_alpha": _number(lora.alpha),
+        "lora_dropout": 0.0,
+        "modules_to_save": None,
+        "peft_type": "LORA",
+        "r": lora.rank,
+        "revision": run.model.revision,
+        "target_modules": _targets(linears, modules, prefixes),
+        "task_type": "CAUSAL_LM",
+        "use_rslora": False,
     }
     if stacks:
         config["target_parameters"] = targets = sorted({".".join(name.split(".")[-2:]) for name in stacks})
@@ -75,7 +83,8 @@ def _targets(linears: list[str], modules: Mapping[str, nn.Module], prefixes: Map
         return sorted(renamed(name, prefixes) for name in linears)
     adapted = set(linears)
     others = {
-        name.rpartition(".")[2] for name, module in modules.items()
+        name.rpartition(".")[2]
+        for name, module in modules.items()
         if name not in adapted and not isinstance(module, LoraStack)
     }
     return sorted({name if (key := name.rpartition(".")[2]) in others else key for name in linears})
@@ -85,7 +94,8 @@ def _wrapper_name(stack: str, modules: Mapping[str, nn.Module]) -> str:
     """PEFT's module name for a `LoraStack`. PEFT wraps the experts once per adapted tensor, the first one innermost."""
     parent, _, key = stack.rpartition(".")
     keys = [
-        name for name, child in modules[parent].named_children()
+        name
+        for name, child in modules[parent].named_children()
         if isinstance(child, LoraStack) and child.lora_a is not None
     ]
     return parent + ".base_layer" * (len(keys) - 1 - keys.index(key))

@@ -96,7 +96,8 @@ class PlainWeights(NamedTuple):
         waiting = dict(layout)  # several fragments may hold a tensor from outside the blocks
         converted = (
             (name, _converted(name, tensor, waiting.pop(name).dtype))
-            for name, tensor in self.tensors if name in waiting
+            for name, tensor in self.tensors
+            if name in waiting
         )
         for _, group in itertools.groupby(converted, lambda pair: (in_block.match(pair[0]) or pair)[0]):
             yield dict(group)
@@ -106,7 +107,8 @@ def _converted(name: str, tensor: torch.Tensor, dtype: torch.dtype) -> torch.Ten
     tensor = tensor.detach()
     if dtype == torch.float16 and tensor.numel() and max(tensor.max(), -tensor.min()) > torch.finfo(dtype).max:
         raise ConfigError(
-            "the model cannot be exported in fp16", why=f"{name} has values that are too large for it",
+            "the model cannot be exported in fp16",
+            why=f"{name} has values that are too large for it",
             do="add --dtype bf16 or --dtype fp32",
         )
     return tensor.to(dtype)

@@ -15,8 +15,16 @@ import torch
 from swarm.model.safetensors_reader import INDEX, ONE
 
 SAFETENSORS_DTYPES = {
-    torch.int64: "I64", torch.float64: "F64", torch.float32: "F32", torch.int32: "I32", torch.bfloat16: "BF16",
-    torch.float16: "F16", torch.int16: "I16", torch.int8: "I8", torch.uint8: "U8", torch.bool: "BOOL",
+    torch.int64: "I64",
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.int32: "I32",
+    torch.bfloat16: "BF16",
+    torch.float16: "F16",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
 }
 """in the order in which the library writes them, which aligns all tensors"""
 
@@ -62,7 +70,9 @@ class ShardWriter:
             like = self._layout[name]
             starts[name], end = end, end + like.nbytes
             entries[name] = {
-                "dtype": SAFETENSORS_DTYPES[like.dtype], "shape": list(like.shape), "data_offsets": [starts[name], end]
+                "dtype": SAFETENSORS_DTYPES[like.dtype],
+                "shape": list(like.shape),
+                "data_offsets": [starts[name], end],
             }
         header = json.dumps(entries, separators=(",", ":")).encode()
         header += b" " * (-len(header) % 8)

@@ -27,8 +27,15 @@ class SampledAnswer:
 
 
 def sample_answers(
-    model: Any, prompts: Sequence[Sequence[int]], *, per_prompt: int, max_tokens: int, stops: Collection[int],
-    num_tokens: int, generator: torch.Generator | None, between: Callable[[], None] = lambda: None,
+    model: Any,
+    prompts: Sequence[Sequence[int]],
+    *,
+    per_prompt: int,
+    max_tokens: int,
+    stops: Collection[int],
+    num_tokens: int,
+    generator: torch.Generator | None,
+    between: Callable[[], None] = lambda: None,
 ) -> list[list[SampledAnswer]]:
     """`per_prompt` answers to each of the non-empty `prompts`, at temperature 1; greedy without a `generator`.
 
@@ -97,8 +104,12 @@ class _Decoder:
             cache.reorder_cache(self._mask.new_tensor(parents))
         self._mask = torch.cat([self._mask[parents], mask], dim=1)
         output = self._model(
-            input_ids=ids, attention_mask=self._mask, position_ids=(self._mask.cumsum(1)[:, -width:] - 1).clamp(min=0),
-            use_cache=True, **{self._cache_name: cache}, **self._options,
+            input_ids=ids,
+            attention_mask=self._mask,
+            position_ids=(self._mask.cumsum(1)[:, -width:] - 1).clamp(min=0),
+            use_cache=True,
+            **{self._cache_name: cache},
+            **self._options,
         )
         self._cache = output[self._cache_name]
         logits: torch.Tensor = output.logits[:, -1]

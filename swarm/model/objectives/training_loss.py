@@ -151,7 +151,8 @@ def prepare_for_loss(model: Any, loss: TrainingLoss) -> None:
     if not takes_positions(model) and not is_unpacked:
         raise ConfigError(
             f"model_type {model.config.model_type!r} cannot learn from preferences or rewards",
-            why="it takes no position_ids, which answers that share a prompt need", do="use another model",
+            why="it takes no position_ids, which answers that share a prompt need",
+            do="use another model",
         )
     for module in model.modules():
         if isinstance(module, nn.Dropout):

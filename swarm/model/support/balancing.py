@@ -34,12 +34,14 @@ def record_routers(model: PreTrainedModel) -> None:
         return
     recorder: Any = (model._can_record_outputs or {}).get("router_logits")
     routers = [
-        module for name, module in model.named_modules()
+        module
+        for name, module in model.named_modules()
         if isinstance(module, getattr(recorder, "target_class", None) or ()) and (recorder.layer_name or "") in name
     ]
     if not routers or not hasattr(config, "num_experts_per_tok"):
         raise ConfigError(
-            f"the balancing loss of this {config.model_type} model cannot be computed", why="no routers were found",
+            f"the balancing loss of this {config.model_type} model cannot be computed",
+            why="no routers were found",
             do="set output_router_logits to false in the model's config",
         )
     for router in routers:

@@ -34,7 +34,10 @@ EXTRAS_FILE = "extras.safetensors"
 BUFFER, TOWER, FILE = "buffer/", "tower/", "file/"
 """prefixes of the names in that file. A file is stored as a tensor of bytes"""
 PROCESSOR_FILES = (
-    "preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json", "chat_template.json",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
+    "chat_template.json",
 )
 Read = Callable[[], torch.Tensor]
 
@@ -95,7 +98,7 @@ def composite_prefixes(config: PreTrainedConfig) -> dict[str, str]:
 
 
 def renamed(name: str, prefixes: Mapping[str, str]) -> str:
-    return next((new + name[len(old):] for old, new in prefixes.items() if f"{name}.".startswith(f"{old}.")), name)
+    return next((new + name[len(old) :] for old, new in prefixes.items() if f"{name}.".startswith(f"{old}.")), name)
 
 
 def open_extras(run: RunConfig, base: str | None) -> Extras:
@@ -113,10 +116,12 @@ def open_extras(run: RunConfig, base: str | None) -> Extras:
     elif run.model.source is not None:
         towers, files = _of_source(run, run.model.source, run.model.revision)
     else:
-        return Extras(warning=(
-            "This export is for text only: the vision and audio modules of the original model were"
-            " not on the machine that wrote it."
-        ))
+        return Extras(
+            warning=(
+                "This export is for text only: the vision and audio modules of the original model were"
+                " not on the machine that wrote it."
+            )
+        )
     return Extras(towers, files, config if towers else None)
 
 
@@ -143,8 +148,10 @@ def persistent_buffers(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     """The buffers that a checkpoint stores, without the matrices of a frozen base."""
     return {
         f"{prefix}.{key}".lstrip("."): buffer
-        for prefix, module in model.named_modules() if not hasattr(module, "num_frozen")
-        for key, buffer in module.named_buffers(recurse=False) if key not in module._non_persistent_buffers_set
+        for prefix, module in model.named_modules()
+        if not hasattr(module, "num_frozen")
+        for key, buffer in module.named_buffers(recurse=False)
+        if key not in module._non_persistent_buffers_set
     }
 
 

@@ -120,10 +120,13 @@ def _fill(model: Any) -> None:
     buffer = values.repeat(-(-max(sizes, default=0) // RANDOM_VALUES))
     for one in large.values():
         one.requires_grad_(False)
-    set_tensors(model, {
-        name: buffer.as_strided(one.shape, (1, 1) if name in tables else (*[0] * (one.ndim - 2), one.shape[-1], 1))
-        for name, one in large.items()
-    })
+    set_tensors(
+        model,
+        {
+            name: buffer.as_strided(one.shape, (1, 1) if name in tables else (*[0] * (one.ndim - 2), one.shape[-1], 1))
+            for name, one in large.items()
+        },
+    )
 
 
 def _train(model: Any, ids: torch.Tensor) -> frozenset[str]:
@@ -139,7 +142,8 @@ def _train(model: Any, ids: torch.Tensor) -> frozenset[str]:
     logits = with_balancing(model, lambda: model(input_ids=ids, use_cache=False).logits, lambda: torch.ones(1))
     torch.autograd.backward(logits.float().logsumexp(-1).mean())
     called = {
-        name.rpartition(".")[2] for name, module in model.named_modules()
+        name.rpartition(".")[2]
+        for name, module in model.named_modules()
         if isinstance(module, LoraLinear) and module not in uncalled
     }
     return frozenset(name.rpartition(".")[2] for name in uncalled.values()) - called
@@ -147,8 +151,8 @@ def _train(model: Any, ids: torch.Tensor) -> frozenset[str]:
 
 def _check_texts_apart(model: Any, ids: torch.Tensor) -> None:
     segments = [[(0, length) for length in TRIAL_TEXTS]]
-    packed = model(input_ids=ids, **model_inputs(model, segments), use_cache=False).logits[:, TRIAL_TEXTS[0]:]
-    if not _is_close(packed, model(input_ids=ids[:, TRIAL_TEXTS[0]:], use_cache=False).logits):
+    packed = model(input_ids=ids, **model_inputs(model, segments), use_cache=False).logits[:, TRIAL_TEXTS[0] :]
+    if not _is_close(packed, model(input_ids=ids[:, TRIAL_TEXTS[0] :], use_cache=False).logits):
         raise ConfigError(
             f"this {model.config.model_type} model does not support packed sequences",
             why="in a trial step, one text changed what the model computed for the next",

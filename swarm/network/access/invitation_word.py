@@ -93,7 +93,8 @@ def decode_invitation(word: str) -> Invitation:
     """Raises ConfigError."""
     if not word.startswith(WORD_VERSION):
         raise ConfigError(
-            "this invitation cannot be read", why="its beginning is missing, or it is from a newer version of swarm",
+            "this invitation cannot be read",
+            why="its beginning is missing, or it is from a newer version of swarm",
             do="copy the whole word again, or update swarm",
         )
     try:
@@ -105,7 +106,8 @@ def decode_invitation(word: str) -> Invitation:
         return _Reader(data[:-_CHECKSUM_BYTES]).invitation()
     except (ValueError, IndexError, BadMessage):
         raise ConfigError(
-            "the invitation is damaged", why="a part of the word is missing or has changed",
+            "the invitation is damaged",
+            why="a part of the word is missing or has changed",
             do="copy the whole word again; if it has line breaks, put it in quotes",
         ) from None
 

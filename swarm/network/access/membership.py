@@ -118,7 +118,9 @@ class Membership:
     def memory(self) -> AccessMemory:
         """The data to save for the next start."""
         return AccessMemory(
-            ticket=self.ticket, notice=self.signed_notice.decode(), met=dict(self._met),
+            ticket=self.ticket,
+            notice=self.signed_notice.decode(),
+            met=dict(self._met),
             crowd_invitations=sorted(key for key in list(self._crowd_invitations) if self._uses[key]),
         )
 
@@ -220,8 +222,10 @@ class Membership:
         staying = {*self._staying, *(peer for peer, signers in self._met.items() if removed.intersection(signers))}
         if max(len(removed), len(staying - removed)) > MAX_PEOPLE:
             raise ConfigError(
-                f"cannot remove {key}", why=f"a run's notice has room for {MAX_PEOPLE:,} removals, and for as many "
-                "peers that stay although their invitation is withdrawn", do="start a new run from an export",
+                f"cannot remove {key}",
+                why=f"a run's notice has room for {MAX_PEOPLE:,} removals, and for as many "
+                "peers that stay although their invitation is withdrawn",
+                do="start a new run from an export",
             )
         number = self.notice.number + 1 if self.notice is not None else 1
         notice = Notice(run_id=self._run_id, number=number, removed=sorted(removed), staying=sorted(staying - removed))
@@ -237,9 +241,13 @@ class Membership:
             raise BadMessage("a notice that is too long")
         document = frames.parse_json(signed)
         payload, signature = document.get("payload"), document.get("sig")
-        if not (isinstance(payload, str) and isinstance(signature, str) and self.owner is not None and re.fullmatch(
-            "[0-9a-f]{128}", signature
-        ) and verify(self.owner, _signed_bytes(payload), bytes.fromhex(signature))):
+        if not (
+            isinstance(payload, str)
+            and isinstance(signature, str)
+            and self.owner is not None
+            and re.fullmatch("[0-9a-f]{128}", signature)
+            and verify(self.owner, _signed_bytes(payload), bytes.fromhex(signature))
+        ):
             raise BadMessage("a notice that the run's owner has not signed")
         notice = parse(Notice, frames.parse_json(payload.encode()))
         if notice.run_id != self._run_id:

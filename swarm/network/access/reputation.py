@@ -115,10 +115,12 @@ class Reputation:
     def _catch(self, peer_id: str, record: _Record, why: str) -> None:
         if record.caught_at is None:
             record.caught_at = self._clock()
-            self._emit(Warning(
-                f"{peer_id[-6:]} {why}: this peer now excludes it. If the machine is yours, check its memory and"
-                " its version of swarm, and start this peer again"
-            ))
+            self._emit(
+                Warning(
+                    f"{peer_id[-6:]} {why}: this peer now excludes it. If the machine is yours, check its memory and"
+                    " its version of swarm, and start this peer again"
+                )
+            )
 
     def _record(self, peer_id: str) -> _Record:
         record = self._records.setdefault(peer_id, _Record())

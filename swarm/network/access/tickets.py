@@ -117,9 +117,13 @@ class Ticket(Strict):
 def encode(ticket: Ticket, secret: bytes = b"") -> str:
     """The ticket as a word. `secret`: for an unused invitation, its 32-byte private key."""
     run_id = ticket.run_id.encode()
-    data = bytes([_VERSION, len(run_id)]) + run_id + key_of_peer_id(ticket.owner) + b"".join(
-        _packed(grant.kind, grant.key, grant.date, grant.uses) + grant.signature for grant in ticket.grants
-    ) + secret
+    data = (
+        bytes([_VERSION, len(run_id)])
+        + run_id
+        + key_of_peer_id(ticket.owner)
+        + b"".join(_packed(grant.kind, grant.key, grant.date, grant.uses) + grant.signature for grant in ticket.grants)
+        + secret
+    )
     return base64.b32encode(data).decode().rstrip("=").lower()
 
 
@@ -137,19 +141,23 @@ def decode(word: str) -> tuple[Ticket, bytes]:
     start = 2 + (data[1] if len(data) > 1 else 0)
     if data[0] != _VERSION or len(data) < start + _KEY_BYTES:
         raise _damaged("it is of another version, or a part is missing")
-    owner, rest = data[start:start + _KEY_BYTES], data[start + _KEY_BYTES:]
+    owner, rest = data[start : start + _KEY_BYTES], data[start + _KEY_BYTES :]
     size = _GRANT.size + _SIGNATURE_BYTES
     num_grants, rest_bytes = divmod(len(rest), size)
     if rest_bytes not in (0, _SECRET_BYTES):
         raise _damaged("a part is missing")
     try:
-        ticket = parse(Ticket, {
-            "run_id": data[2:start].decode(errors="replace"), "owner": peer_id_of_key(owner),
-            "grants": tuple(_unpacked(rest[size * index:size * (index + 1)]) for index in range(num_grants)),
-        })
+        ticket = parse(
+            Ticket,
+            {
+                "run_id": data[2:start].decode(errors="replace"),
+                "owner": peer_id_of_key(owner),
+                "grants": tuple(_unpacked(rest[size * index : size * (index + 1)]) for index in range(num_grants)),
+            },
+        )
     except (IndexError, ValueError):
         raise _damaged("a grant has an unknown kind or an invalid key") from None
-    secret = rest[size * num_grants:]
+    secret = rest[size * num_grants :]
     if encode(ticket, secret) != word:
         raise _damaged("its last letter is wrong")
     if bool(secret) != (ticket.chain in INVITATIONS) or (secret and Keypair(secret).peer_id != ticket.holder):
@@ -181,10 +189,16 @@ def _packed(kind: GrantKind, key: str, date: int, uses: int) -> bytes:
 
 def _unpacked(data: bytes) -> Grant:
     kind, key, date, uses = _GRANT.unpack_from(data)
-    return parse(Grant, {
-        "kind": GRANT_KINDS[kind], "key": peer_id_of_key(key), "date": date, "uses": uses,
-        "signature": data[_GRANT.size:],
-    })
+    return parse(
+        Grant,
+        {
+            "kind": GRANT_KINDS[kind],
+            "key": peer_id_of_key(key),
+            "date": date,
+            "uses": uses,
+            "signature": data[_GRANT.size :],
+        },
+    )
 
 
 def _damaged(why: str) -> BadMessage:

@@ -86,10 +86,17 @@ class SignedRecords(RecordValidatorBase):  # type: ignore[misc]
         peer_id, value = _plain(record.subkey, str), _plain(record.value, bytes)
         if peer_id is None or value is None:
             return False
-        return records.unseal(
-            peer_id, record.key, value, expires=record.expiration_time, now=self._clock(),
-            admit=self._membership.admit,
-        ) is not None
+        return (
+            records.unseal(
+                peer_id,
+                record.key,
+                value,
+                expires=record.expiration_time,
+                now=self._clock(),
+                admit=self._membership.admit,
+            )
+            is not None
+        )
 
     def has_lapsed(self, peer_id: object, data: bytes, expires: object) -> bool:
         """Whether a record has expired, or its signer takes no part in the run. False for a malformed record, which
@@ -117,7 +124,12 @@ def _plain(data: bytes, kind: type) -> Any:
 
 class Dht:
     def __init__(
-        self, node: DHTNode, keypair: Keypair, clock: Callable[[], float], *, initial_peers: Sequence[str],
+        self,
+        node: DHTNode,
+        keypair: Keypair,
+        clock: Callable[[], float],
+        *,
+        initial_peers: Sequence[str],
         membership: Membership,
     ) -> None:
         """`initial_peers`: ids of the peers through which this one has joined."""
@@ -129,7 +141,13 @@ class Dht:
 
     @classmethod
     async def start(
-        cls, daemon: Daemon, keypair: Keypair, *, initial_peers: list[str], observe: bool, clock: Callable[[], float],
+        cls,
+        daemon: Daemon,
+        keypair: Keypair,
+        *,
+        initial_peers: list[str],
+        observe: bool,
+        clock: Callable[[], float],
         membership: Membership,
     ) -> Dht:
         """Join through `initial_peers`, which are connected already; without any, begin alone. `observe`: only read,
@@ -140,12 +158,21 @@ class Dht:
         _bound_hivemind()
         leave_out_lapsed_records()
         try:
-            node = await asyncio.wait_for(DHTNode.create(
-                p2p=daemon.p2p, initial_peers=initial_peers, client_mode=observe,
-                record_validator=SignedRecords(clock, membership),
-                authorizer=CallTickets(keypair, membership, clock), ensure_bootstrap_success=False, strict=False,
-                cache_locally=False, cache_nearest=0, cache_on_store=False,
-            ), START_S)
+            node = await asyncio.wait_for(
+                DHTNode.create(
+                    p2p=daemon.p2p,
+                    initial_peers=initial_peers,
+                    client_mode=observe,
+                    record_validator=SignedRecords(clock, membership),
+                    authorizer=CallTickets(keypair, membership, clock),
+                    ensure_bootstrap_success=False,
+                    strict=False,
+                    cache_locally=False,
+                    cache_nearest=0,
+                    cache_on_store=False,
+                ),
+                START_S,
+            )
         except Exception as error:  # a daemon that died leaves hivemind waiting, or raising any kind
             why = str(error) or type(error).__name__
             raise NetworkError("cannot start the DHT", why=why, do="try again; -v shows details") from error
@@ -176,7 +203,10 @@ class Dht:
         if it is too long."""
         expires = self._clock() + min(ttl_s, records.MAX_TTL_S)
         value = records.seal(
-            self._keypair, DHTID.generate(source=key).to_bytes(), payload, expires=expires,
+            self._keypair,
+            DHTID.generate(source=key).to_bytes(),
+            payload,
+            expires=expires,
             ticket=self._membership.ticket,
         )
         try:
@@ -203,7 +233,11 @@ class Dht:
         for peer_id, entry in found.value.items():
             if isinstance(peer_id, str) and isinstance(entry.value, bytes):
                 payload = records.unseal(
-                    peer_id, key_bytes, entry.value, expires=entry.expiration_time, now=self._clock(),
+                    peer_id,
+                    key_bytes,
+                    entry.value,
+                    expires=entry.expiration_time,
+                    now=self._clock(),
                     admit=self._membership.admit,
                 )
                 if payload is not None:
@@ -231,6 +265,7 @@ class Dht:
 
     async def count_peers(self, run_id: str) -> PeerCount | None:
         """The number of a run's peers that have a record and are not leaving. None if the DHT does not answer."""
+
         async def read(key: str) -> list[str] | None:
             entries = await self._entries_or_none(key)
             statuses = _statuses_in(entries or {}, run_id)

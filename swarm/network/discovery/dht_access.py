@@ -43,8 +43,10 @@ class CallTickets(AuthorizerBase):  # type: ignore[misc] # hivemind is not typed
         except BadMessage:
             return False
         is_recent = abs(time - self._clock()) < MAX_CALL_AGE_S
-        return is_recent and verify(caller, _signed_bytes(time), request.auth.signature) and not self._membership.admit(
-            caller, word
+        return (
+            is_recent
+            and verify(caller, _signed_bytes(time), request.auth.signature)
+            and not self._membership.admit(caller, word)
         )
 
     async def sign_response(self, response: Any, request: Any) -> None:

@@ -115,7 +115,8 @@ class Heartbeats:
         """Those of `contacts` (peer id -> addresses) that were not sent to the peer `to` recently."""
         passed_on, now = self._passed_on.get(to, {}), self._clock()
         return [
-            peer for peer, maddrs in contacts.items()
+            peer
+            for peer, maddrs in contacts.items()
             if peer not in passed_on or maddrs != passed_on[peer][0] or now - passed_on[peer][1] >= REPEAT_CONTACTS_S
         ]
 

@@ -90,7 +90,8 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
         has_no_run = len(reasons) == len(set(maddrs)) and set(reasons.values()) == {_HAS_NO_RUN}
         if has_no_run and loop.time() > began + FIRST_TRY_S:  # a peer that is just starting answers the same
             raise NobodyAnswers(
-                "the peer at this address is in no run", why=_HAS_NO_RUN,
+                "the peer at this address is in no run",
+                why=_HAS_NO_RUN,
                 do="join with the whole line that a peer of the run prints, or start a run through it: "
                 "--new-swarm --rendezvous ADDRESS",
             )
@@ -125,14 +126,13 @@ async def try_once(endpoint: Endpoint, maddrs: list[str], *, named: Sequence[str
 
 def not_admitted(reason: str) -> NotAdmitted:
     return NotAdmitted(
-        "you may not take part in this run", why=reason,
+        "you may not take part in this run",
+        why=reason,
         do="ask its owner" if REMOVED in reason else "ask its owner for an invitation, and use the whole line",
     )
 
 
-async def _try_each(
-    endpoint: Endpoint, targets: dict[str, list[str]], *, limit_s: float
-) -> dict[str, Link | str]:
+async def _try_each(endpoint: Endpoint, targets: dict[str, list[str]], *, limit_s: float) -> dict[str, Link | str]:
     """Dial all at the same time. Returns peer id -> link, or the reason of the failure."""
     loop = asyncio.get_running_loop()
     tasks = {
@@ -180,7 +180,8 @@ def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
         raise JoinError(f"{this_clock} the swarm's", why=allowed, do=do)
     if is_last and len(skews_s) == 1:
         raise JoinError(
-            f"{this_clock} the other peer's", why=f"one of the two is wrong; {allowed}",
+            f"{this_clock} the other peer's",
+            why=f"one of the two is wrong; {allowed}",
             do=f"{do}. If this one is right, the other person has to do so",
         )
     log.warning("the clocks of %d of %d peers are wrong, or this machine's is", len(off), len(skews_s))
@@ -188,6 +189,7 @@ def check_clock(skews_s: Collection[float], *, is_last: bool = False) -> None:
 
 def serve_run(endpoint: Endpoint, run: RunConfig, trusted: Sequence[str] = ()) -> None:
     """Serve the run config to newcomers, with the peers that this one trusted when it joined."""
+
     async def on_run(link: Link, header: dict[str, Any], body: bytes) -> Answer:
         return {"run_id": run.run_id, "config": canonical_json(run).decode(), "trusted": list(trusted)}, b""
 
@@ -226,7 +228,8 @@ async def find_run(
         found = found or await _runs_in_dht(dht, run_id, problems)
         if len(found) > 1:
             raise JoinError(
-                f"there are {len(found)} runs on this network", why=", ".join(sorted(found)),
+                f"there are {len(found)} runs on this network",
+                why=", ".join(sorted(found)),
                 do="choose one with --run-id",
             )
         if found:
@@ -253,6 +256,7 @@ class _Trusted(Strict):
 async def trusted_by(endpoint: Endpoint, peers: Collection[str]) -> list[str]:
     """The peers that these peers trusted when they joined, the longest known first. Peers of the first release do not
     say."""
+
     async def ask(peer_id: str) -> list[str]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)
         return parse(_Trusted, {"peer_ids": answer.get("trusted", [])}).peer_ids
@@ -266,6 +270,7 @@ async def _runs_of_peers(
 ) -> dict[str, RunConfig]:
     """The runs that these peers are in, by their ids; only `run_id` if it is given. Adds to `problems` what is wrong
     with the others' configs. Peers of the first release do not know this call."""
+
     async def ask(peer_id: str) -> dict[str, Any]:
         answer, _ = await endpoint.call(peer_id, "run", deadline_s=RUN_S)
         return answer

@@ -81,7 +81,10 @@ class Mdns:
     """On an event loop. Changes of the attributes and of the machine's addresses take effect within seconds."""
 
     def __init__(
-        self, on_found: Callable[[str, list[str]], None], *, sought: Iterable[bytes],
+        self,
+        on_found: Callable[[str, list[str]], None],
+        *,
+        sought: Iterable[bytes],
         listen: Sequence[str] = ("/ip4/0.0.0.0/tcp/0",),
     ) -> None:
         """`on_found(peer_id, maddrs)` is called for announcements under one of the `sought` secrets."""
@@ -122,7 +125,11 @@ class Mdns:
         if self.announced is not None:
             (peer_id, port, keys), name = self.announced, secrets.token_hex(8)
             info = ServiceInfo(
-                SERVICE_TYPE, f"{name}.{SERVICE_TYPE}", port=port, parsed_addresses=hosts, server=f"{name}.local.",
+                SERVICE_TYPE,
+                f"{name}.{SERVICE_TYPE}",
+                port=port,
+                parsed_addresses=hosts,
+                server=f"{name}.local.",
                 properties=write_properties(peer_id, keys, hosts, port),
             )
             # a random name needs no probing for conflicts

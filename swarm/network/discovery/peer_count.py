@@ -65,7 +65,8 @@ async def count_records(
     return PeerCount(
         peers=max(round(statistics.fmean(walk.estimates)), len(walk.peer_ids)),
         error=0 if is_exact or not walk.deepest else max(1, math.ceil(2 * standard_error)),
-        look_ups=walk.look_ups, peer_ids=frozenset(walk.peer_ids),
+        look_ups=walk.look_ups,
+        peer_ids=frozenset(walk.peer_ids),
     )
 
 
@@ -88,7 +89,7 @@ class _TreeWalk:
         """Read the keys of a path down to `depth`, and further while they have records."""
         levels = list(await asyncio.gather(*(self._at(path[:level]) for level in range(min(depth, MAX_DEPTH) + 1))))
         while levels[-1] and len(levels) <= MAX_DEPTH:
-            levels.append(await self._at(path[:len(levels)]))
+            levels.append(await self._at(path[: len(levels)]))
         estimate, above = 0, set[str]()
         for level, peers in enumerate(levels):
             if peers is None:

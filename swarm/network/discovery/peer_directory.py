@@ -73,7 +73,13 @@ class PeerDirectory(PeerTable):
     """Lives on the network's event loop; `alive` and `silent` may be called from any thread."""
 
     def __init__(
-        self, endpoint: Endpoint, dht: Dht, *, run_id: str, my_status: Callable[[], Status], rng: random.Random,
+        self,
+        endpoint: Endpoint,
+        dht: Dht,
+        *,
+        run_id: str,
+        my_status: Callable[[], Status],
+        rng: random.Random,
         is_guest: Callable[[str], bool] = lambda peer_id: False,
     ) -> None:
         """`is_guest(peer_id)`: whether that peer only observes the run, regardless of the role that it reports."""
@@ -96,7 +102,9 @@ class PeerDirectory(PeerTable):
         endpoint.subscribe(on_link_closed=self._on_link_closed)
 
     def subscribe(
-        self, *, on_status: Callable[[str, Status], None] | None = None,
+        self,
+        *,
+        on_status: Callable[[str, Status], None] | None = None,
         on_new_address: Callable[[list[str]], None] | None = None,
     ) -> None:
         """`on_status(peer_id, status)` is called with each status that a peer sends; `on_new_address(maddrs)` if its
@@ -181,10 +189,13 @@ class PeerDirectory(PeerTable):
             for peer_id in strangers:
                 self.add_hearsay(peer_id, [], "", source=source, seen=None)
             await self.refresh()  # their addresses
-            await asyncio.gather(*(
-                self.exchange_status(peer_id) for peer_id in strangers
-                if peer_id in self._known and self._should_dial(self._known[peer_id])
-            ))
+            await asyncio.gather(
+                *(
+                    self.exchange_status(peer_id)
+                    for peer_id in strangers
+                    if peer_id in self._known and self._should_dial(self._known[peer_id])
+                )
+            )
 
     async def refresh(self) -> None:
         """Read the DHT and add the peers that are found: all of a small swarm; of a large one the neighbours, and some
@@ -329,8 +340,10 @@ class PeerDirectory(PeerTable):
             return heartbeat_s if peer_id in alive else retry_s
 
         return [
-            peer_id for peer_id, known in self._known.items()
-            if self._is_watched(peer_id) and self._is_reachable(peer_id, known)
+            peer_id
+            for peer_id, known in self._known.items()
+            if self._is_watched(peer_id)
+            and self._is_reachable(peer_id, known)
             and now - max(known.tried_at, known.heard_at) >= pause_s(peer_id, known)
         ]
 

@@ -98,7 +98,8 @@ class PeerTable:
         observers. Any thread."""
         since = self._alive_since()
         return {
-            peer_id: known.status for peer_id, known in list(self._known.items())
+            peer_id: known.status
+            for peer_id, known in list(self._known.items())
             if known.status is not None and self._was_heard(peer_id, known, since)
         }
 
@@ -107,7 +108,8 @@ class PeerTable:
         this peer. Any thread."""
         alive = self.alive()
         return {
-            peer_id: known.status for peer_id, known in list(self._known.items())
+            peer_id: known.status
+            for peer_id, known in list(self._known.items())
             if known.status is not None and peer_id not in alive
         }
 
@@ -141,7 +143,8 @@ class PeerTable:
         """Peers that are not alive although they could be heard: they have fallen silent, or do not answer at a public
         address. Any thread."""
         return set(self.silent()) | {
-            peer_id for peer_id, known in list(self._known.items())
+            peer_id
+            for peer_id, known in list(self._known.items())
             if known.status is None and known.has_failed and known.reach not in (OUTBOUND, PUNCHED)
         }
 
@@ -220,7 +223,8 @@ class PeerTable:
         """How to reach these peers, as far as it is known here, to be passed on."""
         return [
             Contact(peer_id=p, maddrs=self._known[p].maddrs[:max_maddrs], reach=self._known[p].reach)
-            for p in peer_ids if p in self._known
+            for p in peer_ids
+            if p in self._known
         ]
 
     def is_confirming_loss(self) -> bool:

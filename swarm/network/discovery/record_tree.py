@@ -82,7 +82,12 @@ class RecordTree:
     """One peer's view of the tree below one key."""
 
     def __init__(
-        self, key: str, *, me: str, entries: Callable[[str], Awaitable[dict[str, str]]], publish: Publish,
+        self,
+        key: str,
+        *,
+        me: str,
+        entries: Callable[[str], Awaitable[dict[str, str]]],
+        publish: Publish,
         depth_hint: Callable[[], int] = lambda: 0,
     ) -> None:
         """`entries(key)`: peer id -> payload, signed by that peer; see `Dht`. `depth_hint()`: where other peers say
@@ -101,7 +106,7 @@ class RecordTree:
     def is_first_below(self, depth: int) -> bool:
         """Whether this peer's neighbourhood is the first of those under its key at `depth`. That neighbourhood does
         the jobs that would overload one key if all peers did them."""
-        return "1" not in hash_bits(self._me)[depth:self.depth]
+        return "1" not in hash_bits(self._me)[depth : self.depth]
 
     async def read_neighbours(self) -> dict[str, str]:
         """The entries of this peer and its neighbours: peer id -> payload. Also moves this peer to the right depth for

@@ -50,8 +50,12 @@ class RemovalNotices:
     async def _exchange(self, peer_id: str) -> None:
         notice = self._members.notice
         _, theirs = await self._endpoint.call(
-            peer_id, "notice", {"number": notice.number if notice is not None else 0}, self._members.signed_notice,
-            deadline_s=TELL_S, max_answer=MAX_NOTICE_BYTES,
+            peer_id,
+            "notice",
+            {"number": notice.number if notice is not None else 0},
+            self._members.signed_notice,
+            deadline_s=TELL_S,
+            max_answer=MAX_NOTICE_BYTES,
         )
         self._take(theirs)
 

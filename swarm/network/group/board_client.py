@@ -41,6 +41,7 @@ def by_peer(maddrs: Iterable[str]) -> dict[str, list[str]]:
 @contextlib.asynccontextmanager
 async def outgoing_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
     """An endpoint that listens nowhere. It has a temporary identity, since the user's peer may be running."""
+
     async def as_given(peer_id: str, maddrs: list[str]) -> list[str]:
         return maddrs
 
@@ -49,8 +50,14 @@ async def outgoing_endpoint(folder: Path) -> AsyncIterator[Endpoint]:
         keypair, folder=folder, listen=[], announce=[], accept_incoming=False, share_contacts=False
     )
     endpoint = Endpoint(
-        daemon, keypair.peer_id, clock=time.time, budget=BodyBudget(limit=MAX_POST_BYTES, is_known=lambda _: False),
-        is_known=lambda _: False, find_maddrs=as_given, membership=Membership(), protocol=GROUP_PROTOCOL,
+        daemon,
+        keypair.peer_id,
+        clock=time.time,
+        budget=BodyBudget(limit=MAX_POST_BYTES, is_known=lambda _: False),
+        is_known=lambda _: False,
+        find_maddrs=as_given,
+        membership=Membership(),
+        protocol=GROUP_PROTOCOL,
     )
     try:
         yield endpoint

@@ -64,18 +64,20 @@ class MailboxClient:
         """Show this peer's ticket, and exchange removal notices. Call it after `find`, and before other methods."""
         members = self._membership
         header, body = await self._call(
-            "mailbox_open", {"ticket": members.ticket, "generation": known_generation}, members.signed_notice,
+            "mailbox_open",
+            {"ticket": members.ticket, "generation": known_generation},
+            members.signed_notice,
             max_answer=MAX_NOTICE_BYTES + MAX_INDEX_BYTES,
         )
         opened = parse(_Opened, header)
         if opened.notice_bytes:
-            members.take(body[:opened.notice_bytes])
+            members.take(body[: opened.notice_bytes])
         if opened.refusal:
             raise PeerRefused(opened.refusal)
         assert self._link is not None
         via = next(maddr for maddr in self._rendezvous.maddrs if peer_id_of(maddr) == self._link.peer_id)
         others = {peer_id: through(via, peer_id) for peer_id in opened.members if _is_peer_id(via, peer_id)}
-        return OpenedBox(opened.generation, body[opened.notice_bytes:], others)
+        return OpenedBox(opened.generation, body[opened.notice_bytes :], others)
 
     async def read(self, piece: str) -> bytes:
         await asyncio.sleep(1 / PIECE_CALLS.per_s)

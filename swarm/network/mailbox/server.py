@@ -138,8 +138,12 @@ class MailboxServer:
         if not 0 < len(body) - end <= MAX_INDEX_BYTES:
             raise BadMessage("a head whose index is missing or too long")
         is_stored = await self._on_disk(
-            self._store.commit, self._box_of(link), link.peer_id, after=asked.after,
-            pieces=split_piece_ids(body[:end]), index=body[end:],
+            self._store.commit,
+            self._box_of(link),
+            link.peer_id,
+            after=asked.after,
+            pieces=split_piece_ids(body[:end]),
+            index=body[end:],
         )
         return {"is_stored": is_stored}, b""
 

@@ -43,7 +43,7 @@ def piece_id(content: bytes) -> str:
 
 
 def split_piece_ids(packed: bytes) -> list[str]:
-    return [packed[start:start + PIECE_ID_BYTES].hex() for start in range(0, len(packed), PIECE_ID_BYTES)]
+    return [packed[start : start + PIECE_ID_BYTES].hex() for start in range(0, len(packed), PIECE_ID_BYTES)]
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class MailboxStore:
             content = (self._folder / name / "head").read_bytes()
             generation, count = _HEAD.unpack_from(content)
             end = _HEAD.size + count * PIECE_ID_BYTES
-            return BoxHead(generation, frozenset(split_piece_ids(content[_HEAD.size:end])), content[end:])
+            return BoxHead(generation, frozenset(split_piece_ids(content[_HEAD.size : end])), content[end:])
         return BoxHead()
 
     def mark_used(self, name: str) -> None:
@@ -164,8 +164,11 @@ class MailboxStore:
             return
         owner = name.partition(".")[0]
         older = [
-            other for other, box in self._boxes.items()
-            if other != name and other.partition(".")[0] == owner and not box.uploads
+            other
+            for other, box in self._boxes.items()
+            if other != name
+            and other.partition(".")[0] == owner
+            and not box.uploads
             and self._clock() - self._used_at(other) > IDLE_S
         ]
         if sum(self._boxes[other].num_bytes for other in older) < missing:

@@ -49,7 +49,11 @@ class ForwardedLinks:
     """Dials and accepts links through forwarders. Use it only on the network's event loop."""
 
     def __init__(
-        self, endpoint: Endpoint, rendezvous: RendezvousLinks, identity: TlsIdentity, *,
+        self,
+        endpoint: Endpoint,
+        rendezvous: RendezvousLinks,
+        identity: TlsIdentity,
+        *,
         find_forwarders: Callable[[str, list[str]], list[str] | None],
     ) -> None:
         """`find_forwarders(peer_id, maddrs)`: ids of the forwarders that a peer is known to be connected to, for a
@@ -83,7 +87,7 @@ class ForwardedLinks:
         try:
             return await direct
         except PeerGone as error:
-            raise PeerGone(error.what, why="\n".join([error.why, *problems[:len(named)]]).strip()) from None
+            raise PeerGone(error.what, why="\n".join([error.why, *problems[: len(named)]]).strip()) from None
 
     async def _dial_through(self, forwarder: str, peer_id: str) -> Link:
         """Raises PeerGone, or PeerRefused if the peer at the other end refuses this one."""

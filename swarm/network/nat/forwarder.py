@@ -139,10 +139,15 @@ class Forwarder:
             await asyncio.wait_for(circuit.is_attached.wait(), ATTACH_S)
             circuit.active_at = loop.time()
             one, other = circuit.streams.values()
-            tasks += map(asyncio.create_task, (
-                self._copy(one[0], other[1], circuit), self._copy(other[0], one[1], circuit),
-                circuit.asker.closed.wait(), circuit.other.closed.wait(),
-            ))
+            tasks += map(
+                asyncio.create_task,
+                (
+                    self._copy(one[0], other[1], circuit),
+                    self._copy(other[0], one[1], circuit),
+                    circuit.asker.closed.wait(),
+                    circuit.other.closed.wait(),
+                ),
+            )
             while (left_s := circuit.active_at + FORWARD_IDLE_S - loop.time()) > 0:
                 done, _ = await asyncio.wait(tasks, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
                 if done:

@@ -76,9 +76,7 @@ class HolePuncher:
             raise PeerRefused("one introduction at a time")
         self._busy.add(link.peer_id)
         try:
-            await self._endpoint.call(
-                wanted, "knock", {"host": asker[0], "port": asker[1]}, deadline_s=INTRODUCE_S - 1
-            )
+            await self._endpoint.call(wanted, "knock", {"host": asker[0], "port": asker[1]}, deadline_s=INTRODUCE_S - 1)
         finally:
             self._busy.discard(link.peer_id)
         return {"host": place[0], "port": place[1]}, b""

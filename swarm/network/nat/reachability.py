@@ -72,11 +72,13 @@ def judge(sightings: Sequence[Sighting], *, port: int | None) -> Reachability:
     kept = ports == {port} or (len(sightings) > 1 and len(ports) == 1 and 0 not in ports)
     if kept:
         return Reachability(
-            PUNCHED, f"behind a router at {sightings[0].host} that keeps ports: others can connect after an "
+            PUNCHED,
+            f"behind a router at {sightings[0].host} that keeps ports: others can connect after an "
             "introduction (hole punching)",
         )
     return Reachability(
-        OUTBOUND, f"no peer can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
+        OUTBOUND,
+        f"no peer can connect to {sightings[0].host} port {port}, and the router changes ports: outgoing "
         "connections only. This is fine for training",
     )
 
@@ -138,9 +140,7 @@ async def _sighting(endpoint: Endpoint, peer_id: str, port: int) -> Sighting | N
     with contextlib.suppress(NetworkError):
         answer, _ = await endpoint.call(peer_id, "probe", {"port": port}, deadline_s=PROBE_S + 2)
         seen = answer.get("port")
-        return Sighting(
-            answer.get("reached") is True, _address(answer.get("from")), seen if type(seen) is int else 0
-        )
+        return Sighting(answer.get("reached") is True, _address(answer.get("from")), seen if type(seen) is int else 0)
     return None
 
 

@@ -44,7 +44,13 @@ class Daemon:
 
     @classmethod
     async def start(
-        cls, keypair: Keypair, *, folder: Path, listen: list[str], announce: list[str], accept_incoming: bool = True,
+        cls,
+        keypair: Keypair,
+        *,
+        folder: Path,
+        listen: list[str],
+        announce: list[str],
+        accept_incoming: bool = True,
         share_contacts: bool = True,
     ) -> Daemon:
         """Start p2pd with its sockets below `folder`. Raises NetworkError with p2pd's reason, such as a port in use.
@@ -83,7 +89,10 @@ class Daemon:
             process = subprocess.Popen(
                 [sys.executable, "-I", "-S", watchdog.__file__, str(runtime), program]
                 + [f"-{name}={value}" for name, value in arguments.items()],
-                stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                start_new_session=True,
                 env={**os.environ, "GOLOG_LOG_LEVEL": "error"},
             )
         except OSError as error:
@@ -134,7 +143,8 @@ async def _attach(process: subprocess.Popen[bytes], runtime: Path, control: str,
         except (OSError, asyncio.IncompleteReadError, asyncio.TimeoutError):
             if loop.time() > deadline:
                 raise NetworkError(
-                    "libp2p's daemon did not start", why=f"no answer within {START_TIMEOUT_S:.0f} s",
+                    "libp2p's daemon did not start",
+                    why=f"no answer within {START_TIMEOUT_S:.0f} s",
                     do="check the machine's load, then try again",
                 ) from None
             await asyncio.sleep(0.02)

@@ -49,9 +49,16 @@ TWIN_ALIVE_S = 5.0
 
 class Endpoint:
     def __init__(
-        self, daemon: Daemon, peer_id: str, *, clock: Callable[[], float], budget: BodyBudget,
-        is_known: Callable[[str], bool], max_upload: float = math.inf,
-        find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]], membership: Membership,
+        self,
+        daemon: Daemon,
+        peer_id: str,
+        *,
+        clock: Callable[[], float],
+        budget: BodyBudget,
+        is_known: Callable[[str], bool],
+        max_upload: float = math.inf,
+        find_maddrs: Callable[[str, list[str]], Awaitable[list[str]]],
+        membership: Membership,
         protocol: str = PROTOCOL,
     ) -> None:
         """`is_known(peer_id)`: whether that peer takes part in the run. `max_upload`: bytes per second, for all links
@@ -88,11 +95,17 @@ class Endpoint:
         await self.p2p.add_binary_stream_handler(self._protocol, self._on_stream)
 
     def register_handler(
-        self, method: str, handler: Callable[[Link, dict[str, Any], bytes], Awaitable[Answer]], *, rate: CallRate,
-        max_body: int = 0, steady: bool = False,
+        self,
+        method: str,
+        handler: Callable[[Link, dict[str, Any], bytes], Awaitable[Answer]],
+        *,
+        rate: CallRate,
+        max_body: int = 0,
+        steady: bool = False,
     ) -> None:
         """Let others call `method`, each at most at this rate. `handler(link, header, body)` returns the answer's
         header and body, or raises NetworkError."""
+
         async def counting(link: Link, header: dict[str, Any], body: bytes) -> Answer:
             answer = await handler(link, header, body)
             self.answered_bytes[method] += len(answer[1])
@@ -193,7 +206,8 @@ class Endpoint:
     def links_to_end(self) -> list[Link]:
         """Links to peers that the current access rules do not admit."""
         return [
-            link for link in self._all_links()
+            link
+            for link in self._all_links()
             if link.greeted and not link.closed.is_set() and self.membership.admit(link.peer_id, link.ticket)
         ]
 
@@ -201,20 +215,34 @@ class Endpoint:
         return [peer_id for peer_id in list(self._links) if self.is_linked(peer_id)]
 
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, max_answer: int = 0, maddrs: Iterable[str] = (), steady: bool = False,
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        maddrs: Iterable[str] = (),
+        steady: bool = False,
         on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
-        """Call a method of one peer, over an open link or a new one; see `Link.call`. Raises PeerGone or PeerRefused.
-        """
+        """Call a method of one peer, over an open link or a new one; see `Link.call`. Raises PeerGone or
+        PeerRefused."""
         link = await self.link_to(peer_id, maddrs=maddrs)
         return await link.call(
             method, header, body, deadline_s=deadline_s, max_answer=max_answer, steady=steady, on_header=on_header
         )
 
     async def notify(
-        self, peer_id: str, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        maddrs: Iterable[str] = (),
     ) -> None:
         """Send a message that gets no answer; see `Link.notify`. Raises PeerGone."""
         link = await self.link_to(peer_id, maddrs=maddrs)
@@ -349,8 +377,16 @@ class Endpoint:
 
     def _add(self, peer_id: str, reader: ByteReader, writer: ByteWriter, observed_maddr: str) -> Link:
         link = Link(
-            peer_id, reader, writer, self._methods, observed_maddr, membership=self.membership, budget=self._budget,
-            rates=self._rates, lines=self._lines, throttle=self._throttle,
+            peer_id,
+            reader,
+            writer,
+            self._methods,
+            observed_maddr,
+            membership=self.membership,
+            budget=self._budget,
+            rates=self._rates,
+            lines=self._lines,
+            throttle=self._throttle,
         )
         self._links[peer_id].append(link)
         self._background.spawn(self._forget_when_closed(link))

@@ -36,8 +36,11 @@ def read_greeting(header: dict[str, Any]) -> Greeting:
     """Raises PeerRefused if this version cannot talk to the sender."""
     session, time = header.get("session"), header.get("time")
     if not (
-        header.get("v") == 1 and isinstance(session, str) and len(session) <= 64
-        and isinstance(time, (int, float)) and abs(time) < MAX_CLOCK_S
+        header.get("v") == 1
+        and isinstance(session, str)
+        and len(session) <= 64
+        and isinstance(time, (int, float))
+        and abs(time) < MAX_CLOCK_S
     ):
         raise PeerRefused("we speak version 1 of the protocol", do="use the same version of this program")
     hints = {key: int(header[key]) for key, most in HINT_LIMITS.items() if header.get(key) in range(1, most + 1)}

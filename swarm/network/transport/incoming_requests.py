@@ -74,8 +74,13 @@ class IncomingRequests:
     """The requests of one link. `methods`: by name."""
 
     def __init__(
-        self, link: RequestSender, outbox: SendQueue, methods: dict[str, Method], membership: Membership,
-        budget: BodyBudget, rates: CallRates,
+        self,
+        link: RequestSender,
+        outbox: SendQueue,
+        methods: dict[str, Method],
+        membership: Membership,
+        budget: BodyBudget,
+        rates: CallRates,
     ) -> None:
         self._link, self._outbox, self._methods, self._membership = link, outbox, methods, membership
         self._budget, self._rates = budget, rates
@@ -208,4 +213,3 @@ class IncomingRequests:
             log.info("a message from %s: %s", self._link.peer_id[-6:], why)
             return
         self._outbox.send_control(frames.pack(frames.REFUSED, call, frames.pack_json({"why": why[:500]})))
-

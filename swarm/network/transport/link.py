@@ -53,9 +53,17 @@ class Link:
     """One stream to one peer, with the tasks that read and write it."""
 
     def __init__(
-        self, peer_id: str, reader: frames.ByteReader, writer: ByteWriter, methods: dict[str, Method],
-        observed_maddr: str = "", *, membership: Membership | None = None, budget: BodyBudget | None = None,
-        rates: CallRates | None = None, lines: tuple[BandwidthEstimator, BandwidthEstimator] | None = None,
+        self,
+        peer_id: str,
+        reader: frames.ByteReader,
+        writer: ByteWriter,
+        methods: dict[str, Method],
+        observed_maddr: str = "",
+        *,
+        membership: Membership | None = None,
+        budget: BodyBudget | None = None,
+        rates: CallRates | None = None,
+        lines: tuple[BandwidthEstimator, BandwidthEstimator] | None = None,
         throttle: Throttle | None = None,
     ) -> None:
         """`lines`: this machine's upload and download. They are shared by all links, as are `membership`, `budget`,
@@ -91,8 +99,14 @@ class Link:
         self._tasks = [asyncio.create_task(self._read_loop()), asyncio.create_task(self._write_loop())]
 
     async def call(
-        self, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, max_answer: int = 0, steady: bool = False,
+        self,
+        method: str,
+        header: dict[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        steady: bool = False,
         on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         """Call a method of the other side. Returns the answer's header and its body of at most `max_answer` bytes.

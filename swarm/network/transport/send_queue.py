@@ -58,14 +58,20 @@ class SendQueue:
         self._wake.set()
 
     def send(
-        self, frame_kind: int, call: int, envelope: bytes, body: bytes, *, steady: bool = False,
+        self,
+        frame_kind: int,
+        call: int,
+        envelope: bytes,
+        body: bytes,
+        *,
+        steady: bool = False,
         left: asyncio.Future[None] | None = None,
     ) -> None:
         """`steady`: such bodies follow each other for hours, and are sent more carefully (pacing.py). `left`: done when
         the whole body is sent."""
         view, steady = memoryview(body), steady and len(body) >= STEADY_BYTES
         for start in range(0, len(body), frames.FRAME_BYTES):
-            part = view[start:start + frames.FRAME_BYTES]
+            part = view[start : start + frames.FRAME_BYTES]
             is_last = start + len(part) == len(body)
             self._bodies.append(_BodyFrame(frames.BODY_OF[frame_kind], call, part, steady, left if is_last else None))
         self.waiting_bytes += len(body)

@@ -30,9 +30,7 @@ def main(folder: str, command: list[str]) -> int:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C is for the peer; the watchdog ends after it
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with open(os.path.join(folder, "daemon.log"), "wb") as log:
-        daemon = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=die_with_parent
-        )
+        daemon = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=die_with_parent)
     peer_gone = threading.Event()
 
     def follow_daemon() -> None:

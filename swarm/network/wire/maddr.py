@@ -66,7 +66,8 @@ def peer_id_of(maddr: str) -> str:
         Multiaddr(address)
     except Exception as error:  # the multiaddr library raises many kinds
         raise ConfigError(
-            f"{maddr[:300]!r} is not the address of a peer", why=str(error)[:300] or type(error).__name__,
+            f"{maddr[:300]!r} is not the address of a peer",
+            why=str(error)[:300] or type(error).__name__,
             do=f"copy the whole line that the other peer printed; an address looks like {EXAMPLE}",
         ) from None
     return peer_id
@@ -153,8 +154,11 @@ def join_command(maddrs: list[str], *, others: Sequence[str] = (), ticket: str =
     farthest = max(map(maddr_scope, [*direct, *rendezvous]), default=0)
     chosen = [maddr for maddr in best_maddrs(direct) if maddr_scope(maddr) >= min(2, farthest)]
     more = [one for one in others if maddr_scope(one) >= farthest and not is_forwarded(one)] + [
-        through(via, one.rpartition("/")[2]) for one in others for forwarder in forwarders_in([one])
-        for via in rendezvous if via.endswith(f"/{forwarder.peer_id}")
+        through(via, one.rpartition("/")[2])
+        for one in others
+        for forwarder in forwarders_in([one])
+        for via in rendezvous
+        if via.endswith(f"/{forwarder.peer_id}")
     ]
     more = [one for one in more if one not in maddrs]
     words = ["python", "-m", "swarm.peer", "--initial-peers", *chosen, *forwarded, *more[:1]]

@@ -243,16 +243,25 @@ def seal(keypair: Keypair, key: bytes, payload: str, *, expires: float, ticket: 
     """A signed value for the DHT. The signature covers its key and expiry, so it cannot be stored under another key or
     for longer. `ticket`: the signer's ticket, in a private run."""
     signature = keypair.sign(_signed_bytes(key, payload, expires))
-    value = json.dumps({
-        "payload": payload, "sig": signature.hex(), **({"ticket": ticket} if ticket else {}),
-    }).encode()
+    value = json.dumps(
+        {
+            "payload": payload,
+            "sig": signature.hex(),
+            **({"ticket": ticket} if ticket else {}),
+        }
+    ).encode()
     if len(value) > MAX_RECORD_BYTES:
         raise ValueError(f"a record of {len(value)} bytes, the limit is {MAX_RECORD_BYTES}")
     return value
 
 
 def unseal(
-    peer_id: str, key: bytes, value: bytes, *, expires: float, now: float,
+    peer_id: str,
+    key: bytes,
+    value: bytes,
+    *,
+    expires: float,
+    now: float,
     admit: Callable[[str, object], str] = lambda peer_id, ticket: "",
 ) -> str | None:
     """The payload of a signed value. None if it is too long, not signed by `peer_id`, expired, or its expiry is too far

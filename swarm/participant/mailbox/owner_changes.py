@@ -27,12 +27,19 @@ def deposit_changes(home_folder: Path, run: RunConfig, say: Callable[[str], None
         network = Network(Keypair(home.key_bytes()))
         try:
             prepare_membership(network.membership, home, network.keypair, word=None, run=run, run_id=None)
-            network.run(network.start(
-                folder=home.path, listen=[], announce=[], initial_peers=[], observe=True,
-                rendezvous=rendezvous,
-            ))
+            network.run(
+                network.start(
+                    folder=home.path,
+                    listen=[],
+                    announce=[],
+                    initial_peers=[],
+                    observe=True,
+                    rendezvous=rendezvous,
+                )
+            )
             mailbox = RunMailbox(
-                network, home.run_folder(run.run_id),
+                network,
+                home.run_folder(run.run_id),
                 lambda event: say(f"warning: {event.text}") if isinstance(event, Warning) else None,
             )
             network.run(mailbox.flush(run))

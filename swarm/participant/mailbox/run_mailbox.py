@@ -209,10 +209,12 @@ class RunMailbox:
             await self._download({stage / name: file for name, file in files.items()})
             lost, left = await asyncio.to_thread(snapshot_files.install_state, self._folder, run, stage)
         if lost:
-            self._emit(Warning(
-                f"{format_count(lost)} tokens of this peer's checkpoint are discarded: they did not reach the mailbox "
-                f"before another peer continued without them. That model is kept in {left}"
-            ))
+            self._emit(
+                Warning(
+                    f"{format_count(lost)} tokens of this peer's checkpoint are discarded: they did not reach the "
+                    f"mailbox before another peer continued without them. That model is kept in {left}"
+                )
+            )
 
     def _is_final(self, run: RunConfig, own: CheckpointSummary) -> bool:
         """A complete model changes only if its owner says so."""
@@ -273,8 +275,11 @@ class RunMailbox:
         if is_last and is_ahead:
             self._emit(Check("mailbox", f"leaving the model after {format_count(progress.tokens)} tokens there", 0.0))
         return RunSnapshot(
-            ticket=self._network.membership.ticket, config=canonical_json(run).decode(), amendment=amendment,
-            progress=progress, files=files | await self._box.upload(paths, uploaded),
+            ticket=self._network.membership.ticket,
+            config=canonical_json(run).decode(),
+            amendment=amendment,
+            progress=progress,
+            files=files | await self._box.upload(paths, uploaded),
         )
 
     @contextlib.contextmanager

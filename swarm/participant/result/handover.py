@@ -46,8 +46,15 @@ class Handover:
     """Call `poll` repeatedly, but not on the network's thread."""
 
     def __init__(
-        self, result: RunResult, context: Context, exchange: ResultExchange, network: Network, folder: Path, *,
-        spare_disk: int | None, clock: Callable[[], float] = time.monotonic,
+        self,
+        result: RunResult,
+        context: Context,
+        exchange: ResultExchange,
+        network: Network,
+        folder: Path,
+        *,
+        spare_disk: int | None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Takes over the requests of the peer's averager. `folder`: of the run; `spare_disk`: as in `PeerConfig`."""
         self._exchange, self._network, self._folder = exchange, network, folder
@@ -88,10 +95,10 @@ class Handover:
         now = self._clock()
         idle_s, waits_for_strangers = now - self._progress_at, now - self._began < MAX_STRANGER_S
         return [
-            peer_id for peer_id, status in self._exchange.partners().items()
-            if not self._is_settled_with(peer_id, status) and (
-                idle_s < TRUSTED_S if self._run.trusts(peer_id) else idle_s < STRANGER_S and waits_for_strangers
-            )
+            peer_id
+            for peer_id, status in self._exchange.partners().items()
+            if not self._is_settled_with(peer_id, status)
+            and (idle_s < TRUSTED_S if self._run.trusts(peer_id) else idle_s < STRANGER_S and waits_for_strangers)
         ]
 
     @property
@@ -146,7 +153,8 @@ class Handover:
         """The final tip of a fragment according to the complete peers that have it. Trusted peers decide if there are
         any, and otherwise the majority."""
         tips = {
-            peer_id: tip for peer_id, status in partners.items()
+            peer_id: tip
+            for peer_id, status in partners.items()
             if (tip := status.tip(index)) is not None and self._is_complete(peer_id, status)
         }
         votes = Counter([tip for peer_id, tip in tips.items() if self._run.trusts(peer_id)] or tips.values())
@@ -196,7 +204,8 @@ class Handover:
     def _download(self, wanted: DownloadTarget) -> GlobalState:
         """Raises StateError."""
         donors = [
-            peer_id for peer_id, status in self._exchange.partners().items()
+            peer_id
+            for peer_id, status in self._exchange.partners().items()
             if (tip := status.tip(wanted.fragment)) is not None
             and wanted.digest in (tip.digest, *_best_digests(self._exchange.offers.get(peer_id)))
         ]
@@ -214,8 +223,9 @@ class Handover:
             return False
         silent = {p: status for p, status in partners.items() if not self._is_complete(p, status)}
         is_behind = not self._has_full_length(self.result) and any(
-            self._run.trusts(peer_id) and min((tip.tokens for tip in status.held().values()), default=0)
-            > self.result.tokens for peer_id, status in silent.items()
+            self._run.trusts(peer_id)
+            and min((tip.tokens for tip in status.held().values()), default=0) > self.result.tokens
+            for peer_id, status in silent.items()
         )
         return not silent or self._clock() - self._began >= (TRUSTED_S if is_behind else OFFERS_S)
 

@@ -40,7 +40,8 @@ class ResultExchange:
         """The live peers that follow the run, the owner first."""
         owner = self._run.access.owner if self._run.access is not None else None
         found = [
-            (peer_id, status) for peer_id, status in self._network.directory.alive().items()
+            (peer_id, status)
+            for peer_id, status in self._network.directory.alive().items()
             if status.role == "trainer" and not status.is_dormant
         ]
         return dict(sorted(found, key=lambda one: (one[0] != owner, not one[1].leaving))[:MAX_PARTNERS])
@@ -56,7 +57,12 @@ class ResultExchange:
             return
         try:
             _, body = await self._network.endpoint.call(
-                peer_id, "run_result", {}, _encode(own), deadline_s=RESULT_CALL_S, max_answer=MAX_RESULT_BYTES,
+                peer_id,
+                "run_result",
+                {},
+                _encode(own),
+                deadline_s=RESULT_CALL_S,
+                max_answer=MAX_RESULT_BYTES,
                 maddrs=directory.maddrs(peer_id),
             )
             self._note(peer_id, body, told=own)
@@ -75,7 +81,7 @@ class ResultExchange:
             self.told = {**{key: one for key, one in self.told.items() if key in keep}, peer_id: told}
         if body:
             offers = {key: one for key, one in self.offers.items() if key in keep or one.signature}
-            self.offers = dict([*{**offers, peer_id: parse_result(body, self._run)}.items()][-2 * MAX_PARTNERS:])
+            self.offers = dict([*{**offers, peer_id: parse_result(body, self._run)}.items()][-2 * MAX_PARTNERS :])
 
 
 def exchanges_results(status: Status) -> bool:

@@ -50,7 +50,10 @@ class StoredWeights:
         return Checkpoint([states[index] for index in sorted(states)], commits=commits)
 
     def store(
-        self, name: str, tips: Sequence[Tip | None], fragments: Sequence[int],
+        self,
+        name: str,
+        tips: Sequence[Tip | None],
+        fragments: Sequence[int],
         download: Callable[[DownloadTarget], GlobalState],
     ) -> None:
         """Make these fragments, at their `tips`, the newest checkpoint in the folder `name`. Raises HomeError, and the
@@ -65,8 +68,10 @@ class StoredWeights:
                 states[index] = self._fetch(index, tip, download)
         position = self._load(newest[0], []).stream if newest else {}
         checkpoint.write_checkpoint(
-            self._folder / name, Checkpoint([states[index] for index in sorted(states)], position, found.commits),
-            num_fragments=len(self._numels), keep=1 if name == BEST_FOLDER else None,
+            self._folder / name,
+            Checkpoint([states[index] for index in sorted(states)], position, found.commits),
+            num_fragments=len(self._numels),
+            keep=1 if name == BEST_FOLDER else None,
         )
         shutil.rmtree(self._folder / DOWNLOAD_FOLDER, ignore_errors=True)
 

@@ -47,7 +47,12 @@ class SharedText:
     """`join`, `follow_additions`, `open_stream`, `start`, and at the end `close`."""
 
     def __init__(
-        self, run: RunConfig, folder: Path, files: SharedFiles, network: Network, config: PeerConfig,
+        self,
+        run: RunConfig,
+        folder: Path,
+        files: SharedFiles,
+        network: Network,
+        config: PeerConfig,
         emit: Callable[[Event], None],
     ) -> None:
         """`folder`: of the run."""
@@ -97,8 +102,17 @@ class SharedText:
         """The arguments are those of `open_text`. Raises ConfigError."""
         assert self._store is not None
         self._stream = open_shared_stream(
-            self._run, self._store, own=self._own, others=self._reports_of_others, reader=self._network.peer_id,
-            saved=saved, cache=cache, swarm_tokens=swarm_tokens, warn=self._warn, files=self._files, base=base,
+            self._run,
+            self._store,
+            own=self._own,
+            others=self._reports_of_others,
+            reader=self._network.peer_id,
+            saved=saved,
+            cache=cache,
+            swarm_tokens=swarm_tokens,
+            warn=self._warn,
+            files=self._files,
+            base=base,
         )
         return self._stream
 
@@ -218,7 +232,8 @@ class SharedText:
     def _reports_of_others(self) -> dict[str, ReadingReports]:
         return {
             peer_id: {key: _report(one, is_leaving=status.leaving) for key, one in status.text.readings.items()}
-            for peer_id, status in self._network.directory.alive().items() if status.text is not None
+            for peer_id, status in self._network.directory.alive().items()
+            if status.text is not None
         }
 
     def _warn(self, text: str) -> None:
@@ -240,8 +255,13 @@ class AdditionFollower:
     On the network's event loop. `stream()` is None while this peer reads no text."""
 
     def __init__(
-        self, store: ChunkStore, fetcher: TextFetcher, averager: Averager, *,
-        stream: Callable[[], SharedStream | None], emit: Callable[[Event], None],
+        self,
+        store: ChunkStore,
+        fetcher: TextFetcher,
+        averager: Averager,
+        *,
+        stream: Callable[[], SharedStream | None],
+        emit: Callable[[Event], None],
     ) -> None:
         self._store, self._fetcher, self._averager, self._stream, self._emit = store, fetcher, averager, stream, emit
         self._in_use = ""

@@ -34,14 +34,16 @@ class TextAddition:
         """`folder`: of the run; `added_digest`: of what was added before. Raises ConfigError."""
         if not run.text_digest:
             raise ConfigError(
-                f"{run.run_id} does not share its text", why="each peer reads files of its own",
+                f"{run.run_id} does not share its text",
+                why="each peer reads files of its own",
                 do="add the files to your --data folder and start your peer again; friends do the same",
             )
         self._run, self._folder, self._source = run, folder, _choose_source(run, source)
         store = ChunkStore.open(folder / TEXT_FOLDER, run.text_digest)
         if store is None or (added_digest and not store.load_additions(added_digest)):
             raise ConfigError(
-                "the list of the run's shared text is not on this machine", why=f"looked in {folder / TEXT_FOLDER}",
+                "the list of the run's shared text is not on this machine",
+                why=f"looked in {folder / TEXT_FOLDER}",
                 do="start your peer while another one is online, and it fetches the text",
             )
         self._store = store

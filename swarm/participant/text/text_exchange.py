@@ -150,6 +150,7 @@ class TextFetcher:
 
     async def run_forever(self, store: ChunkStore, *, max_bytes: Callable[[], float]) -> None:
         """Keep the store as full as `limit_bytes` allows, and within `max_bytes()`. Raises DiskFull."""
+
         async def work(number: int) -> None:
             while True:
                 if store.is_complete or (number >= FEWEST_AT_ONCE and not self._is_quick):

@@ -21,7 +21,8 @@ def check_text_found(run: RunConfig, files: LocalFiles) -> None:
     if problem is not None:
         forms = "; and ".join(dict.fromkeys(map(needed_form, file_sources(run).values())))
         raise ConfigError(
-            problem.what, why=f"{problem.why}. The run does not share its text",
+            problem.what,
+            why=f"{problem.why}. The run does not share its text",
             do=f"add --data FOLDER, and nothing outside it is read. It needs {forms}. If you have none, ask the person "
             "who started the run to send you files, or to start it with --share-text",
         )
@@ -40,7 +41,8 @@ def own_shards(run: RunConfig, files: LocalFiles, *, warn: Callable[[str], None]
     if errors and not found:
         _, first = errors[0]
         raise ConfigError(
-            first.what, why=first.why,
+            first.what,
+            why=first.why,
             do=f"{first.do}. This run shares its text, so you can also use the join line without --data",
         )
     for name, problem in errors:
@@ -78,7 +80,8 @@ def _usable_shards(
         names = ", ".join(printable(pattern, max_chars=60) for pattern in source.files[:3])
         why = f"the run reads {names}, and needs {needed_form(source)}"
         raise ConfigError(
-            error.what, why=f"{error.why}; {why}" if error.why else why,
+            error.what,
+            why=f"{error.why}; {why}" if error.why else why,
             do="put such files into the folder, or name another one: --data FOLDER",
         ) from None
     return shards

@@ -122,18 +122,22 @@ class PassCounter:
         passes = self._tokens // self._text_tokens
         if passes >= self._warn_at:
             self._warn_at = 2 * passes
-            self._emit(Warning(
-                f"this peer has trained on its text ({format_count(self._text_tokens)} tokens) {passes} times, so the "
-                "model may memorise it. Add more text to your --data folder, or ask the person who started the "
-                "run for theirs (--share-text)", "passes",
-            ))
+            self._emit(
+                Warning(
+                    f"this peer has trained on its text ({format_count(self._text_tokens)} tokens) {passes} times, so "
+                    "the model may memorise it. Add more text to your --data folder, or ask the person who started the "
+                    "run for theirs (--share-text)",
+                    "passes",
+                )
+            )
 
 
 def text_stamps(run: RunConfig, files: LocalFiles) -> dict[str, str]:
     """Current stamps of the run's files. Raises ConfigError."""
     sources = file_sources(run)
     return {
-        shard.name if len(sources) == 1 else f"{name}/{shard.name}": shard.stamp for name, source in sources.items()
+        shard.name if len(sources) == 1 else f"{name}/{shard.name}": shard.stamp
+        for name, source in sources.items()
         for shard in find_shards(source, files=files)
     }
 

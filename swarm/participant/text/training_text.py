@@ -22,8 +22,15 @@ from swarm.train.holding.held_model import check_model
 
 
 def open_text(
-    run: RunConfig, *, reader: str, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int],
-    warn: Callable[[str], None], files: LocalFiles, base: str | None = None,
+    run: RunConfig,
+    *,
+    reader: str,
+    saved: dict[str, Any],
+    cache: Path,
+    swarm_tokens: Callable[[], int],
+    warn: Callable[[str], None],
+    files: LocalFiles,
+    base: str | None = None,
 ) -> TextStream:
     """Open the run's text at the position `saved` in a checkpoint, or at its beginning where that position belongs to
     another text. Raises ConfigError.
@@ -35,13 +42,18 @@ def open_text(
     tokenizer = load_tokenizer(run, rows=rows, base=base)
     if not run.is_mixture:
         is_resumed = bool(saved) and "opening" not in saved
-        stream = open_data(
-            run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn
-        )
+        stream = open_data(run, tokenizer, reader=reader, is_resumed=is_resumed, cache=cache, files=files, warn=warn)
         _restore_position(stream, saved)
         return stream
     mixture = open_mixture(
-        run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
+        run,
+        tokenizer,
+        vocabulary=rows,
+        reader=reader,
+        swarm_tokens=swarm_tokens,
+        warn=warn,
+        cache=cache,
+        files=files,
     )
     _restore_position(mixture, saved)
     mixture.start()
@@ -49,20 +61,39 @@ def open_text(
 
 
 def open_shared_stream(
-    run: RunConfig, store: ChunkStore, *, own: ChunkStore | None, others: Callable[[], Mapping[str, ReadingReports]],
-    reader: str, saved: dict[str, Any], cache: Path, swarm_tokens: Callable[[], int], warn: Callable[[str], None],
-    files: LocalFiles, base: str | None = None,
+    run: RunConfig,
+    store: ChunkStore,
+    *,
+    own: ChunkStore | None,
+    others: Callable[[], Mapping[str, ReadingReports]],
+    reader: str,
+    saved: dict[str, Any],
+    cache: Path,
+    swarm_tokens: Callable[[], int],
+    warn: Callable[[str], None],
+    files: LocalFiles,
+    base: str | None = None,
 ) -> SharedStream:
     """The same for a run with shared text, whose chunks are in `store`. `own` and `others`: as in `SharedStream`."""
     rows = vocabulary_of(run)
     tokenizer = load_tokenizer(run, rows=rows, base=base)
     unshared = open_mixture(
-        run, tokenizer, vocabulary=rows, reader=reader, swarm_tokens=swarm_tokens, warn=warn, cache=cache, files=files,
+        run,
+        tokenizer,
+        vocabulary=rows,
+        reader=reader,
+        swarm_tokens=swarm_tokens,
+        warn=warn,
+        cache=cache,
+        files=files,
         without=store.manifest.sources,
     )
     stream = SharedStream(
-        TextRows(run, store, tokenizer, vocabulary=rows, warn=warn), reader=reader, others=others,
-        swarm_tokens=swarm_tokens, unshared=unshared,
+        TextRows(run, store, tokenizer, vocabulary=rows, warn=warn),
+        reader=reader,
+        others=others,
+        swarm_tokens=swarm_tokens,
+        unshared=unshared,
         own=TextRows(run, own, tokenizer, vocabulary=rows, warn=warn) if own is not None else None,
     )
     _restore_position(stream, saved)

@@ -65,8 +65,14 @@ class Announcer:
     """On the network's event loop."""
 
     def __init__(
-        self, network: Network, home: Home, run: RunConfig, join_maddrs: Callable[[], list[str]],
-        emit: Callable[[Event], None], *, is_offered: bool = True,
+        self,
+        network: Network,
+        home: Home,
+        run: RunConfig,
+        join_maddrs: Callable[[], list[str]],
+        emit: Callable[[Event], None],
+        *,
+        is_offered: bool = True,
     ) -> None:
         """`is_offered`: whether members are invited to this run. Removals apply in either case."""
         self._network, self._home, self._run, self._join_maddrs, self._emit = network, home, run, join_maddrs, emit
@@ -171,7 +177,7 @@ class Announcer:
             drafts[member] = Letter(
                 number=0, start=self._start, run_id=self._run.run_id, invitation=word, boards=boards
             )
-        drafts |= dict(list(refused.items())[len(drafts) - MAX_CARDS:])
+        drafts |= dict(list(refused.items())[len(drafts) - MAX_CARDS :])
         if drafts == self._drafts and roster == stored:
             return
         number = max(roster.number + 1, time.time_ns() // 10**6)

@@ -201,15 +201,21 @@ class Follower:
     def _start_peer(self, letter: Letter) -> subprocess.Popen[bytes]:
         invitation, config = decode_invitation(letter.invitation), self._config
         config = dataclasses.replace(
-            config, initial_peers=invitation.maddrs, ticket=invitation.ticket or None, run_id=letter.run_id,
-            restart=False, wait_for_owner="no" if config.wait_for_owner == "no" else "yes",
+            config,
+            initial_peers=invitation.maddrs,
+            ticket=invitation.ticket or None,
+            run_id=letter.run_id,
+            restart=False,
+            wait_for_owner="no" if config.wait_for_owner == "no" else "yes",
             join_timeout_s=max(config.join_timeout_s, JOIN_TIMEOUT_S),
         )
         environment = peer_environment(os.environ, self._following.consent)
         environment |= {restart.PARENT_VARIABLE: str(os.getpid()), restart.FOLLOWING_VARIABLE: "1"}
         environment.pop(LAUNCHD_VARIABLE, None)  # it would hide the exit code
         return subprocess.Popen(
-            peer_command(config), env=environment, stdin=subprocess.DEVNULL,
+            peer_command(config),
+            env=environment,
+            stdin=subprocess.DEVNULL,
             cwd=self._home / WORK_FOLDER,  # a model's name must not match one of the user's folders
             start_new_session=True,  # so that Ctrl+C reaches the peer once, through this process
         )
@@ -226,9 +232,11 @@ class Follower:
         self._steering.execute(request, finish=self._stop.ask)
         activity, consent = self._activity, describe_consent(self._following.consent, self._steering.config)
         return {
-            "activity": {"state": activity.state, "text": activity.text}, "pid": os.getpid(),
+            "activity": {"state": activity.state, "text": activity.text},
+            "pid": os.getpid(),
             "lines": [activity_line(activity), *(f"{topic}: {text}" for topic, text in consent.items())],
-            "pause": self._steering.pause_reason(), "limits": self._steering.limits(),
+            "pause": self._steering.pause_reason(),
+            "limits": self._steering.limits(),
         }
 
 

@@ -21,7 +21,16 @@ from swarm.units import format_bytes
 FOLLOWING_FILE = "following.json"
 DEFAULT_MAX_DOWNLOAD, DEFAULT_MAX_DISK = 20 * 10**9, 50 * 10**9
 _PER_RUN_OPTIONS = (
-    "new_swarm", "initial_peers", "ticket", "run_id", "rendezvous", "base", "fragments", "until_tokens", "stay", "role",
+    "new_swarm",
+    "initial_peers",
+    "ticket",
+    "run_id",
+    "rendezvous",
+    "base",
+    "fragments",
+    "until_tokens",
+    "stay",
+    "role",
 )
 _DOWNLOADED_FOLDERS = ("received-from-peers", "shared-text")
 
@@ -62,12 +71,14 @@ def check_follow_options(config: PeerConfig) -> None:
     """Raises ConfigError for options that cannot apply to runs that do not exist yet."""
     if config.reward is not None:
         raise ConfigError(
-            "--reward cannot be used when following", why="following never runs code",
+            "--reward cannot be used when following",
+            why="following never runs code",
             do="join a run with a reward file by an invitation to that run",
         )
     if config.device == "all":
         raise ConfigError(
-            "--device all cannot be used when following", why="a membership is for one peer",
+            "--device all cannot be used when following",
+            why="a membership is for one peer",
             do="follow once for each GPU, with --device cuda:N, its own --home and its own invitation",
         )
     for key in _PER_RUN_OPTIONS:

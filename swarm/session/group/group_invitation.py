@@ -20,7 +20,8 @@ def group_invitation(home: Home, *, name: str, until: float, uses: int) -> tuple
     keypair, group = Keypair(home.key_bytes()), OwnedGroup(home.path)
     if not (boards := board_maddrs(home.join_maddrs, keypair.peer_id)):
         raise ConfigError(
-            "members could not reach you yet", why="your peer has no address at which they can wait",
+            "members could not reach you yet",
+            why="your peer has no address at which they can wait",
             do="start a run first; behind a router, with --rendezvous",
         )
     ticket = group.invite(keypair, until=until, uses=uses)

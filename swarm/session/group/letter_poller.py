@@ -24,7 +24,11 @@ dials, and keep a connection that died while the machine slept"""
 
 class LetterPoller:
     def __init__(
-        self, keypair: Keypair, card: Card, boards: list[str], letter: Letter | None,
+        self,
+        keypair: Keypair,
+        card: Card,
+        boards: list[str],
+        letter: Letter | None,
         on_letter: Callable[[Letter], None],
     ) -> None:
         """`letter`: the newest one so far. `on_letter` gets each later one."""

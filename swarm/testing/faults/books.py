@@ -257,15 +257,18 @@ class InvariantChecker:
         before, after = self._path_to(left.digest), self._path_to(new.digest)
         abandoned = before.keys() - after.keys()
         ours, theirs = [before[key] for key in abandoned], [after[key] for key in after if key not in before]
-        self.say(peer, (
-            f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits"
-        ))
+        self.say(
+            peer, (f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits")
+        )
         check_move(peer.around.run, name, left, new, peer.averager.changes())
         is_decided_by_owner = new.course.rollback_tokens != left.course.rollback_tokens or peer.averager.is_complete()
         apart = sorted(ours, key=lambda commit: commit.opening.version)[1:]  # both sides may be in the first one
         if (
-            rules_of(peer.around.run).is_protected and len(ours) > SHORT_FORK_VERSIONS and not is_decided_by_owner
-            and new.tokens < left.tokens and len(self._workers(theirs)) <= len(self._workers(apart))
+            rules_of(peer.around.run).is_protected
+            and len(ours) > SHORT_FORK_VERSIONS
+            and not is_decided_by_owner
+            and new.tokens < left.tokens
+            and len(self._workers(theirs)) <= len(self._workers(apart))
         ):
             raise Broken(f"{name} goes back from version {left.version} to {new.version}, which no more have worked on")
         if ours and not theirs and (peer.training or len(ours) > SHORT_FORK_VERSIONS):  # see `Voters.is_outvoted_at`
@@ -308,11 +311,14 @@ class InvariantChecker:
 
     def _applied(self, peer: Peer, applier: Applier, commit: Commit) -> None:
         state = applier.ledger.state
-        self.say(peer, (
-            f"applies {commit.opening.id[:6]}: version {commit.opening.version}, {commit.tokens} tokens of "
-            f"{len(commit.contributions)}, base {commit.opening.base[:6]} -> {state.digest[:6]}, "
-            f"pending {applier.ledger.pending_tokens}"
-        ))
+        self.say(
+            peer,
+            (
+                f"applies {commit.opening.id[:6]}: version {commit.opening.version}, {commit.tokens} tokens of "
+                f"{len(commit.contributions)}, base {commit.opening.base[:6]} -> {state.digest[:6]}, "
+                f"pending {applier.ledger.pending_tokens}"
+            ),
+        )
         if commit.used - self.liars - {peer.id}:
             self.accompanied.add(peer.id)
         share, key = commit.contributions.get(peer.id), (peer.account, applier.fragment)
@@ -356,7 +362,11 @@ class InvariantChecker:
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             values = {peer_id: offer.contribution.absorbed_values()[span] for peer_id, offer in offers.items()}
             data, _ = reduce_part(
-                values, tokens, torch.zeros(span.stop - span.start), num_fine=0, bits=32,
+                values,
+                tokens,
+                torch.zeros(span.stop - span.start),
+                num_fine=0,
+                bits=32,
                 weighting=robust.plain(policy.contribution_shares(tokens, {}, trusted)),
             )
             if hashlib.sha256(data).hexdigest() != result.hash:

@@ -56,8 +56,15 @@ class Endpoint:
                 waiting.set_exception(PeerGone("the link ended"))
 
     async def call(
-        self, peer_id: str, method: str, header: Mapping[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, max_answer: int = 0, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: Mapping[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        maddrs: Iterable[str] = (),
     ) -> Answer:
         network = self.network
         link = await network.dial(self, peer_id)
@@ -79,9 +86,11 @@ class Endpoint:
             network.send(link, other, lambda: self.process.post(answered, content))
 
         self._asking[waiting] = link
-        network.send(link, self, partial(
-            other.process.post, other.serve, self.id, waiting, method, dict(header or {}), body, answer
-        ))
+        network.send(
+            link,
+            self,
+            partial(other.process.post, other.serve, self.id, waiting, method, dict(header or {}), body, answer),
+        )
         try:
             return await asyncio.wait_for(waiting, deadline_s)
         except asyncio.TimeoutError:
@@ -92,18 +101,33 @@ class Endpoint:
                 network.send(link, self, partial(other.process.post, other.cancel, waiting))
 
     async def notify(
-        self, peer_id: str, method: str, header: Mapping[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: Mapping[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        maddrs: Iterable[str] = (),
     ) -> None:
         link = await self.network.dial(self, peer_id)
         other = link.other(self)
         assert isinstance(other, Endpoint)
-        self.network.send(link, self, partial(
-            other.process.post, other.serve, self.id, None, method, dict(header or {}), body, lambda content: None
-        ))
+        self.network.send(
+            link,
+            self,
+            partial(
+                other.process.post, other.serve, self.id, None, method, dict(header or {}), body, lambda content: None
+            ),
+        )
 
     def serve(
-        self, asker: str, call: object, method: str, header: dict[str, Any], body: bytes,
+        self,
+        asker: str,
+        call: object,
+        method: str,
+        header: dict[str, Any],
+        body: bytes,
         answer: Callable[[Answer | NetworkError], None],
     ) -> None:
         """Handle an incoming request."""
@@ -118,7 +142,11 @@ class Endpoint:
             task.cancel()
 
     async def _serve(
-        self, asker: str, method: str, header: dict[str, Any], body: bytes,
+        self,
+        asker: str,
+        method: str,
+        header: dict[str, Any],
+        body: bytes,
         answer: Callable[[Answer | NetworkError], None],
     ) -> None:
         handler, max_body = self.methods.get(method), self._max_body.get(method, 0)

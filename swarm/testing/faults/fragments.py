@@ -11,18 +11,25 @@ from swarm.model.specs import FragmentSpec, TensorSpec
 
 def layouts_with(rows: tuple[int, ...]) -> tuple[FragmentLayout, ...]:
     return tuple(
-        fragment_layout(FragmentSpec(index, (index, index + 1), (
-            TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
-            TensorSpec(f"{index}.matrix", (count, 40), needs_more_bits=False),
-        ))) for index, count in enumerate(rows)
+        fragment_layout(
+            FragmentSpec(
+                index,
+                (index, index + 1),
+                (
+                    TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
+                    TensorSpec(f"{index}.matrix", (count, 40), needs_more_bits=False),
+                ),
+            )
+        )
+        for index, count in enumerate(rows)
     )
 
 
 def start_of(layout: FragmentLayout) -> torch.Tensor:
     """The initial weights of a fragment, fp32 [numel]."""
-    return layout.flatten({
-        slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(3)) for slot in layout.slots
-    })
+    return layout.flatten(
+        {slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(3)) for slot in layout.slots}
+    )
 
 
 def starts_of(layouts: tuple[FragmentLayout, ...], num_buffers: int = 1) -> tuple[GlobalState, ...]:

@@ -55,7 +55,8 @@ class Age:
     def exceeds(self, run: RunConfig, factor: float = 1.0) -> bool:
         limit = staleness.max_fresh_tokens(run, self.parallelism)
         return (
-            self.versions > factor * staleness.STALE_VERSIONS or self.tokens > factor * limit
+            self.versions > factor * staleness.STALE_VERSIONS
+            or self.tokens > factor * limit
             or self.abandoned > factor * staleness.MAX_REOFFERED_VERSIONS
         )
 
@@ -79,10 +80,14 @@ class HarmChecker:
             pending, trained_at = pending - tokens, digest
             spanned.add(digest)
         known = set(self._ancestors(trained_at))
-        base = next((
-            self._versions[digest].position for digest in self._ancestors(state.digest)
-            if digest in known or account in self._versions[digest].accounts
-        ), Position(0, 0))
+        base = next(
+            (
+                self._versions[digest].position
+                for digest in self._ancestors(state.digest)
+                if digest in known or account in self._versions[digest].accounts
+            ),
+            Position(0, 0),
+        )
         abandoned = (spanned & self._versions.keys()).difference(self._ancestors(state.digest))
         return Age(state.version - base.version, state.tokens - base.tokens, base.parallelism, len(abandoned))
 

@@ -42,8 +42,15 @@ class Insider(Peer):
         self.lie = lie
         disk = Disk(known={through.id}, trusted=through.disk.trusted | {through.id})
         super().__init__(
-            around, insider_key(number), disk, name=f"x{number}", holds=through.holds, keep=FULL_RETENTION,
-            tokens={ZEROS: CLAIM_RATIO * tokens, CRUMBS: 1}.get(lie, tokens), every_s=1.0, newcomer=True,
+            around,
+            insider_key(number),
+            disk,
+            name=f"x{number}",
+            holds=through.holds,
+            keep=FULL_RETENTION,
+            tokens={ZEROS: CLAIM_RATIO * tokens, CRUMBS: 1}.get(lie, tokens),
+            every_s=1.0,
+            newcomer=True,
         )
         for learns in self.learns.values():
             learns *= {ZEROS: 0.0, CRUMBS: tokens**-0.5}.get(lie, 1.0)

@@ -52,9 +52,7 @@ class Liar(Endpoint):
         self._around, self._rng = around, rng
         self._heard: dict[str, Status | None] = dict.fromkeys(victims)
         self._results: dict[str, bytes] = {}
-        self._made_up = {
-            index: _made_up_state(index, layout.numel) for index, layout in enumerate(around.layouts)
-        }
+        self._made_up = {index: _made_up_state(index, layout.numel) for index, layout in enumerate(around.layouts)}
         donors = {index: _donor(state, around.loop.time) for index, state in self._made_up.items()}
 
         async def state(link: Any, header: dict[str, Any], body: bytes) -> Answer:
@@ -110,7 +108,11 @@ class Liar(Endpoint):
                 for _, state in sorted(self._made_up.items())
             ]
             status = Status(
-                run_id=self._around.run.run_id, name="liar", role="trainer", heads=tips, pending=[0] * count,
+                run_id=self._around.run.run_id,
+                name="liar",
+                role="trainer",
+                heads=tips,
+                pending=[0] * count,
                 formats=list(SPOKEN_FORMATS),
             )
         link = self.network.try_link(self, peer_id)
@@ -121,9 +123,14 @@ class Liar(Endpoint):
     def _proposal(self, index: int, tip: Tip, members: list[str], push_s: float) -> RoundProposal:
         run = self._around.run
         return RoundProposal(
-            fragment=index, version=tip.version + 1, base=tip.digest, members=members,
+            fragment=index,
+            version=tip.version + 1,
+            base=tip.digest,
+            members=members,
             parts=[Part(start=0, end=self._around.layouts[index].num_blocks, owner=0)],
-            nonce=f"{self._rng.getrandbits(64):016x}", push_s=push_s, bits=policy.round_bits(run, tip.tokens),
+            nonce=f"{self._rng.getrandbits(64):016x}",
+            push_s=push_s,
+            bits=policy.round_bits(run, tip.tokens),
             format=run.newest_format,
         )
 
@@ -139,7 +146,10 @@ class Liar(Endpoint):
         named = [Contributor(member=0, tokens=tokens)]
         signature = KEY.sign(result_message(proposal.id, 0, named, digest)).hex()
         commit = make_commit(
-            KEY, proposal, named, [PartResult(hash=digest, signature=signature)],
+            KEY,
+            proposal,
+            named,
+            [PartResult(hash=digest, signature=signature)],
             [KEY.sign(member_message(proposal.id, tokens)).hex()],
         )
         for peer_id in list(self._heard):

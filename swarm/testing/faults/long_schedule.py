@@ -56,14 +56,26 @@ def draw_long(seed: int, *, liar: bool = False) -> Schedule:
             faults += _amendments(rng, at_s + rng.uniform(-3.0, for_s + 5.0))
         at_s += for_s + rng.uniform(10.0, 40.0)
     schedule = Schedule(
-        seed=seed, holds=((0,),) * count, little=tuple(rng.random() < 0.1 for _ in range(count)),
+        seed=seed,
+        holds=((0,),) * count,
+        little=tuple(rng.random() < 0.1 for _ in range(count)),
         every_s=tuple(rng.choice((0.1, 0.5, 0.5, 1.0, 1.0, 3.0)) for _ in range(count)),
-        bits=rng.choice((4, 8, 32, 32)), loss=0.0 if is_crowd else rng.choice((0.0, 0.0, 0.0, 0.005)),
-        twice=rng.choice((0.0, 0.02)), delay_s=rng.choice((0.01, 0.05)),
-        faults=tuple(sorted(faults, key=lambda fault: fault.at_s)), protected=format > 1, newest_format=format == 3,
-        liar=lie == "stranger", large=rng.random() < 0.25, kept_commits=KEPT_COMMITS, round_s=ROUND_S,
-        rows=(rng.choice((6, 6, 6, 24)),), step_tokens=STEP_TOKENS, has_owner=is_amended,
-        ends_with_stop=is_amended and rng.random() < 0.5, adaptive=format == 3 and rng.random() < 0.4,
+        bits=rng.choice((4, 8, 32, 32)),
+        loss=0.0 if is_crowd else rng.choice((0.0, 0.0, 0.0, 0.005)),
+        twice=rng.choice((0.0, 0.02)),
+        delay_s=rng.choice((0.01, 0.05)),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
+        protected=format > 1,
+        newest_format=format == 3,
+        liar=lie == "stranger",
+        large=rng.random() < 0.25,
+        kept_commits=KEPT_COMMITS,
+        round_s=ROUND_S,
+        rows=(rng.choice((6, 6, 6, 24)),),
+        step_tokens=STEP_TOKENS,
+        has_owner=is_amended,
+        ends_with_stop=is_amended and rng.random() < 0.5,
+        adaptive=format == 3 and rng.random() < 0.4,
     )
     if not is_crowd and not liar and format > 1 and random.Random(f"early {seed}").random() < 0.12:
         schedule = _with_early_crash(schedule)
@@ -125,7 +137,8 @@ def _episode(rng: random.Random, count: int, at_s: float, for_s: float, *, has_i
     if kind == "storm":  # rounds fail half-way as the partition begins
         return [Storm(at_s, rng.uniform(0.1, 0.4), 4.0), Cut(at_s + 3.0, side, for_s)]
     faults: list[Fault] = [
-        Freeze(at_s, peer, rng.randrange(80), for_s) if kind == "asleep"
+        Freeze(at_s, peer, rng.randrange(80), for_s)
+        if kind == "asleep"
         else Crash(at_s, peer, rng.randrange(80), for_s, is_clean=kind == "paused")
         for peer in side
     ]

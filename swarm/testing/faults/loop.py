@@ -137,7 +137,10 @@ class StepLoop(asyncio.BaseEventLoop):
         return step
 
     def call_later(  # type: ignore[override]
-        self, delay_s: float, function: Callable[..., object], *arguments: Any,
+        self,
+        delay_s: float,
+        function: Callable[..., object],
+        *arguments: Any,
         context: contextvars.Context | None = None,
     ) -> Step:
         heapq.heappush(self._timers, (self._now + delay_s, step := Step(function, arguments, context)))

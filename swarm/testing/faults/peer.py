@@ -96,8 +96,17 @@ class Peer(Endpoint):
     is_honest = True
 
     def __init__(
-        self, around: Environment, key: Keypair, disk: Disk, *, name: str, holds: tuple[int, ...], keep: Retention,
-        tokens: int, every_s: float, newcomer: bool = False,
+        self,
+        around: Environment,
+        key: Keypair,
+        disk: Disk,
+        *,
+        name: str,
+        holds: tuple[int, ...],
+        keep: Retention,
+        tokens: int,
+        every_s: float,
+        newcomer: bool = False,
     ) -> None:
         """Each inner step has `tokens` and takes `every_s`. A `newcomer` waits until another peer answers it."""
         process = around.loop.process(f"{name}.{disk.processes}")
@@ -132,9 +141,9 @@ class Peer(Endpoint):
         the process, so the books know exactly what was learnt."""
         generator = torch.Generator().manual_seed(self.around.rng.getrandbits(62))
         layout = self.around.layouts[fragment]
-        return layout.flatten({
-            slot.name: (torch.rand(slot.shape, generator=generator) + 0.5) * STEP for slot in layout.slots
-        })
+        return layout.flatten(
+            {slot.name: (torch.rand(slot.shape, generator=generator) + 0.5) * STEP for slot in layout.slots}
+        )
 
     def _build(self, keep: Retention) -> None:
         around = self.around
@@ -145,12 +154,20 @@ class Peer(Endpoint):
         self._weights = {index: state.weights.clone() for index, state in states.items()}
         self.parameters = {
             name: torch.nn.Parameter(values, requires_grad=False)
-            for index, layout in layouts.items() for name, values in layout.views(self._weights[index])
+            for index, layout in layouts.items()
+            for name, values in layout.views(self._weights[index])
         }
         context = Context(
-            around.run, self.key, self, self, self.at_boundary, self.events.append, retention=keep,  # type: ignore[arg-type]
+            around.run,
+            self.key,
+            self,  # type: ignore[arg-type]
+            self,  # type: ignore[arg-type]
+            self.at_boundary,
+            self.events.append,
+            retention=keep,
             nonce=lambda: f"{around.rng.getrandbits(64):016x}",
-            trusted=self.disk.trusted, chance=random.Random(self.id),
+            trusted=self.disk.trusted,
+            chance=random.Random(self.id),
         )
         self.averager = Averager(context, layouts, states, self.parameters)
         context.colleagues.add(self.disk.colleagues)
@@ -300,11 +317,18 @@ class Peer(Endpoint):
     def status(self) -> Status:
         spares = self.averager.spares
         return Status(
-            run_id=self.around.run.run_id, name=self.name, role="trainer", heads=self.averager.tips(),
-            pending=self.averager.pending(), leaving=self.averager.leaving, formats=list(self.formats),
-            abstains=self.averager.abstains(), caught=self.averager.context.reputation.caught(),
+            run_id=self.around.run.run_id,
+            name=self.name,
+            role="trainer",
+            heads=self.averager.tips(),
+            pending=self.averager.pending(),
+            leaving=self.averager.leaving,
+            formats=list(self.formats),
+            abstains=self.averager.abstains(),
+            caught=self.averager.context.reputation.caught(),
             tokens_per_s=self._tokens / self._every_s if self.training else 0.0,
-            spares=spares.announced() if spares else [], spare_room_bytes=spares.room_bytes if spares else 0,
+            spares=spares.announced() if spares else [],
+            spare_room_bytes=spares.room_bytes if spares else 0,
         )
 
     async def _beat_forever(self) -> None:

@@ -239,10 +239,17 @@ def draw(seed: int, *, places: int = MAX_MEMBERS, protected: bool = False, liar:
         faults.remove(ends[0])
         faults = [f for f in faults if not (isinstance(f, Crash) and f.peer == ends[0].peer and f.back_s is None)]
     return Schedule(
-        seed=seed, holds=tuple(holds), little=tuple(rng.random() < 0.15 for _ in holds),
-        every_s=tuple(rng.choice((0.5, 0.7, 1.0, 2.0)) for _ in holds), bits=rng.choice((4, 4, 8, 32)),
-        loss=rng.choice((0.0, 0.0, 0.02, 0.1)), twice=rng.choice((0.0, 0.02, 0.1)),
-        delay_s=rng.choice((0.01, 0.05, 0.2, 0.5)), faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
-        places=places, protected=protected or liar, liar=liar,
+        seed=seed,
+        holds=tuple(holds),
+        little=tuple(rng.random() < 0.15 for _ in holds),
+        every_s=tuple(rng.choice((0.5, 0.7, 1.0, 2.0)) for _ in holds),
+        bits=rng.choice((4, 4, 8, 32)),
+        loss=rng.choice((0.0, 0.0, 0.02, 0.1)),
+        twice=rng.choice((0.0, 0.02, 0.1)),
+        delay_s=rng.choice((0.01, 0.05, 0.2, 0.5)),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_s)),
+        places=places,
+        protected=protected or liar,
+        liar=liar,
         large=random.Random(f"results {seed}").random() < 0.25,  # keeps the other random draws unchanged
     )

@@ -1,9 +1,9 @@
 """Plays a schedule with real averagers, and checks the invariants throughout. It has four phases:
 
-    faults     as scheduled; the books of each process are checked every second, and at each commit
-    recovery   partitions heal unless they are permanent; each process must reach a new commit or the end (I3, I5)
-    settling   training stops; what is not stale must get into commits that all peers agree on (I1, I2)
-    quiet      no task may still be waiting (I3)
+faults     as scheduled; the books of each process are checked every second, and at each commit
+recovery   partitions heal unless they are permanent; each process must reach a new commit or the end (I3, I5)
+settling   training stops; what is not stale must get into commits that all peers agree on (I1, I2)
+quiet      no task may still be waiting (I3)
 """
 
 from __future__ import annotations
@@ -58,24 +58,30 @@ class Scenario:
         self.loop, self.schedule, self.outcome = loop, schedule, outcome
         self.rng = random.Random(f"story {schedule.seed}")
         self.books = InvariantChecker(log=outcome.log, is_exact=schedule.is_exact)
-        self.network = Network(
-            loop, self.rng, loss=schedule.loss, twice=schedule.twice, delay_s=schedule.delay_s
-        )
+        self.network = Network(loop, self.rng, loss=schedule.loss, twice=schedule.twice, delay_s=schedule.delay_s)
         fragments = 1 + max(index for holds in schedule.holds for index in holds)
         is_exact, speeds = schedule.is_exact, [schedule.step_tokens / step_s for step_s in schedule.every_s]
         speed = max(speeds) if schedule.adaptive else sum(speeds)
         total_tokens = 10**12 if schedule.run_s is None else int(schedule.run_s / fragments * sum(speeds))
         access = AccessConfig(KEYS[0].peer_id, "invite" if schedule.is_private else "open")
         run = RunConfig(
-            name="faults", fragments=fragments, format=schedule.format,
-            model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
+            name="faults",
+            fragments=fragments,
+            format=schedule.format,
+            model=ModelConfig(config={"model_type": "gptj"}),
+            data=DataConfig(stdlib=True),
             train=TrainConfig(  # the size limit, which follows the rate, must not change averages
                 total_tokens=total_tokens, learning_rate=10.0, final_learning_rate=1.0, warmup_tokens=0
-            ) if schedule.run_s is not None else TrainConfig(total_tokens=total_tokens, learning_rate=10.0),
+            )
+            if schedule.run_s is not None
+            else TrainConfig(total_tokens=total_tokens, learning_rate=10.0),
             averaging=AveragingConfig(
-                bits=schedule.bits, max_round_s=MAX_ROUND_S, robust=not is_exact,
+                bits=schedule.bits,
+                max_round_s=MAX_ROUND_S,
+                robust=not is_exact,
                 warm_steps=0 if is_exact else AveragingConfig.warm_steps,
-                tokens_per_round=int(schedule.round_s / fragments * speed), adaptive=schedule.adaptive,
+                tokens_per_round=int(schedule.round_s / fragments * speed),
+                adaptive=schedule.adaptive,
             ),
             access=access if schedule.has_owner else None,
         )
@@ -127,8 +133,14 @@ class Scenario:
         """A new process of a peer."""
         schedule = self.schedule
         self.peers[number] = Peer(
-            self.around, KEYS[number], self.disks[number], name=f"p{number}", holds=schedule.holds[number],
-            keep=self.keep(number), tokens=schedule.step_tokens, every_s=schedule.every_s[number],
+            self.around,
+            KEYS[number],
+            self.disks[number],
+            name=f"p{number}",
+            holds=schedule.holds[number],
+            keep=self.keep(number),
+            tokens=schedule.step_tokens,
+            every_s=schedule.every_s[number],
             newcomer=number in schedule.late and not self.disks[number].processes,
         )
         self.books.say(self.peers[number], "begins")
@@ -152,10 +164,16 @@ class Scenario:
             disk.known, disk.trusted = {through.id}, through.disk.trusted | {through.id}
             self.begin(fault.peer)
         elif isinstance(fault, Infiltrate):
-            self.insiders.append(Insider(
-                self.around, len(self.insiders), fault.lie, through=self.rng.choice(self.alive()),
-                tokens=self.schedule.step_tokens, honest_s=fault.honest_s,
-            ))
+            self.insiders.append(
+                Insider(
+                    self.around,
+                    len(self.insiders),
+                    fault.lie,
+                    through=self.rng.choice(self.alive()),
+                    tokens=self.schedule.step_tokens,
+                    honest_s=fault.honest_s,
+                )
+            )
         elif isinstance(fault, Amend):
             self.books.say(None, f"{fault}")
             self.owner.amend(fault.kind)
@@ -247,7 +265,8 @@ class Scenario:
         """(process, fragment) -> digest"""
         return {
             (peer.process.name, state.fragment): state.digest
-            for peer in self.alive() for state in peer.averager.states()
+            for peer in self.alive()
+            for state in peer.averager.states()
         }
 
     async def advance(self) -> None:
@@ -259,19 +278,19 @@ class Scenario:
         def all_have_moved() -> bool:
             self.introduce()
             stranded = self.stranded() | {peer.process.name for peer in self.alive() if peer.averager.is_complete()}
-            moved.update(
-                key for key, digest in self.tips().items() if first.get(key) != digest or key[0] in stranded
-            )
+            moved.update(key for key, digest in self.tips().items() if first.get(key) != digest or key[0] in stranded)
             joined = all(peer.averager.is_serving or peer.process.name in self.stranded() for peer in self.alive())
             return joined and moved >= self.tips().keys() and all(map(self.is_amended, self.alive()))
 
         self.outcome.going_on_s = await self.wait(
-            all_have_moved, limit_s=GO_ON_S,
+            all_have_moved,
+            limit_s=GO_ON_S,
             what=lambda: f"a new commit at {sorted(self.tips().keys() - moved)}, a join, or an amendment",
         )
 
     async def advance_steadily(self) -> None:
         """Peers abstain after a fault, which hides rounds that cannot get a majority."""
+
         def versions() -> list[int]:
             return [state.version for peer in self.alive() for state in peer.averager.states()]
 
@@ -285,13 +304,15 @@ class Scenario:
         goal = max(versions()) + self.schedule.steady_versions
         await self.wait(
             lambda: min(versions()) >= goal or all(peer.averager.is_complete() for peer in self.alive()),
-            limit_s=GO_ON_S, what=lambda: f"version {goal}: {versions()}",
+            limit_s=GO_ON_S,
+            what=lambda: f"version {goal}: {versions()}",
         )
 
     async def stop_run(self) -> None:
         self.happens(Amend(0.0, "stop"))
         await self.wait(
-            lambda: all(peer.averager.is_complete() for peer in self.alive()), limit_s=GO_ON_S,
+            lambda: all(peer.averager.is_complete() for peer in self.alive()),
+            limit_s=GO_ON_S,
             what=lambda: f"the stop at {[peer.name for peer in self.alive() if not peer.averager.is_complete()]}",
         )
 
@@ -313,9 +334,7 @@ class Scenario:
                 peer.disk.trusted = peer.averager.context.trusted = peer.disk.trusted.union(others[:1])
 
     def reachable(self, peer: Peer) -> list[str]:
-        return [
-            other.id for other in self.alive() if other is not peer and self.network.can_talk(peer.id, other.id)
-        ]
+        return [other.id for other in self.alive() if other is not peer and self.network.can_talk(peer.id, other.id)]
 
     def stranded(self) -> set[str]:
         """Joining processes that a permanent partition separates from all other peers."""
@@ -332,7 +351,8 @@ class Scenario:
                 return False
             return all(
                 len({peer.averager._fragments[index].ledger.state.digest for peer in side if index in peer.holds}) <= 1
-                for side in self.sides() for index in range(self.around.run.fragments)
+                for side in self.sides()
+                for index in range(self.around.run.fragments)
             )
 
         def where() -> str:
@@ -357,9 +377,11 @@ class Scenario:
         for peer in self.alive():
             peer.rest()
         await self.wait(
-            lambda: not any(peer.process.left() or peer.is_busy() for peer in self.books.peers), limit_s=QUIET_S,
+            lambda: not any(peer.process.left() or peer.is_busy() for peer in self.books.peers),
+            limit_s=QUIET_S,
             what=lambda: "; ".join(
-                f"{peer.process.name} still waits in {place}" for peer in self.books.peers
+                f"{peer.process.name} still waits in {place}"
+                for peer in self.books.peers
                 for place in [*peer.waits_in(), *(["a round"] if peer.is_busy() else [])]
             ),
         )
@@ -398,7 +420,9 @@ def outcome_of(schedule: Schedule, *, notes: bool = False) -> Outcome:
         mock.patch.object(history, "KEPT_COMMITS", schedule.kept_commits),
         mock.patch.object(contributor_history, "MAX_ENTRIES", schedule.kept_contributors),
         mock.patch.object(retention, "MAX_OWN_CONTRIBUTIONS", schedule.kept_commits),
-        wrong_reducers(), shortcuts(), torch.inference_mode(),
+        wrong_reducers(),
+        shortcuts(),
+        torch.inference_mode(),
     ):
         loop = play(told, random.Random(f"loop {schedule.seed}"))
     [story] = stories

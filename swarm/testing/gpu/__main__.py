@@ -1,7 +1,7 @@
 """Run a command whose Python processes have the stand-in GPU.
 
-    python -m swarm.testing.gpu --capability 7 swarm peer --new-swarm
-    python -m swarm.testing.gpu python -m pytest tests/gpu
+python -m swarm.testing.gpu --capability 7 swarm peer --new-swarm
+python -m swarm.testing.gpu python -m pytest tests/gpu
 """
 
 from __future__ import annotations

@@ -74,8 +74,9 @@ def _kernel(operator: Any, name: str) -> Callable[..., Any]:
             ]
             options = {key: _map(call.lower, value) for key, value in kwargs.items()}
             if call.has_host_operand and name != "copy_" and (name not in INDEXING or args[0].is_cpu):
-                raise RuntimeError(f"Expected all tensors to be on the same device, but found {meter.kind}:0 and cpu "
-                                   f"({operator})")
+                raise RuntimeError(
+                    f"Expected all tensors to be on the same device, but found {meter.kind}:0 and cpu ({operator})"
+                )
             if name.startswith("empty"):
                 return call.lift(operator(*lowered, **options))
             if _waits(name, args, kwargs):
@@ -197,8 +198,15 @@ def _on_host(values: torch.Tensor) -> torch.Tensor:
 
 
 def _attention(
-    query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, attn_mask: torch.Tensor | None = None,
-    dropout_p: float = 0.0, is_causal: bool = False, *, scale: float | None = None, enable_gqa: bool = False,
+    query: torch.Tensor,
+    key: torch.Tensor,
+    value: torch.Tensor,
+    attn_mask: torch.Tensor | None = None,
+    dropout_p: float = 0.0,
+    is_causal: bool = False,
+    *,
+    scale: float | None = None,
+    enable_gqa: bool = False,
 ) -> Any:
     """Fused where the real device has a fused backward. Metal has none, and on CUDA only flash attention takes grouped
     keys. The fused kernel here leaves out dropout."""

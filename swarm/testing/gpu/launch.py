@@ -102,10 +102,23 @@ def _compiled(kind: str) -> Path:
     with FileLock(folder / "lock"):
         if not (folder / "guard.so").exists():
             (folder / "sitecustomize.py").write_text(SITE)
-            subprocess.run([
-                "g++", "-std=c++20", "-shared", "-fPIC", f"-DAS_{kind.upper()}", str(SOURCE),
-                "-o", str(folder / "partial.so"), f"-I{torch}/include", f"-L{torch}/lib", "-lc10", "-ltorch_cpu",
-                f"-Wl,-rpath,{torch}/lib",
-            ], check=True)
+            subprocess.run(
+                [
+                    "g++",
+                    "-std=c++20",
+                    "-shared",
+                    "-fPIC",
+                    f"-DAS_{kind.upper()}",
+                    str(SOURCE),
+                    "-o",
+                    str(folder / "partial.so"),
+                    f"-I{torch}/include",
+                    f"-L{torch}/lib",
+                    "-lc10",
+                    "-ltorch_cpu",
+                    f"-Wl,-rpath,{torch}/lib",
+                ],
+                check=True,
+            )
             (folder / "partial.so").rename(folder / "guard.so")
     return folder

@@ -1,8 +1,8 @@
 """The memory and the counters of the stand-in device.
 
-    with meter.measure() as used:
-        step()
-    assert used.waits.total() <= 1, used.waits
+with meter.measure() as used:
+    step()
+assert used.waits.total() <= 1, used.waits
 """
 
 from __future__ import annotations

@@ -63,12 +63,17 @@ def install(settings: StandIn) -> None:
     _patch(device_timing, product_seconds=_product_seconds)
     _patch(torch._C, _get_accelerator=lambda: torch.device(settings.kind))
     _patch(
-        torch.accelerator, current_accelerator=lambda check_available=False: torch.device(settings.kind),
-        is_available=lambda: True, device_count=lambda: 1,
+        torch.accelerator,
+        current_accelerator=lambda check_available=False: torch.device(settings.kind),
+        is_available=lambda: True,
+        device_count=lambda: 1,
     )
     _patch(
-        getattr(torch, settings.kind), empty_cache=lambda: None, synchronize=lambda device=None: meter.count_wait(),
-        get_rng_state=lambda device=None: torch.get_rng_state(), manual_seed=lambda seed: None,
+        getattr(torch, settings.kind),
+        empty_cache=lambda: None,
+        synchronize=lambda device=None: meter.count_wait(),
+        get_rng_state=lambda device=None: torch.get_rng_state(),
+        manual_seed=lambda seed: None,
         set_rng_state=lambda state, device=None: torch.set_rng_state(state),
         set_per_process_memory_fraction=lambda fraction, device=None: setattr(meter, "fraction", fraction),
     )
@@ -95,17 +100,29 @@ def _install_card() -> None:
         _patch(torch.version, cuda="13.0")
         _patch(torch._C, _cuda_getCurrentRawStream=lambda index: 0)
     _patch(
-        module, _lazy_init=lambda: None, is_available=lambda: True, device_count=lambda: 1,
-        current_device=lambda: 0, set_device=lambda device: None, get_device_name=lambda device=None: NAME,
-        get_device_capability=lambda device=None: (meter.capability, 5), get_device_properties=properties,
+        module,
+        _lazy_init=lambda: None,
+        is_available=lambda: True,
+        device_count=lambda: 1,
+        current_device=lambda: 0,
+        set_device=lambda device: None,
+        get_device_name=lambda device=None: NAME,
+        get_device_capability=lambda device=None: (meter.capability, 5),
+        get_device_properties=properties,
         is_bf16_supported=lambda including_emulation=True: including_emulation or meter.capability >= 8,
-        mem_get_info=memory_info, Stream=_Stream, Event=_Stream, current_stream=_Stream, stream=contextlib.nullcontext,
-        device=contextlib.nullcontext, is_current_stream_capturing=lambda: False,
+        mem_get_info=memory_info,
+        Stream=_Stream,
+        Event=_Stream,
+        current_stream=_Stream,
+        stream=contextlib.nullcontext,
+        device=contextlib.nullcontext,
+        is_current_stream_capturing=lambda: False,
     )
     _patch(torch.accelerator, get_memory_info=memory_info)
     for target in (module, torch.accelerator):
         _patch(
-            target, memory_allocated=lambda device=None: meter.allocated_bytes,
+            target,
+            memory_allocated=lambda device=None: meter.allocated_bytes,
             memory_reserved=lambda device=None: meter.allocated_bytes,
             max_memory_allocated=lambda device=None: meter.overall.peak_bytes,
             reset_peak_memory_stats=lambda device=None: setattr(meter.overall, "peak_bytes", meter.allocated_bytes),
@@ -116,8 +133,10 @@ def _install_mps() -> None:
     _patch(torch.backends.mps, is_available=lambda: True, is_built=lambda: True)
     _patch(torch.backends.mps, is_macos_or_newer=lambda major, minor: True)
     _patch(
-        torch.mps, recommended_max_memory=lambda: meter.total_bytes,
-        current_allocated_memory=lambda: meter.allocated_bytes, driver_allocated_memory=lambda: meter.allocated_bytes,
+        torch.mps,
+        recommended_max_memory=lambda: meter.total_bytes,
+        current_allocated_memory=lambda: meter.allocated_bytes,
+        driver_allocated_memory=lambda: meter.allocated_bytes,
     )
 
 

@@ -40,7 +40,7 @@ def return_huge_results(peer: SeatPeer, liars: Container[str]) -> None:
 
     def show_and_scale(proposal: RoundProposal, index: int, *arguments: Any) -> Any:
         part = proposal.parts[index]
-        huge = peer.learns[0][part.start * BLOCK_VALUES:part.end * BLOCK_VALUES] * 1e6
+        huge = peer.learns[0][part.start * BLOCK_VALUES : part.end * BLOCK_VALUES] * 1e6
         data, _ = compress.compress_and_dequantise(huge, layout.fine_in(part.start, part.end), proposal.bits)
 
         def put_instead(honest: bytes) -> str:
@@ -75,7 +75,7 @@ def admit_only_liars(peer: SeatPeer, liars: Container[str]) -> None:
         proposal = make_proposal(members, reducers)
         if proposal.seating is None or not proposal.has_roster:
             return proposal
-        friends = [p for p in peer.alive() if p in liars and p not in members][:peer.around.run.averaging.seats]
+        friends = [p for p in peer.alive() if p in liars and p not in members][: peer.around.run.averaging.seats]
         censored: RoundProposal = proposal.model_copy(
             update={"seating": proposal.seating.model_copy(update={"applicants": friends})}
         )
@@ -92,7 +92,10 @@ def admit_only_liars(peer: SeatPeer, liars: Container[str]) -> None:
 
 
 LIES: tuple[Callable[[SeatPeer, Container[str]], None], ...] = (
-    claim_tokens_for_zeros, return_huge_results, refuse_rounds, admit_only_liars,
+    claim_tokens_for_zeros,
+    return_huge_results,
+    refuse_rounds,
+    admit_only_liars,
 )
 
 
@@ -100,8 +103,15 @@ def forged_notice(run: RunConfig, keys: list[Keypair], *, version: int = FORGED_
     """A well-formed notice of a completed run, in which these keys have all seats."""
     roster = Roster(seats=[Seat(peer_id=key.peer_id, was_active=True) for key in keys], seeds=["0" * 64])
     proposal = RoundProposal(
-        fragment=0, version=version, base="0" * 64, members=roster.peers, parts=[Part(start=0, end=1, owner=0)],
-        nonce="0" * 16, push_s=1.0, bits=4, format=run.newest_format,
+        fragment=0,
+        version=version,
+        base="0" * 64,
+        members=roster.peers,
+        parts=[Part(start=0, end=1, owner=0)],
+        nonce="0" * 16,
+        push_s=1.0,
+        bits=4,
+        format=run.newest_format,
         seating=Seating(roster=roster.hash, tokens=run.train.total_tokens, applicants=[]),
     )
     named = [Contributor(member=member, tokens=1) for member in range(len(keys))]

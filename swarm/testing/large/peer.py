@@ -44,8 +44,16 @@ class Neighbourhood(Protocol):
 
 class SeatPeer(Peer):
     def __init__(
-        self, around: Environment, key: Keypair, disk: Disk, swarm: Neighbourhood, *, name: str,
-        holds: tuple[int, ...], uplink_bytes_per_s: float, every_s: float,
+        self,
+        around: Environment,
+        key: Keypair,
+        disk: Disk,
+        swarm: Neighbourhood,
+        *,
+        name: str,
+        holds: tuple[int, ...],
+        uplink_bytes_per_s: float,
+        every_s: float,
     ) -> None:
         """It begins with the states on its `disk`, like a peer that has been running all along."""
         self.sent_bytes = Counter[str]()
@@ -82,8 +90,12 @@ class SeatPeer(Peer):
         speed = self._tokens / self._every_s if self.training and self.averager.may_train() else 0.0
         ledgers = [fragment.ledger for fragment in self.averager._fragments.values()]
         key = (
-            [(ledger.state.digest, ledger.pending_tokens) for ledger in ledgers], standby.duty, standby.notices, speed,
-            self.averager.leaving, self.around.loop.time() // BEAT_S,
+            [(ledger.state.digest, ledger.pending_tokens) for ledger in ledgers],
+            standby.duty,
+            standby.notices,
+            speed,
+            self.averager.leaving,
+            self.around.loop.time() // BEAT_S,
         )
         if self._status is None or self._status[0] != key:
             seats = {"duty": standby.duty, "notices": standby.notices, "tokens_per_s": speed}
@@ -152,8 +164,15 @@ class SeatPeer(Peer):
         return self._busy_until - now
 
     async def call(
-        self, peer_id: str, method: str, header: Mapping[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, max_answer: int = 0, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: Mapping[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        maddrs: Iterable[str] = (),
     ) -> Answer:
         delay_s = self._delay_s(_size(header or {}, body))
         await asyncio.sleep(min(delay_s, deadline_s))
@@ -165,14 +184,25 @@ class SeatPeer(Peer):
         return await super().call(peer_id, method, header, body, deadline_s=deadline_s - delay_s, max_answer=max_answer)
 
     async def notify(
-        self, peer_id: str, method: str, header: Mapping[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: Mapping[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        maddrs: Iterable[str] = (),
     ) -> None:
         await asyncio.sleep(self._delay_s(_size(header or {}, body)))
         await super().notify(peer_id, method, header, body, deadline_s=deadline_s)
 
     def serve(
-        self, asker: str, call: object, method: str, header: dict[str, Any], body: bytes,
+        self,
+        asker: str,
+        call: object,
+        method: str,
+        header: dict[str, Any],
+        body: bytes,
         answer: Callable[[Answer | NetworkError], None],
     ) -> None:
         def answer_through_uplink(content: Answer | NetworkError) -> None:

@@ -80,6 +80,6 @@ class Surplus:
 
     def _draw(self, seed: str) -> torch.Tensor:
         if seed not in self._lots:
-            self._lots = dict(list(self._lots.items())[1 - KEPT_DRAWS:])
+            self._lots = dict(list(self._lots.items())[1 - KEPT_DRAWS :])
             self._lots[seed] = torch.tensor([lot(seed, peer_id) for peer_id in self.ids], dtype=torch.float64)
         return self._lots[seed]

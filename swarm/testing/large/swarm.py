@@ -34,8 +34,17 @@ LAYOUT_COLUMNS = 40
 
 class LargeSwarm:
     def __init__(
-        self, loop: StepLoop, size: int, *, seats: int, founders: int, values: tuple[int, ...] = (640,),
-        lying: float = 0.0, uplink_bytes_per_s: float = 1e6, total_tokens: int = 10**12, seed: int = 0,
+        self,
+        loop: StepLoop,
+        size: int,
+        *,
+        seats: int,
+        founders: int,
+        values: tuple[int, ...] = (640,),
+        lying: float = 0.0,
+        uplink_bytes_per_s: float = 1e6,
+        total_tokens: int = 10**12,
+        seed: int = 0,
         stages: tuple[tuple[int, ...], ...] = (),
     ) -> None:
         """`size` peers, of which the first `founders` begin the run. The very first one is its owner. `values`: of each
@@ -46,13 +55,19 @@ class LargeSwarm:
         self._stages = stages or (tuple(range(len(values))),)
         self.keys = [self._new_key() for _ in range(size)]
         self.run = RunConfig(
-            name="large", fragments=len(values), format=3, model=ModelConfig(config={"model_type": "gptj"}),
-            data=DataConfig(stdlib=True), access=AccessConfig(self.keys[0].peer_id, "open"),
+            name="large",
+            fragments=len(values),
+            format=3,
+            model=ModelConfig(config={"model_type": "gptj"}),
+            data=DataConfig(stdlib=True),
+            access=AccessConfig(self.keys[0].peer_id, "open"),
             train=TrainConfig(
                 total_tokens=total_tokens, batch_sequences=1, sequence_length=STEP_TOKENS, learning_rate=STEP
             ),
             averaging=AveragingConfig(
-                seats=seats, tokens_per_round=seats * STEPS_PER_ROUND * STEP_TOKENS, outer_momentum=0.0,
+                seats=seats,
+                tokens_per_round=seats * STEPS_PER_ROUND * STEP_TOKENS,
+                outer_momentum=0.0,
                 max_round_s=2 * STEPS_PER_ROUND * STEP_S,
             ),
         )
@@ -88,8 +103,14 @@ class LargeSwarm:
         """Start a real peer. Without a `disk` it has the state that the rows hold, and has joined through the owner."""
         disk = disk or Disk(states=dict(self._old_states), trusted=frozenset({self.keys[0].peer_id}))
         peer = self.peers[row] = SeatPeer(
-            self._around, self.keys[row], disk, self, name=f"p{row}.{self._num_keys}.{len(self.books.peers)}",
-            holds=self._stages[row % len(self._stages)], uplink_bytes_per_s=self._uplink_bytes_per_s, every_s=STEP_S,
+            self._around,
+            self.keys[row],
+            disk,
+            self,
+            name=f"p{row}.{self._num_keys}.{len(self.books.peers)}",
+            holds=self._stages[row % len(self._stages)],
+            uplink_bytes_per_s=self._uplink_bytes_per_s,
+            every_s=STEP_S,
         )
         self.surplus.is_real[row] = True
         if self._lies[row]:
@@ -191,7 +212,12 @@ class LargeSwarm:
         if version not in self._statuses:
             state = self._old_states[0]
             self._statuses[version] = Status(
-                run_id=self.run.run_id, name="row", role="trainer", duty="waiting", notices=[version], pending=[0],
+                run_id=self.run.run_id,
+                name="row",
+                role="trainer",
+                duty="waiting",
+                notices=[version],
+                pending=[0],
                 heads=[Tip(version=state.version, digest=state.digest, tokens=state.tokens)],
                 formats=list(SPOKEN_FORMATS),
             )

@@ -40,7 +40,12 @@ class BaseLoader:
     """Loads consecutive fragments once."""
 
     def __init__(
-        self, run: RunConfig, skeleton: CausalModel, *, weights_from: str | None, device: torch.device,
+        self,
+        run: RunConfig,
+        skeleton: CausalModel,
+        *,
+        weights_from: str | None,
+        device: torch.device,
         cache: BaseCache | None,
     ) -> None:
         """`weights_from`: the folder of the model, or that of what peers have sent."""

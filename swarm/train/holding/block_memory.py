@@ -97,7 +97,8 @@ def _trace(model: Any, block: nn.Module, setting: BlockSetting, length: int, mas
     dtype, body = torch.bfloat16 if setting.uses_bf16 else torch.float32, model.base_model
     stays_fp32 = is_adapted(model)
     weights = {
-        name: weight.detach().to(dtype).requires_grad_(weight.requires_grad) for name, weight in body.named_parameters()
+        name: weight.detach().to(dtype).requires_grad_(weight.requires_grad)
+        for name, weight in body.named_parameters()
         if setting.uses_bf16 and not (stays_fp32 and weight.requires_grad)
     }
     width = model.get_input_embeddings().weight.shape[1]
@@ -119,8 +120,10 @@ def _trace(model: Any, block: nn.Module, setting: BlockSetting, length: int, mas
         raise _BlockDone
 
     with (
-        block.register_forward_pre_hook(begin, with_kwargs=True), block.register_forward_hook(end),
-        torch.enable_grad(), memory,
+        block.register_forward_pre_hook(begin, with_kwargs=True),
+        block.register_forward_hook(end),
+        torch.enable_grad(),
+        memory,
     ):
         autocast = torch.autocast("cpu", torch.bfloat16, enabled=setting.autocast)
         with contextlib.suppress(_BlockDone), autocast, _DeviceKernels(setting):
@@ -178,8 +181,13 @@ class _DeviceKernels(TorchFunctionMode):
         return func(*args, **options)
 
     def _attention(
-        self, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, attn_mask: torch.Tensor | None = None,
-        dropout_p: float = 0.0, **options: Any,
+        self,
+        query: torch.Tensor,
+        key: torch.Tensor,
+        value: torch.Tensor,
+        attn_mask: torch.Tensor | None = None,
+        dropout_p: float = 0.0,
+        **options: Any,
     ) -> Any:
         has_flash = self._setting.has_flash_attention and query.dtype != torch.float32
         if self._setting.device_type == "cuda" and not has_flash:  # see grouped_attention.py

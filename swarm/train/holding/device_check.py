@@ -35,8 +35,13 @@ from swarm.version import VERSION
 CHECK_VOCABULARY = 50_257
 """GPT-2's. Some kernels fail only in sums over more than 32,767 values, or over an odd number of them"""
 CHECK_MODEL = {
-    "model_type": "llama", "num_hidden_layers": 2, "hidden_size": 64, "intermediate_size": 128,
-    "num_attention_heads": 2, "num_key_value_heads": 1, "vocab_size": CHECK_VOCABULARY,
+    "model_type": "llama",
+    "num_hidden_layers": 2,
+    "hidden_size": 64,
+    "intermediate_size": 128,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "vocab_size": CHECK_VOCABULARY,
 }
 CHECK_TEXTS = (((1, 40), (8, 24)),) * 2
 CHECK_RATE = 1e-3
@@ -102,7 +107,11 @@ def inner_optimizer_on(run: RunConfig, device: torch.device, mode: MemoryMode) -
     held.model.to(device)  # type: ignore[arg-type]
     mode.prepare_model(held.model)
     return InnerOptimizer(
-        held.model, held.fragments, run, optimizer_bits=mode.optimizer_bits, at_once=mode.forward_sequences,
+        held.model,
+        held.fragments,
+        run,
+        optimizer_bits=mode.optimizer_bits,
+        at_once=mode.forward_sequences,
         autocast=mode.autocast,
     )
 
@@ -158,7 +167,8 @@ def choose_checked_device(
         return device, reason, config
     if config.device != "auto":
         raise ConfigError(
-            f"{name} does not train correctly", why=problem,
+            f"{name} does not train correctly",
+            why=problem,
             do=f"use --device cpu, or update the driver and torch. {REPORT_DEVICE}",
         )
     emit(Warning(f"{name} does not train correctly ({problem}): using the CPU. {REPORT_DEVICE}"))

@@ -46,9 +46,14 @@ def _with_base(
         compact = {name for name in own if is_frozen_matrix_name(name) or own[name].element_size() == BF16_BYTES}
         base_bytes, counts = sum(own[name].nbytes for name in compact), [weights[block] for block in blocks]
         read_at_once = min(sum(counts), max(SOURCE_VALUES_AT_ONCE, *counts))
-        found.append(replace(
-            size, base_bytes=base_bytes, base_values=sum(own[name].numel() for name in own.keys() - compact),
-            largest_matrix=matrix, tied_bytes=own[tied_lm_head].nbytes if tied_lm_head in compact else 0,
-            loading_bytes=read_at_once * (BF16_BYTES if is_half else FP32_BYTES) + base_bytes,
-        ))
+        found.append(
+            replace(
+                size,
+                base_bytes=base_bytes,
+                base_values=sum(own[name].numel() for name in own.keys() - compact),
+                largest_matrix=matrix,
+                tied_bytes=own[tied_lm_head].nbytes if tied_lm_head in compact else 0,
+                loading_bytes=read_at_once * (BF16_BYTES if is_half else FP32_BYTES) + base_bytes,
+            )
+        )
     return found

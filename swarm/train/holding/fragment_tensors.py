@@ -49,7 +49,11 @@ class InitialFragment:
 
 
 def build_fragment(
-    run: RunConfig, index: int, *, device: torch.device, settings: MemoryMode,
+    run: RunConfig,
+    index: int,
+    *,
+    device: torch.device,
+    settings: MemoryMode,
     on_training_thread: Callable[[Callable[[], None]], None] = lambda work: work(),
 ) -> tuple[FragmentTensors, InitialFragment]:
     """Build a fragment with its initial weights. Raises ConfigError as `build_held_model` does.

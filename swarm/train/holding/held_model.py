@@ -49,8 +49,12 @@ class HeldModel:
 
 
 def build_held_model(
-    run: RunConfig, *, part: tuple[int, int] | None = None, weights_from: str | None = None,
-    device: torch.device = CPU, cache: BaseCache | None = None,
+    run: RunConfig,
+    *,
+    part: tuple[int, int] | None = None,
+    weights_from: str | None = None,
+    device: torch.device = CPU,
+    cache: BaseCache | None = None,
 ) -> HeldModel:
     """Build the fragments [first, end) of `part`, or the whole model without it.
 
@@ -69,7 +73,8 @@ def build_held_model(
         held = fragments[slice(*part)]
         if not held or part[1] > run.fragments:
             raise ConfigError(
-                f"there are no fragments {part[0]}:{part[1]}", why=f"the run has {run.fragments}, counted from 0",
+                f"there are no fragments {part[0]}:{part[1]}",
+                why=f"the run has {run.fragments}, counted from 0",
                 do=f"choose from 0:{run.fragments}",
             )
         if run.model.lora is None:

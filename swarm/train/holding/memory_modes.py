@@ -94,19 +94,27 @@ class MemoryMode:
         halved = "fp32 adapters on bfloat16" if self.adapters else "bfloat16 weights with 8 further bits"
         weights = halved if self.uses_bf16 else "fp32 weights"
         products = "float16 with loss scaling" if self.uses_fp16 else "bfloat16"
-        how = "".join([
-            f", products in {products}" if self.autocast and not self.uses_bf16 else "",
-            ", activation recomputation" if self.recompute else "",
-            f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
-            if self.forward_sequences else "",
-            RETENTION_WORDS.get(self.retention.name, ""),
-        ])
+        how = "".join(
+            [
+                f", products in {products}" if self.autocast and not self.uses_bf16 else "",
+                ", activation recomputation" if self.recompute else "",
+                f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
+                if self.forward_sequences
+                else "",
+                RETENTION_WORDS.get(self.retention.name, ""),
+            ]
+        )
         return f"{weights}, {self.optimizer_bits}-bit moments{how}"
 
 
 def memory_modes(
-    run: RunConfig, config: PeerConfig, device: torch.device, *, round_bytes: int,
-    problem: Callable[..., str] | None = None, fast_bf16: bool | None = None,
+    run: RunConfig,
+    config: PeerConfig,
+    device: torch.device,
+    *,
+    round_bytes: int,
+    problem: Callable[..., str] | None = None,
+    fast_bf16: bool | None = None,
 ) -> Iterator[MemoryMode]:
     """The modes that this machine can use, from the fastest to the one that takes least memory. Raises ConfigError
     if `config` asks for one that it cannot use.
@@ -144,8 +152,14 @@ def memory_modes(
             # autocast lets fp32 adapters meet bfloat16 activations in any module
             autocast = adapters and (is_fast or (half is None and device.type != "mps")) if halved else casts
             mode = MemoryMode(
-                halved, bits, recompute=recompute, base=config.base, autocast=autocast, adapters=adapters,
-                home=config.home, uses_fp16=autocast and half == torch.float16,
+                halved,
+                bits,
+                recompute=recompute,
+                base=config.base,
+                autocast=autocast,
+                adapters=adapters,
+                home=config.home,
+                uses_fp16=autocast and half == torch.float16,
                 may_use_eight_bits=bits == 32 and any(other == 8 for _, other in precisions),
             )
             yield from _with_forward_sizes(mode, run, device, round_bytes=round_bytes)

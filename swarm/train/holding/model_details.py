@@ -49,7 +49,12 @@ REFUSED_BY_PEFT = dict.fromkeys(("falcon_h1", "falcon_mamba", "mamba", "mamba2",
 
 
 def run_to_start(
-    run: RunConfig, file: Path | None, home: Path, *, folder: str | None, files: LocalFiles,
+    run: RunConfig,
+    file: Path | None,
+    home: Path,
+    *,
+    folder: str | None,
+    files: LocalFiles,
     emit: Callable[[Check | Warning], object],
 ) -> RunConfig:
     """The run that a peer with this home folder starts from the settings `run`, which are those of the run `file`.
@@ -70,7 +75,11 @@ def run_to_start(
 
 
 def previewed_run(
-    run: RunConfig, config: PeerConfig, file: Path | None, *, files: LocalFiles,
+    run: RunConfig,
+    config: PeerConfig,
+    file: Path | None,
+    *,
+    files: LocalFiles,
     emit: Callable[[Check | Warning], object],
 ) -> RunConfig:
     """`run_to_start` for a run as its file has it, whose model may be a folder."""
@@ -109,10 +118,19 @@ def with_model_details(run: RunConfig, *, folder: str | None, files: LocalFiles,
 
 def _is_stored(run: RunConfig, home: Path) -> bool:
     def settings(one: RunConfig) -> bytes:
-        return canonical_json(replace(
-            one, initial_digests=[], base_digests=[], tokenizer_digest="", text_digest="", nonce="", access=None,
-            format=SPOKEN_FORMATS[1], tokenizer=one.tokenizer.removeprefix("./"),
-        ))
+        return canonical_json(
+            replace(
+                one,
+                initial_digests=[],
+                base_digests=[],
+                tokenizer_digest="",
+                text_digest="",
+                nonce="",
+                access=None,
+                format=SPOKEN_FORMATS[1],
+                tokenizer=one.tokenizer.removeprefix("./"),
+            )
+        )
 
     for file in home.glob(f"runs/{run.name}-*/run.json"):
         with contextlib.suppress(OSError, ConfigError):
@@ -124,13 +142,17 @@ def _is_stored(run: RunConfig, home: Path) -> bool:
 def _differences(run: RunConfig, detailed: RunConfig) -> str:
     """What goes wrong in a run without the details."""
     before, after = run.model.lora or LoraConfig(), detailed.model.lora or LoraConfig()
-    return ", and ".join(text for text, applies in (
-        ("trains no adapters of the experts", before.expert_rank != after.expert_rank),
-        ("cannot learn the untrained tokens that it uses", before.tokens != after.tokens),
-        ("has adapters that PEFT does not load", before.targets != after.targets),
-        ("loses the buffers, towers or processor files of its model", bool(detailed.extras_digest)),
-        ("is wrong at peers that hold a part of this model", run.fragments != detailed.fragments),
-    ) if applies)
+    return ", and ".join(
+        text
+        for text, applies in (
+            ("trains no adapters of the experts", before.expert_rank != after.expert_rank),
+            ("cannot learn the untrained tokens that it uses", before.tokens != after.tokens),
+            ("has adapters that PEFT does not load", before.targets != after.targets),
+            ("loses the buffers, towers or processor files of its model", bool(detailed.extras_digest)),
+            ("is wrong at peers that hold a part of this model", run.fragments != detailed.fragments),
+        )
+        if applies
+    )
 
 
 def _with_lora(run: RunConfig, lora: LoraConfig) -> RunConfig:
@@ -140,8 +162,11 @@ def _with_lora(run: RunConfig, lora: LoraConfig) -> RunConfig:
 def _with_expert_rank(lora: LoraConfig, model: CausalModel, say: Note) -> LoraConfig:
     blocks = model.get_submodule(find_blocks(model)[0])
     if not any(fused_names(module) for module in blocks.modules()):
-        if any("expert" in type(module).__name__.lower() and tensor.ndim == 3
-               for module in blocks.modules() for tensor in module.parameters(recurse=False)):
+        if any(
+            "expert" in type(module).__name__.lower() and tensor.ndim == 3
+            for module in blocks.modules()
+            for tensor in module.parameters(recurse=False)
+        ):
             say(f"the experts of a {model.config.model_type} model get no adapters, only its other layers do")
         return lora
     if lora.expert_rank is not None:

@@ -86,7 +86,13 @@ class ModelSender:
     """Answers newcomers, on the network's event loop."""
 
     def __init__(
-        self, run: RunConfig, endpoint: Endpoint, tensors: HeldTensors, *, base: str | None, run_folder: Path,
+        self,
+        run: RunConfig,
+        endpoint: Endpoint,
+        tensors: HeldTensors,
+        *,
+        base: str | None,
+        run_folder: Path,
         cache: BaseCache | None = None,
     ) -> None:
         """`base`: the folder where this machine has the run's model."""
@@ -122,7 +128,7 @@ class ModelSender:
         if not self._files:
             raise PeerRefused("the tokenizer is not here")
         content = self._files.get(asked.name, b"")
-        return {"exists": asked.name in self._files}, content[asked.start:asked.start + SHARED_CHUNK_BYTES]
+        return {"exists": asked.name in self._files}, content[asked.start : asked.start + SHARED_CHUNK_BYTES]
 
     async def _on_extras(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         def read(start: int) -> bytes:
@@ -183,7 +189,8 @@ class ModelReceiver:
         layout = self._layouts[index]
         tensors = {name: torch.empty(like.shape, dtype=wire_dtype(self._run, like)) for name, like in layout.items()}
         chunks = (
-            (name, chunk) for name, tensor in tensors.items()
+            (name, chunk)
+            for name, tensor in tensors.items()
             for chunk in tensor.view(-1).split(SHARED_CHUNK_BYTES // tensor.itemsize)  # type: ignore[no-untyped-call]
         )
 
@@ -224,6 +231,7 @@ class ModelReceiver:
 
     async def _fetch_extras(self, peer_id: str) -> None:
         """Only a few chunks are in memory at a time."""
+
         async def ask(start: int) -> bytes:
             _, body = await self._ask(peer_id, "extras", start=start)
             if len(body) != min(EXTRAS_CHUNK_BYTES, self._run.extras_bytes - start):
@@ -235,7 +243,7 @@ class ModelReceiver:
         try:
             with partial.open("wb") as file:
                 for first in range(0, len(starts), CHUNKS_AT_ONCE):
-                    content = b"".join(await asyncio.gather(*map(ask, starts[first:first + CHUNKS_AT_ONCE])))
+                    content = b"".join(await asyncio.gather(*map(ask, starts[first : first + CHUNKS_AT_ONCE])))
                     digest.update(content)
                     await asyncio.to_thread(file.write, content)
             if digest.hexdigest() != self._run.extras_digest:

@@ -71,7 +71,9 @@ class HoldingPlan:
             size.num_parameters for size in sizes
         )
         kept = replace(  # a short run does not fill its history
-            kept, leases=0, results_bytes=min(kept.results_bytes, _result_bytes(run, values)),
+            kept,
+            leases=0,
+            results_bytes=min(kept.results_bytes, _result_bytes(run, values)),
             own_contribution_values=min(kept.own_contribution_values, values // len(sizes)),
         )
         alone = replace(self.planner, memory_mode=replace(mode, retention=kept))
@@ -144,7 +146,8 @@ def _plan_for_sampling(
     plan = modes.best(everything, "it fits")
     if not plan.memory_plan.fits:
         raise SwarmError(
-            "this run needs the whole model, which does not fit", why=f"{why}:\n{plan.memory_plan.table()}",
+            "this run needs the whole model, which does not fit",
+            why=f"{why}:\n{plan.memory_plan.table()}",
             do="use a machine with more memory, or allow more (--max-memory)",
         )
     return plan
@@ -154,8 +157,13 @@ class MemoryModeSelector:
     """Tries the memory modes that this machine can use, from the fastest to the one that takes least memory."""
 
     def __init__(
-        self, planner: MemoryPlanner, config: PeerConfig, *, device: torch.device,
-        problem: Callable[..., str] | None = None, fast_bf16: bool | None = None,
+        self,
+        planner: MemoryPlanner,
+        config: PeerConfig,
+        *,
+        device: torch.device,
+        problem: Callable[..., str] | None = None,
+        fast_bf16: bool | None = None,
     ) -> None:
         """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
         run, has_flash = planner.run, has_fast_bf16(device) if fast_bf16 is None else fast_bf16
@@ -198,6 +206,7 @@ class MemoryModeSelector:
 
     def _levels(self) -> Iterator[list[MemoryPlanner]]:
         """All planners, grouped by precision and recomputation. Those of one group are about equally fast."""
+
         def level(planner: MemoryPlanner) -> tuple[bool, int, bool]:
             return planner.memory_mode.uses_bf16, planner.memory_mode.optimizer_bits, planner.memory_mode.recompute
 
@@ -300,12 +309,22 @@ class MemoryPlanner:
         returns_memory = mode.retention.name == MINIMAL_RETENTION.name  # see participant/first_part.py
         is_sliced = self.device_type == "cpu" and self.work.adapters and not mode.uses_bf16
         work = replace(
-            self.work, microbatches_in_flight=in_flight, uses_bf16=mode.uses_bf16, retention=mode.retention,
-            optimizer_bits=mode.optimizer_bits, recompute=mode.recompute, forward_sequences=mode.forward_sequences,
-            batch_sequences=self.run.train.batch_sequences if is_whole else 0, autocast=mode.autocast,
-            keeps_parts=mode.keeps_parts, block=self._block, validates=self.validates and is_whole,
+            self.work,
+            microbatches_in_flight=in_flight,
+            uses_bf16=mode.uses_bf16,
+            retention=mode.retention,
+            optimizer_bits=mode.optimizer_bits,
+            recompute=mode.recompute,
+            forward_sequences=mode.forward_sequences,
+            batch_sequences=self.run.train.batch_sequences if is_whole else 0,
+            autocast=mode.autocast,
+            keeps_parts=mode.keeps_parts,
+            block=self._block,
+            validates=self.validates and is_whole,
             keeps_heap=self.device_type == "cpu" and self._block is not None and not returns_memory,
-            chunk_targets=mode.chunk_targets, uses_fp16=mode.uses_fp16, lm_head_slice=SLICE_ROWS if is_sliced else 0,
+            chunk_targets=mode.chunk_targets,
+            uses_fp16=mode.uses_fp16,
+            lm_head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
         )
         size = sum(sizes[1:], start=sizes[0])
@@ -317,9 +336,16 @@ class MemoryPlanner:
         bound = work.block_bytes.kept * blocks * self.run.train.batch_sequences
         if self.block_meter is None or bound < MEASURE_ABOVE_BYTES:
             return None
-        return self.block_meter.measure(BlockSetting(
-            work.sequence_length, work.masked, mode.uses_bf16, mode.autocast, self.device_type, self.has_flash_attention
-        ))
+        return self.block_meter.measure(
+            BlockSetting(
+                work.sequence_length,
+                work.masked,
+                mode.uses_bf16,
+                mode.autocast,
+                self.device_type,
+                self.has_flash_attention,
+            )
+        )
 
 
 def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int) -> MemoryPlanner:
@@ -330,13 +356,19 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     phase = run.all_phases()[0]
     sampled_tokens = phase.group_size * run.train.sequence_length if phase.objective == "grpo" else 0
     work = Workload(
-        hidden_size=text_config.hidden_size, num_heads=getattr(text_config, "num_attention_heads", 0),
-        sequence_length=run.train.sequence_length, microbatch_sequences=microbatch_sequences(run),
-        microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run), averaging_bits=max_bits(run),
-        buffers=outer_step.num_buffers(run), is_sync=not run.averaging.method.has_inner_steps, on_gpu=on_gpu,
+        hidden_size=text_config.hidden_size,
+        num_heads=getattr(text_config, "num_attention_heads", 0),
+        sequence_length=run.train.sequence_length,
+        microbatch_sequences=microbatch_sequences(run),
+        microbatches_per_step=run.train.batch_sequences // microbatch_sequences(run),
+        averaging_bits=max_bits(run),
+        buffers=outer_step.num_buffers(run),
+        is_sync=not run.averaging.method.has_inner_steps,
+        on_gpu=on_gpu,
         masked=run.is_mixture,
         muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
-        loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0, adapters=is_adapted(whole),
+        loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
+        adapters=is_adapted(whole),
         cache_values=sampled_tokens and sampled_tokens * cache_values(whole.config),
     )
     sizes = fragment_sizes(run, whole, fragments)

@@ -65,20 +65,32 @@ class PipelineService:
 
 
 async def start_pipeline_service(
-    run: RunConfig, held: HeldModel, inner: OptimizerSet, averager: Averager, network: Network, boundary: Boundary, *,
-    in_flight: int, mode: MemoryMode,
+    run: RunConfig,
+    held: HeldModel,
+    inner: OptimizerSet,
+    averager: Averager,
+    network: Network,
+    boundary: Boundary,
+    *,
+    in_flight: int,
+    mode: MemoryMode,
 ) -> PipelineService:
     """On the network's thread. From now on other peers may send microbatches. `in_flight`: how many fit into memory at
     once."""
+
     def warn(text: str) -> None:
         averager.context.emit(Warning(text))
 
     first, end = held.fragments[0].index, held.fragments[-1].index + 1
     work = WorkQueue()
     compute = StageCompute(
-        held.stage, {f.index: f for f in held.fragments}, inner.parameters,
-        oom_splitter=OomSplitter(max_sequences=mode.forward_sequences or None, warn=warn), autocast=mode.autocast,
-        keeps_parts=mode.keeps_parts, training_loss=loss_of(run),
+        held.stage,
+        {f.index: f for f in held.fragments},
+        inner.parameters,
+        oom_splitter=OomSplitter(max_sequences=mode.forward_sequences or None, warn=warn),
+        autocast=mode.autocast,
+        keeps_parts=mode.keeps_parts,
+        training_loss=loss_of(run),
     )
     compute.oom_splitter.next_mode = NextMode(mode, lambda: compute.stage.model, inner)
     if isinstance(inner, InnerOptimizer):
@@ -90,25 +102,47 @@ async def start_pipeline_service(
     steps = make_steps(run, inner, compute, averager, announce=lambda: network.submit(averager.announce()))
     router, reputation = Router(clock=asyncio.get_running_loop().time, rng=random.Random()), averager.context.reputation
     chain = MicrobatchHandler(
-        network.peer_id, link_calls, work, compute, router,
+        network.peer_id,
+        link_calls,
+        work,
+        compute,
+        router,
         shape=ModelShape.of(
             run, hidden=config.hidden_size, vocabulary=config.vocab_size, positions=max_positions(config)
-        ), first=first, end=end,
-        max_in_flight=in_flight, holders=lambda: transport.stage_peers(network.directory.alive()), bits=bits,
-        back_bits=back_bits, is_ready=steps.is_ready,
+        ),
+        first=first,
+        end=end,
+        max_in_flight=in_flight,
+        holders=lambda: transport.stage_peers(network.directory.alive()),
+        bits=bits,
+        back_bits=back_bits,
+        is_ready=steps.is_ready,
         is_alive=lambda peer_id: peer_id in network.directory.alive(),
-        first_held=lambda peer_id: transport.first_held(network.directory, peer_id), is_caught=reputation.is_caught,
+        first_held=lambda peer_id: transport.first_held(network.directory, peer_id),
+        is_caught=reputation.is_caught,
     )
     numbers = itertools.count(int(time.time() * 1000) * NUMBERS_A_MS)
     AnswerChecks(
-        network.peer_id, chain, link_calls, router, reputation, numbers=numbers, spawn=averager.context.spawn,
+        network.peer_id,
+        chain,
+        link_calls,
+        router,
+        reputation,
+        numbers=numbers,
+        spawn=averager.context.spawn,
         rng=random.Random(),
     )
 
     def new_origin(stream: TextStream, on_done: Callable[[float, int], None]) -> Origin:
         return Origin(
-            network.peer_id, chain, link_calls, draw=lambda: next_batch_async(stream, microbatch_sequences(run)),
-            numbers=numbers, max_in_flight=chain.max_in_flight, on_done=on_done, warn=warn,
+            network.peer_id,
+            chain,
+            link_calls,
+            draw=lambda: next_batch_async(stream, microbatch_sequences(run)),
+            numbers=numbers,
+            max_in_flight=chain.max_in_flight,
+            on_done=on_done,
+            warn=warn,
         )
 
     transport.register_handlers(chain, network.endpoint)

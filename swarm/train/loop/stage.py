@@ -30,8 +30,14 @@ need this one for their microbatches in flight"""
 
 class StageTrainer(Trainer):
     def __init__(
-        self, run: RunConfig, serving: PipelineService, averager: Averager, network: Network, *,
-        stream: TextStream | None, on_step: Callable[[float, int], None] = lambda loss, tokens: None,
+        self,
+        run: RunConfig,
+        serving: PipelineService,
+        averager: Averager,
+        network: Network,
+        *,
+        stream: TextStream | None,
+        on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
         """`stream`: the text, if this peer starts with the first fragment."""
         super().__init__(run, serving, averager, network, on_step=on_step)

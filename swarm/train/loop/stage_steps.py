@@ -47,6 +47,7 @@ class StageSteps:
 
         `terms`: the number of targets or pairs that the gradient is the mean of. `between` is called after each
         fragment, so that rounds need not wait for the whole step, which takes seconds for a large model on a CPU."""
+
         @contextlib.contextmanager
         def within(fragment: int) -> Iterator[None]:
             with self._averager.weights_lock(fragment):
@@ -105,7 +106,12 @@ class SyncSteps(StageSteps):
     """The steps of a `sync` run."""
 
     def __init__(
-        self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager, *,
+        self,
+        run: RunConfig,
+        inner: OptimizerSet,
+        compute: StageCompute,
+        averager: Averager,
+        *,
         announce: Callable[[], object],
     ) -> None:
         super().__init__(run, inner, compute, averager)
@@ -153,7 +159,11 @@ class SyncSteps(StageSteps):
 
 
 def make_steps(
-    run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager, *,
+    run: RunConfig,
+    inner: OptimizerSet,
+    compute: StageCompute,
+    averager: Averager,
+    *,
     announce: Callable[[], object] = lambda: None,
 ) -> StageSteps:
     """`announce` notifies other peers that there are gradients to average."""

@@ -39,7 +39,12 @@ class Trainer(ABC):
     """Other threads may read its properties at any time."""
 
     def __init__(
-        self, run: RunConfig, serving: PipelineService, averager: Averager, network: Network, *,
+        self,
+        run: RunConfig,
+        serving: PipelineService,
+        averager: Averager,
+        network: Network,
+        *,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
         """`on_step(loss, tokens)` is called after each inner step or microbatch of this peer's own text."""

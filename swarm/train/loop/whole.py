@@ -23,8 +23,15 @@ SYNC_POLL_S = 0.05
 
 class WholeModelTrainer(Trainer):
     def __init__(
-        self, run: RunConfig, inner: InnerOptimizer, stream: TextStream, serving: PipelineService, averager: Averager,
-        network: Network, *, on_step: Callable[[float, int], None] = lambda loss, tokens: None,
+        self,
+        run: RunConfig,
+        inner: InnerOptimizer,
+        stream: TextStream,
+        serving: PipelineService,
+        averager: Averager,
+        network: Network,
+        *,
+        on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
         super().__init__(run, serving, averager, network, on_step=on_step)
         self._inner, self._stream = inner, stream

@@ -29,7 +29,10 @@ def adamw(parameters: Sequence[torch.nn.Parameter], train: TrainConfig) -> torch
     ]
     return torch.optim.AdamW(
         [group for group in groups if group["params"]],
-        lr=train.learning_rate, betas=train.betas, eps=EPS, fused=True,
+        lr=train.learning_rate,
+        betas=train.betas,
+        eps=EPS,
+        fused=True,
     )
 
 
@@ -88,9 +91,20 @@ class StridedAdamW:
             for start, end in split_bf16.value_ranges(parameter):
                 weights, (first, second) = split_bf16.read_fp32(parameter, start, end), moments.read(start, end)
                 functional_adamw(
-                    [weights], [flat[start:end].to(torch.float32) * scale], [first], [second], [],
-                    [weights.new_full((), earlier)], fused=True, amsgrad=False, maximize=False,
-                    beta1=self._betas[0], beta2=self._betas[1], lr=learning_rate, weight_decay=decay, eps=eps,
+                    [weights],
+                    [flat[start:end].to(torch.float32) * scale],
+                    [first],
+                    [second],
+                    [],
+                    [weights.new_full((), earlier)],
+                    fused=True,
+                    amsgrad=False,
+                    maximize=False,
+                    beta1=self._betas[0],
+                    beta2=self._betas[1],
+                    lr=learning_rate,
+                    weight_decay=decay,
+                    eps=eps,
                 )
                 split_bf16.write_fp32(parameter, start, weights, random_from=self._random)
                 moments.write(start, first, second)

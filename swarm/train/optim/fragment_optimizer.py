@@ -24,8 +24,13 @@ from swarm.train.optim.muon import Muon
 
 class FragmentOptimizer:
     def __init__(
-        self, parameters: Sequence[torch.nn.Parameter], train: TrainConfig, *, bits: int = 32,
-        hidden: Sequence[bool] = (), by_token: Sequence[bool] = (),
+        self,
+        parameters: Sequence[torch.nn.Parameter],
+        train: TrainConfig,
+        *,
+        bits: int = 32,
+        hidden: Sequence[bool] = (),
+        by_token: Sequence[bool] = (),
     ) -> None:
         """`bits` of AdamW's two moments: 32 or 8. `hidden` and `by_token`: for each parameter, what `TensorSpec` says
         of it; empty: false for all."""

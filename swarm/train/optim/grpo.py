@@ -52,8 +52,14 @@ class RolloutStats(NamedTuple):
 
 class GrpoOptimizer(InnerOptimizer):
     def __init__(
-        self, model: CausalModel, fragments: Sequence[FragmentSpec], run: RunConfig, sampler: RolloutSampler,
-        *, prompts_at_once: int | None = None, **options: Any,
+        self,
+        model: CausalModel,
+        fragments: Sequence[FragmentSpec],
+        run: RunConfig,
+        sampler: RolloutSampler,
+        *,
+        prompts_at_once: int | None = None,
+        **options: Any,
     ) -> None:
         """`prompts_at_once`: most prompts that are answered together; None: all. `options`: as for `InnerOptimizer`.
         `between` is not called: no round may change the weights between sampling and the gradient."""
@@ -100,9 +106,12 @@ class GrpoOptimizer(InnerOptimizer):
             raise ConfigError("none of the prompts can be used", why="see the warnings above", do="check --data")
         try:
             with self._precision.autocast():
-                return self._sampling_splitter.run(max(1, len(prompts)), lambda at_once: self._sampler.sample(
-                    self._model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
-                ))
+                return self._sampling_splitter.run(
+                    max(1, len(prompts)),
+                    lambda at_once: self._sampler.sample(
+                        self._model, prompts, generator=self._generator, at_once=at_once, between=self._check_open
+                    ),
+                )
         except RewardError:
             self._check_open()
             raise

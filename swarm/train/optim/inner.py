@@ -24,9 +24,16 @@ from swarm.train.optim.optimizers import OptimizerSet
 
 class InnerOptimizer(OptimizerSet):
     def __init__(
-        self, model: CausalModel, fragments: Sequence[FragmentSpec], run: RunConfig, *,
-        between: Callable[[], None] = lambda: None, warn: Callable[[str], None] = lambda text: None,
-        optimizer_bits: int = 32, at_once: int = 0, autocast: bool = False,
+        self,
+        model: CausalModel,
+        fragments: Sequence[FragmentSpec],
+        run: RunConfig,
+        *,
+        between: Callable[[], None] = lambda: None,
+        warn: Callable[[str], None] = lambda text: None,
+        optimizer_bits: int = 32,
+        at_once: int = 0,
+        autocast: bool = False,
     ) -> None:
         """`fragments`: all of `model`. `between` is called before each microbatch; `warn` receives messages for the
         user. `at_once`: most sequences in a microbatch; 0: the whole batch. `autocast`: compute in 16 bits."""

@@ -63,17 +63,19 @@ class EightBitMoments:
         first, second = (
             _bitsandbytes().dequantize_blockwise(
                 self._codes[which, start:end],
-                absmax=self._scales[which, start // MOMENTS_BLOCK:-(-end // MOMENTS_BLOCK)],
-                code=self._maps[which], blocksize=MOMENTS_BLOCK,
-            ) for which in (0, 1)
+                absmax=self._scales[which, start // MOMENTS_BLOCK : -(-end // MOMENTS_BLOCK)],
+                code=self._maps[which],
+                blocksize=MOMENTS_BLOCK,
+            )
+            for which in (0, 1)
         )
         return first, second
 
     def write(self, start: int, first: torch.Tensor, second: torch.Tensor) -> None:
         for which, values in enumerate((first, second)):
             codes, state = _bitsandbytes().quantize_blockwise(values, code=self._maps[which], blocksize=MOMENTS_BLOCK)
-            self._codes[which, start:start + values.numel()] = codes
-            self._scales[which, start // MOMENTS_BLOCK:start // MOMENTS_BLOCK + len(state.absmax)] = state.absmax
+            self._codes[which, start : start + values.numel()] = codes
+            self._scales[which, start // MOMENTS_BLOCK : start // MOMENTS_BLOCK + len(state.absmax)] = state.absmax
 
     def state(self) -> list[torch.Tensor]:
         return [self._codes, self._scales]

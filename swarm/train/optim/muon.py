@@ -53,7 +53,7 @@ class Muon:
         for shape, alike in by_shape.items():
             count = _stack_height(shape)
             for first in range(0, len(alike), count):
-                self._step_stack(dict(alike[first:first + count]), learning_rate, scale)
+                self._step_stack(dict(alike[first : first + count]), learning_rate, scale)
 
     def state(self) -> list[torch.Tensor]:
         """See `FragmentOptimizer.state`."""

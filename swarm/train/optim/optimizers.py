@@ -23,9 +23,7 @@ METAL_CACHE_STEPS = 50
 class OptimizerSet:
     """Use it on the training thread, or while that is stopped."""
 
-    def __init__(
-        self, run: RunConfig, *, warn: Callable[[str], None] = lambda text: None, bits: int = 32
-    ) -> None:
+    def __init__(self, run: RunConfig, *, warn: Callable[[str], None] = lambda text: None, bits: int = 32) -> None:
         """`bits` of AdamW's moments: 32 or 8. `warn` receives messages for the user."""
         self._train, self._warn, self._bits = run.train, warn, bits
         self._optimizers: dict[int, FragmentOptimizer] = {}
@@ -42,7 +40,9 @@ class OptimizerSet:
         """Add a fragment; its moments are zero. `parameters`: by name, at least those of the fragment."""
         held = {tensor.name: parameters[tensor.name] for tensor in fragment.tensors}
         self._optimizers[fragment.index] = FragmentOptimizer(
-            list(held.values()), self._train, bits=self._bits,
+            list(held.values()),
+            self._train,
+            bits=self._bits,
             hidden=[tensor.is_hidden_matrix for tensor in fragment.tensors],
             by_token=[tensor.is_by_token for tensor in fragment.tensors],
         )

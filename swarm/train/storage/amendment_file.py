@@ -70,8 +70,14 @@ def save_amendment(folder: Path, amendment: Amendment) -> None:
 
 
 def next_amendment(
-    keypair: Keypair, run: RunConfig, before: Amendment | None, *, learning_rate: float | None = None,
-    total_tokens: int | None = None, is_stopped: bool | None = None, rollback: KeptVersion | None = None,
+    keypair: Keypair,
+    run: RunConfig,
+    before: Amendment | None,
+    *,
+    learning_rate: float | None = None,
+    total_tokens: int | None = None,
+    is_stopped: bool | None = None,
+    rollback: KeptVersion | None = None,
     added_text: AddedText | None = None,
 ) -> Amendment:
     """The amendment that follows `before`; what is None stays as it is. Its number is the time, so that it is the
@@ -79,7 +85,9 @@ def next_amendment(
     old = NO_CHANGES if before is None else before.changes
     number = max(old.number + 1, int(time.time()))
     changes = Changes(
-        number=number, learning_rate=learning_rate or old.learning_rate, total_tokens=total_tokens or old.total_tokens,
+        number=number,
+        learning_rate=learning_rate or old.learning_rate,
+        total_tokens=total_tokens or old.total_tokens,
         is_stopped=old.is_stopped if is_stopped is None else is_stopped,
         rollback_number=old.rollback_number if rollback is None else number,
         rollback_version=old.rollback_version if rollback is None else rollback.version,

@@ -88,15 +88,23 @@ def add_checkpoint(folder: Path, checkpoint: Checkpoint, *, num_fragments: int) 
         folder.mkdir(parents=True, exist_ok=True)
         temporary.mkdir()
         manifest: dict[str, Any] = {
-            "num_fragments": num_fragments, "fragments": [], "files": {}, "stream": checkpoint.stream,
+            "num_fragments": num_fragments,
+            "fragments": [],
+            "files": {},
+            "stream": checkpoint.stream,
             **({"notes": checkpoint.notes} if checkpoint.notes else {}),
         }
         for state in checkpoint.states:
             name = f"fragment-{state.fragment:03d}.safetensors"
             manifest["files"][name] = state_file.write_state(temporary / name, state)
-            manifest["fragments"].append({
-                "fragment": state.fragment, "version": state.version, "tokens": state.tokens, "digest": state.digest,
-            })
+            manifest["fragments"].append(
+                {
+                    "fragment": state.fragment,
+                    "version": state.version,
+                    "tokens": state.tokens,
+                    "digest": state.digest,
+                }
+            )
             commits = [commit.document for commit in checkpoint.commits.get(state.fragment, ())]
             if commits:
                 name = _commits_name(state.fragment)
@@ -122,7 +130,11 @@ def read_notes(path: Path) -> dict[str, Any]:
 
 
 def load_newest(
-    folder: Path, *, numels: Mapping[int, int], num_fragments: int, num_buffers: int,
+    folder: Path,
+    *,
+    numels: Mapping[int, int],
+    num_fragments: int,
+    num_buffers: int,
     warn: Callable[[str], None] = lambda text: None,
 ) -> Checkpoint | None:
     """Load the wanted fragments from the newest checkpoint that is undamaged, belongs to the run and has any of them.
@@ -182,9 +194,11 @@ def _load(path: Path, numels: Mapping[int, int], num_fragments: int, num_buffers
             name = f"fragment-{index:03d}.safetensors"
             if state_file.sha256(path / name) != files.get(name):
                 raise StateError(f"{name} does not match its hash")
-            states.append(state_file.read_state(
-                path / name, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers
-            ))
+            states.append(
+                state_file.read_state(
+                    path / name, fragment=index, tip=tip, numel=numels[index], num_buffers=num_buffers
+                )
+            )
             name = _commits_name(index)
             commits[index] = _commits(path / name, files.get(name))
     return Checkpoint(states, stream, commits)

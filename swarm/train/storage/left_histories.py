@@ -27,7 +27,7 @@ def keep_left_history(run_folder: Path, num_fragments: int, states: Sequence[Glo
         folder, Checkpoint(list(states), notes={"abandoned_tokens": tokens}), num_fragments=num_fragments
     )
     older = sorted((one for one in checkpoint.all_checkpoints(folder) if one != path), key=_abandoned_tokens)
-    for old in older[:1 - KEPT_HISTORIES]:
+    for old in older[: 1 - KEPT_HISTORIES]:
         shutil.rmtree(old, ignore_errors=True)
     return path
 

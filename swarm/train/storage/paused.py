@@ -124,8 +124,11 @@ class PausedState:
         if optimizer is not None and optimizer.steps:
             tensors |= {f"optimizer-{number}": tensor for number, tensor in enumerate(optimizer.state())}
         return _Fragment(
-            sha256=state_file.write_tensors(self._path(index), tensors, {}), base=work.base, tokens=work.tokens,
-            open_contributions=work.open_contributions, steps=optimizer.steps if optimizer is not None else 0,
+            sha256=state_file.write_tensors(self._path(index), tensors, {}),
+            base=work.base,
+            tokens=work.tokens,
+            open_contributions=work.open_contributions,
+            steps=optimizer.steps if optimizer is not None else 0,
         )
 
     def _read_work(self, index: int, entry: _Fragment) -> UnfinishedWork | None:

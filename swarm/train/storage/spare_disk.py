@@ -35,7 +35,12 @@ def spare_budget_bytes(asked: int | None, folder: Path) -> int:
 
 class SpareDisk:
     def __init__(
-        self, folder: Path, *, room_bytes: int, numels: Mapping[int, int], num_buffers: int,
+        self,
+        folder: Path,
+        *,
+        room_bytes: int,
+        numels: Mapping[int, int],
+        num_buffers: int,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         """Finds the copies of an earlier start, and deletes the oldest where they take more than `room_bytes`.
@@ -75,7 +80,10 @@ class SpareDisk:
             return None
         try:
             return state_file.read_state(
-                self._path(fragment), fragment=fragment, tip=tip, numel=self._numels[fragment],
+                self._path(fragment),
+                fragment=fragment,
+                tip=tip,
+                numel=self._numels[fragment],
                 num_buffers=self._num_buffers,
             )
         except (StateError, OSError) as error:

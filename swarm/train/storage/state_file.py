@@ -43,7 +43,9 @@ def write_state(path: Path, state: GlobalState) -> str:
     """Write a state, the whole file or nothing, and return the SHA-256 of the file. Raises HomeError."""
     tensors = {"weights": state.weights, **{f"buffer-{i}": buffer for i, buffer in enumerate(state.buffers)}}
     said = {
-        "fragment": f"{state.fragment}", "version": f"{state.version}", "tokens": f"{state.tokens}",
+        "fragment": f"{state.fragment}",
+        "version": f"{state.version}",
+        "tokens": f"{state.tokens}",
         "digest": state.digest,
     }
     if state.contributor_history:
@@ -86,7 +88,12 @@ def read_state(path: Path, *, fragment: int, tip: Tip, numel: int, num_buffers: 
                 with contextlib.suppress(ValueError, RecursionError, BadMessage):
                     listed = contributor_history.from_json(json.loads(said.get("roll", "[]")))
                     state = GlobalState(
-                        fragment, tip.version, tip.tokens, weights, tuple(buffers), listed,
+                        fragment,
+                        tip.version,
+                        tip.tokens,
+                        weights,
+                        tuple(buffers),
+                        listed,
                         credit.agreed_credit(_credit_tables(said.get("credit"), rest), listed, tip.tokens),
                         records.parse(ControlState, json.loads(said.get("course", "{}"))),
                     )

@@ -14,11 +14,16 @@ from swarm.session.verbs import line_arguments
 ADDRESS = f"/ip4/127.0.0.1/tcp/1{EXAMPLE_PEER}"
 
 
-@pytest.mark.parametrize("line", [
-    ADDRESS, f"python -m swarm.peer --initial-peers {ADDRESS}", f"  swarm peer \u2014initial-peers {ADDRESS}\n",
-    f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/join all --initial-peers {ADDRESS}",
-    f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/install join --initial-peers {ADDRESS}",
-])
+@pytest.mark.parametrize(
+    "line",
+    [
+        ADDRESS,
+        f"python -m swarm.peer --initial-peers {ADDRESS}",
+        f"  swarm peer \u2014initial-peers {ADDRESS}\n",
+        f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/join all --initial-peers {ADDRESS}",
+        f"git clone https://example.org/swarm my-swarm; my-swarm/scripts/install join --initial-peers {ADDRESS}",
+    ],
+)
 def test_every_form_of_the_line_is_read(line):
     assert line_arguments(line) == ["--initial-peers", ADDRESS]
 
@@ -41,24 +46,44 @@ def test_other_text_is_not_a_line(line):
 
 
 def test_keywords_mean_what_the_flags_mean(tmp_path):
-    words = keyword_arguments({
-        "new_swarm": True, "model": tmp_path, "data": "-x", "lora": False, "name": None, "learning_rate": 2e-5,
-        "max_memory": "6GB", "threads": 0, "report_to": ["wandb", "tensorboard"],
-    })
+    words = keyword_arguments(
+        {
+            "new_swarm": True,
+            "model": tmp_path,
+            "data": "-x",
+            "lora": False,
+            "name": None,
+            "learning_rate": 2e-5,
+            "max_memory": "6GB",
+            "threads": 0,
+            "report_to": ["wandb", "tensorboard"],
+        }
+    )
     config = parse_peer_config(words, {})
     assert (config.model, config.data, config.lora, config.learning_rate) == (str(tmp_path), "-x", False, 2e-5)
     assert (config.max_memory, config.report_to) == (6 * 10**9, ["wandb", "tensorboard"])
 
 
-@pytest.mark.parametrize(("options", "message"), [
-    ({"epoch": 2}, "did you mean epochs"), ({"epochs": -1}, "must be over 0"), ({"check": True}, "use the command"),
-    ({"device": "all"}, "one peer for each GPU"), ({"data": "missing.jsonl"}, "there is no file or folder"),
-    ({"data": None}, "^model needs data"), ({"weight_decay": 0.1}, 'set={"train.weight_decay"'),
-    ({"lora": True, "rank": 0}, "^rank must be 1 to"), ({"seed": {"a": 1}}, "seed cannot be of type dict"),
-    ({"model": 7}, "model cannot be of type int"), ({"tokenizer": "x"}, "only for a loaded model"),
-    ({"lora": 8}, "lora cannot be of type int"), ({"lora": {"use_dora": True}}, "use_dora is not supported"),
-    ({"reward": lambda completions: 1}, "defined with def"), ({"batch_size": "many"}, "^batch_size: "),
-])
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"epoch": 2}, "did you mean epochs"),
+        ({"epochs": -1}, "must be over 0"),
+        ({"check": True}, "use the command"),
+        ({"device": "all"}, "one peer for each GPU"),
+        ({"data": "missing.jsonl"}, "there is no file or folder"),
+        ({"data": None}, "^model needs data"),
+        ({"weight_decay": 0.1}, 'set={"train.weight_decay"'),
+        ({"lora": True, "rank": 0}, "^rank must be 1 to"),
+        ({"seed": {"a": 1}}, "seed cannot be of type dict"),
+        ({"model": 7}, "model cannot be of type int"),
+        ({"tokenizer": "x"}, "only for a loaded model"),
+        ({"lora": 8}, "lora cannot be of type int"),
+        ({"lora": {"use_dora": True}}, "use_dora is not supported"),
+        ({"reward": lambda completions: 1}, "defined with def"),
+        ({"batch_size": "many"}, "^batch_size: "),
+    ],
+)
 def test_mistakes_are_reported_briefly_in_python_s_terms(tmp_path, options, message):
     with pytest.raises(ConfigError, match=message) as caught:
         swarm.start(**{"model": "some/model", "data": ["text"], "home": tmp_path, **options})

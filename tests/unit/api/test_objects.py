@@ -31,11 +31,18 @@ def config_of(tmp_path, monkeypatch):
     return lambda model="a/b", **options: swarm.start(model, [TEXT * 9] * 40, home=tmp_path / "home", **options)
 
 
-@pytest.mark.parametrize(("lora", "settings"), [
-    (peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"), {"rank": 8, "alpha": 8}),
-    (peft.LoraConfig(r=4, use_rslora=True, target_modules=["v", "q"]), {"rank": 4, "alpha": 16, "targets": ["q", "v"]}),
-    (LoraConfig(rank=2, base="bf16"), {"rank": 2, "alpha": 32, "base": "bf16"}), ({"r": 2}, {"rank": 2, "alpha": 4}),
-])
+@pytest.mark.parametrize(
+    ("lora", "settings"),
+    [
+        (peft.LoraConfig(task_type="CAUSAL_LM", target_modules="all-linear"), {"rank": 8, "alpha": 8}),
+        (
+            peft.LoraConfig(r=4, use_rslora=True, target_modules=["v", "q"]),
+            {"rank": 4, "alpha": 16, "targets": ["q", "v"]},
+        ),
+        (LoraConfig(rank=2, base="bf16"), {"rank": 2, "alpha": 32, "base": "bf16"}),
+        ({"r": 2}, {"rank": 2, "alpha": 4}),
+    ],
+)
 def test_a_lora_config_becomes_settings(config_of, lora, settings):
     config = config_of(lora=lora, set={"betas": (0.8, 0.9)})
     wanted = {f"model.lora.{key}": value for key, value in settings.items()} | {"train.betas": (0.8, 0.9)}

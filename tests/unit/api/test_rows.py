@@ -30,10 +30,12 @@ def test_a_dataset_dict_and_eval_data_name_the_validation_rows(tmp_path):
         return config.data, config.eval_data
 
     first, second = (str(store_rows([row], str(tmp_path))) for row in ROWS)
-    splits = datasets.DatasetDict({
-        name: datasets.Dataset.from_list(rows)
-        for name, rows in (("train", ROWS[:1]), ("validation", ROWS[1:]), ("test", ROWS))
-    })
+    splits = datasets.DatasetDict(
+        {
+            name: datasets.Dataset.from_list(rows)
+            for name, rows in (("train", ROWS[:1]), ("validation", ROWS[1:]), ("test", ROWS))
+        }
+    )
     assert files(splits) == files(ROWS[:1], eval_data=ROWS[1:]) == files(first, eval_data=second) == (first, second)
     assert files(splits, eval_data="other.jsonl") == (first, "other.jsonl")
 
@@ -43,10 +45,16 @@ def test_strings_and_values_of_other_libraries_become_json(tmp_path):
     assert stored(["a", row], tmp_path) == [{"text": "a"}, {"day": "2020-01-02", "ids": [0, 1], "n": 3, "empty": None}]
 
 
-@pytest.mark.parametrize(("rows", "message"), [
-    ([], "no rows"), ({"test": ROWS}, 'needs a split "train"'), (7, "of type int"),
-    (["a", 7], r"data\[1\] is of type int"), ([{"image": b"x"}], r"data\[0\] cannot be stored"),
-])
+@pytest.mark.parametrize(
+    ("rows", "message"),
+    [
+        ([], "no rows"),
+        ({"test": ROWS}, 'needs a split "train"'),
+        (7, "of type int"),
+        (["a", 7], r"data\[1\] is of type int"),
+        ([{"image": b"x"}], r"data\[0\] cannot be stored"),
+    ],
+)
 def test_what_is_not_rows_is_refused_and_leaves_no_file(tmp_path, rows, message):
     with pytest.raises(ConfigError, match=message):
         store_rows(rows, str(tmp_path))

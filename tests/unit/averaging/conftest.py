@@ -42,8 +42,12 @@ def keys() -> list[Keypair]:
 def make_run() -> Callable[..., RunConfig]:
     def make(train: dict[str, Any] | None = None, *, format: int = 3, **averaging: Any) -> RunConfig:
         return RunConfig(
-            name="test", format=format, model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
-            train=TrainConfig(**(train or {})), averaging=AveragingConfig(**averaging),
+            name="test",
+            format=format,
+            model=ModelConfig(config={"model_type": "gptj"}),
+            data=DataConfig(stdlib=True),
+            train=TrainConfig(**(train or {})),
+            averaging=AveragingConfig(**averaging),
         )
 
     return make
@@ -52,20 +56,38 @@ def make_run() -> Callable[..., RunConfig]:
 @pytest.fixture
 def layout() -> FragmentLayout:
     """One fine block and two coarse ones, all with padding."""
-    return fragment_layout(FragmentSpec(0, (0, 1), (
-        TensorSpec("bias", (10,), needs_more_bits=True), TensorSpec("matrix", (20, 15), needs_more_bits=False),
-        TensorSpec("norm", (7,), needs_more_bits=True),
-    )))
+    return fragment_layout(
+        FragmentSpec(
+            0,
+            (0, 1),
+            (
+                TensorSpec("bias", (10,), needs_more_bits=True),
+                TensorSpec("matrix", (20, 15), needs_more_bits=False),
+                TensorSpec("norm", (7,), needs_more_bits=True),
+            ),
+        )
+    )
 
 
 @pytest.fixture
 def signed_commit() -> Callable[..., Commit]:
     """A commit with everything signed by those who should have: `members` are indices into KEYS, the opener first."""
+
     def make(
-        *, members: tuple[int, ...] = (0, 1, 2), edges: tuple[int, ...] = (0, 2, 5), reducers: tuple[int, ...] = (0, 1),
-        tokens: dict[int, int] | None = None, version: int = 4, base: str = "b" * 64, nonce: int = 0,
-        push_s: float = 7.25, contents: tuple[bytes, ...] = (b"one", b"two"), fragment: int = 1,
-        result_keys: tuple[int, ...] | None = None, opener_key: int | None = None, crowded: bool = False,
+        *,
+        members: tuple[int, ...] = (0, 1, 2),
+        edges: tuple[int, ...] = (0, 2, 5),
+        reducers: tuple[int, ...] = (0, 1),
+        tokens: dict[int, int] | None = None,
+        version: int = 4,
+        base: str = "b" * 64,
+        nonce: int = 0,
+        push_s: float = 7.25,
+        contents: tuple[bytes, ...] = (b"one", b"two"),
+        fragment: int = 1,
+        result_keys: tuple[int, ...] | None = None,
+        opener_key: int | None = None,
+        crowded: bool = False,
         parties: dict[int, Subgroup] | None = None,
     ) -> Commit:
         parts = [
@@ -73,8 +95,15 @@ def signed_commit() -> Callable[..., Commit]:
             for start, end, reducer in zip(edges[:-1], edges[1:], reducers, strict=True)
         ]
         proposal = RoundProposal(
-            fragment=fragment, version=version, base=base, members=[KEYS[m].peer_id for m in members], parts=parts,
-            nonce=f"{nonce:016x}", push_s=push_s, bits=4, crowded=crowded,
+            fragment=fragment,
+            version=version,
+            base=base,
+            members=[KEYS[m].peer_id for m in members],
+            parts=parts,
+            nonce=f"{nonce:016x}",
+            push_s=push_s,
+            bits=4,
+            crowded=crowded,
         )
         contributors = [
             Contributor(member=m, tokens=t, party=(parties or {}).get(m))
@@ -94,6 +123,7 @@ def signed_commit() -> Callable[..., Commit]:
 @pytest.fixture
 def no_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """A thread takes real time, in which a made-up clock would jump ahead."""
+
     async def at_once(function: Callable[..., object], *arguments: object) -> object:
         return function(*arguments)
 

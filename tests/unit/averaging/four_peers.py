@@ -21,6 +21,7 @@ Tell = Callable[[Story], None]
 
 def play_four(run: RunConfig, layout: FragmentLayout, keys: list[Keypair], story: Story) -> None:
     """They have learnt 100, 200, 300 and 400 tokens."""
+
     async def told() -> None:
         world = World(run, layout, seed=5)
         peers = [Peer(world, key) for key in keys[:4]]

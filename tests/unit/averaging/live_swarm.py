@@ -22,15 +22,22 @@ class LiveSwarm:
     def __init__(self, loop, *, total_tokens=10**9, join="open", format=3, **averaging):
         dice = random.Random(1)
         self.run = RunConfig(
-            name="live", fragments=1, format=format, model=ModelConfig(config={"model_type": "gptj"}),
-            data=DataConfig(stdlib=True), access=AccessConfig(OWNER.peer_id, join),
+            name="live",
+            fragments=1,
+            format=format,
+            model=ModelConfig(config={"model_type": "gptj"}),
+            data=DataConfig(stdlib=True),
+            access=AccessConfig(OWNER.peer_id, join),
             train=TrainConfig(
                 total_tokens=total_tokens, batch_sequences=1, sequence_length=STEP_TOKENS, learning_rate=STEP
             ),
-            averaging=AveragingConfig(**{
-                "tokens_per_round": ROUND_TOKENS, "outer_momentum": None if averaging.get("adaptive") else 0.0,
-                **averaging,
-            }),
+            averaging=AveragingConfig(
+                **{
+                    "tokens_per_round": ROUND_TOKENS,
+                    "outer_momentum": None if averaging.get("adaptive") else 0.0,
+                    **averaging,
+                }
+            ),
         )
         network = Network(loop, dice, loss=0.0, twice=0.0, delay_s=0.05)
         starts = (replace(STARTS[0], buffers=()),)
@@ -52,7 +59,14 @@ class LiveSwarm:
 
     def _start(self, key, disk, name, tokens, every_s, *, newcomer):
         return Peer(
-            self._around, key, disk, name=name, holds=(0,), keep=FULL_RETENTION, tokens=tokens, every_s=every_s,
+            self._around,
+            key,
+            disk,
+            name=name,
+            holds=(0,),
+            keep=FULL_RETENTION,
+            tokens=tokens,
+            every_s=every_s,
             newcomer=newcomer,
         )
 

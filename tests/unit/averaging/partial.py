@@ -17,16 +17,25 @@ from swarm.testing.simulated_swarm import Peer, World
 STAGES = ((0,), (0, 1), (1, 2), (2,))
 
 LAYOUTS: tuple[FragmentLayout, ...] = tuple(
-    fragment_layout(FragmentSpec(index, (index, index + 1), (
-        TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
-        TensorSpec(f"{index}.matrix", (rows, 40), needs_more_bits=False),
-    ))) for index, rows in enumerate((40, 64, 20))
+    fragment_layout(
+        FragmentSpec(
+            index,
+            (index, index + 1),
+            (
+                TensorSpec(f"{index}.bias", (10,), needs_more_bits=True),
+                TensorSpec(f"{index}.matrix", (rows, 40), needs_more_bits=False),
+            ),
+        )
+    )
+    for index, rows in enumerate((40, 64, 20))
 )
 """three fragments of different lengths: a mix-up would not go unnoticed"""
 
 
 def make_world(
-    make_run: Callable[..., RunConfig], keys: list[Keypair], stages: Collection[Collection[int]] = STAGES,
+    make_run: Callable[..., RunConfig],
+    keys: list[Keypair],
+    stages: Collection[Collection[int]] = STAGES,
     **more: float,
 ) -> World:
     run = make_run({"total_tokens": 10**9}, bits=4, tokens_per_round=2000, max_round_s=20.0)

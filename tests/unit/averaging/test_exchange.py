@@ -109,6 +109,7 @@ def test_who_catches_up_commit_by_commit_decides_as_those_who_were_there(tell: T
 
 def test_a_commit_that_is_replaced_leaves_no_trace_in_the_roll(tell: Tell) -> None:
     """Two commits of one version: the roll of the worse one goes with it."""
+
     async def story(peers: list[Peer]) -> None:
         few = await open_round(peers[:1])
         assert few is not None

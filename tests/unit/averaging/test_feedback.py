@@ -51,9 +51,10 @@ def test_without_feedback_small_values_are_never_heard_of() -> None:
     """Why it exists: values under half a quantum round to zero in every round."""
     values = torch.full((BLOCK_VALUES,), 0.03)
     values[0] = 1.0
-    assert torch.count_nonzero(
-        compress.decompress_values(compress.compress_and_dequantise(values, 0, 4)[0], 1, 0, 4)[1:]
-    ) == 0
+    assert (
+        torch.count_nonzero(compress.decompress_values(compress.compress_and_dequantise(values, 0, 4)[0], 1, 0, 4)[1:])
+        == 0
+    )
     feedback, told = torch.zeros(BLOCK_VALUES), torch.zeros(BLOCK_VALUES)
     for _ in range(100):
         offered = values + feedback

@@ -65,6 +65,7 @@ def test_who_missed_rounds_follows_the_commits_and_keeps_its_drift(tell: Tell, c
 @pytest.mark.parametrize("is_last_survivor", [False, True])
 def test_where_results_are_not_kept_any_more_the_state_is_downloaded(tell: Tell, is_last_survivor: bool) -> None:
     """Those of four rounds of a large model fill what a peer has for them, and its commits go back much further."""
+
     async def story(peers: list[Peer]) -> None:
         away, others = peers[3], peers[:3]
         await rounds_without(away, others, count=3)
@@ -129,6 +130,7 @@ def test_one_is_followed_at_a_time(tell: Tell) -> None:
         await rounds_without(away, others, count=2)
         asked = []
         for other in others:
+
             async def gone(*_: Any) -> Any:
                 asked.append(1)
                 raise PeerGone("it left")
@@ -143,6 +145,7 @@ def test_one_is_followed_at_a_time(tell: Tell) -> None:
 
 def test_another_history_with_more_tokens_is_downloaded(tell: Tell) -> None:
     """Two went on by themselves while they were cut off; what their rounds absorbed goes back into their drift."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         assert await open_round(few) is not None and await open_round(many) is not None
@@ -205,6 +208,7 @@ def test_exclusions_are_forgotten_once_they_are_long_over(tell: Tell) -> None:
 @pytest.mark.parametrize("has_safeguard", [True, False])
 def test_a_peer_undoes_a_last_commit_that_half_the_voters_refuse(tell: Tell, has_safeguard: bool) -> None:
     """The others have stopped training, so no commit of theirs turns this into a fork."""
+
     async def story(peers: list[Peer]) -> None:
         assert await open_round(peers) is not None
         await asyncio.sleep(1)

@@ -28,6 +28,7 @@ BY_FRAGMENT = ("push", "reduce", "reduced", "abort", "commits", "state", "chunk"
 @pytest.fixture
 def tell(make_run: MakeRun, keys: list[Keypair], no_threads: None) -> Callable[[Story], None]:
     """A {0}, B {0, 1}, C {1, 2}, D {2} have met and have each learnt something; nobody opens rounds by itself."""
+
     async def told(story: Story) -> None:
         world = make_world(make_run, keys, seed=1)
         peers = list(world.peers.values())
@@ -49,9 +50,7 @@ async def ask(peer: Peer, method: str, header: dict[str, Any], body: bytes = b""
 
 
 @pytest.mark.parametrize("method", BY_FRAGMENT)
-def test_a_fragment_that_is_not_held_is_refused_with_the_reason(
-    tell: Callable[[Story], None], method: str
-) -> None:
+def test_a_fragment_that_is_not_held_is_refused_with_the_reason(tell: Callable[[Story], None], method: str) -> None:
     async def story(peers: list[Peer]) -> None:
         header = {"fragment": 2, "version": 0, "digest": "0" * 64, "since": 0, "index": 0, "id": "x", "part": 0}
         for peer in peers[:2]:
@@ -127,9 +126,10 @@ def test_who_is_told_of_a_download_keeps_that_version_for_it(tell: Callable[[Sto
 
 
 def test_an_opener_that_believes_otherwise_gets_a_refusal_and_its_round_all_the_same(
-    tell: Callable[[Story], None]
+    tell: Callable[[Story], None],
 ) -> None:
     """A peer let go of the fragment, and its old status is still about: even if it was to own a part."""
+
     async def story(peers: list[Peer]) -> None:
         gone, opener = peers[2], peers[3]
         commit = await fragment_of(opener, 2).rounds.opener.open(
@@ -159,6 +159,7 @@ def test_peers_of_format_1_are_refused_commits_that_they_cannot_read(
     tell: Callable[[Story], None], signed_commit: Callable[..., Commit]
 ) -> None:
     """Then they download the state, which they can read. They give up at a message that is malformed to them."""
+
     async def story(peers: list[Peer]) -> None:
         first, second = (signed_commit(fragment=0, version=version, base="b" * 64) for version in (1, 2))
         newer = second.opening.model_copy(update={"format": 2})

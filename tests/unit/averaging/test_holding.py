@@ -60,6 +60,7 @@ def test_a_peer_moves_from_one_fragment_to_another_and_nothing_is_lost(
     make_run: MakeRun, keys: list[Keypair], seed: int
 ) -> None:
     """A {0} becomes {0, 1}, then {1}: make before break, as placement does."""
+
     async def story() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1, 2), (2,)), seed=seed, loss=0.05 * (seed % 3))
         mover = start_all(world)[0]
@@ -97,6 +98,7 @@ def test_the_rounds_of_the_other_fragments_go_on_meanwhile(make_run: MakeRun, ke
         before = [peers[0].tip_of(1)[0], peers[3].tip_of(2)[0]]
         began = asyncio.get_running_loop().time()
         for donor in peers[2:]:
+
             async def slowly(*arguments: object, chunk=donor.methods["chunk"]) -> object:
                 await asyncio.sleep(8)  # longer than a round
                 return await chunk(*arguments)
@@ -143,6 +145,7 @@ def test_a_fragment_is_not_served_before_it_is_there(make_run: MakeRun, keys: li
 
 def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Nobody holds it; or everybody who does is cut off in the middle of it."""
+
     async def story() -> None:
         world = make_world(make_run, keys, ((0,), (0, 1), (1,)), seed=4)
         peers = start_all(world)
@@ -151,6 +154,7 @@ def test_what_nobody_can_give_is_not_held(make_run: MakeRun, keys: list[Keypair]
             await add(peers[0], 2)
         assert peers[0].averager.held() == [0]
         for other in peers[1:]:
+
             async def gone(*_: object) -> object:
                 raise PeerGone("it left")
 
@@ -219,9 +223,7 @@ def test_the_last_drift_of_a_fragment_goes_into_a_round_before_it_is_due(
     play(story())
 
 
-def test_what_does_not_get_into_a_round_in_time_is_given_up_and_counted(
-    make_run: MakeRun, keys: list[Keypair]
-) -> None:
+def test_what_does_not_get_into_a_round_in_time_is_given_up_and_counted(make_run: MakeRun, keys: list[Keypair]) -> None:
     async def story() -> None:
         world = make_world(make_run, keys, ((0, 1), (0,)), seed=8)
         peers = start_all(world)

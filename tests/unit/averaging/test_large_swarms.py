@@ -74,6 +74,7 @@ def test_in_a_crowd_an_opener_that_fails_at_once_waits_for_its_turn_again(make_r
 
 async def one_round(peers: list[Peer]) -> Commit | None:
     """All peers train, the first in turn opens a round, and those without a place catch up."""
+
     async def beat() -> None:
         while True:
             await asyncio.sleep(3)
@@ -96,9 +97,15 @@ async def one_round(peers: list[Peer]) -> Commit | None:
     return commit
 
 
-@pytest.mark.parametrize(("count", "values", "format"), [
-    (18, 4160, 2), slow(31, DEMO_VALUES, 1), slow(31, DEMO_VALUES, 2), slow(40, DEMO_VALUES, 3),
-])
+@pytest.mark.parametrize(
+    ("count", "values", "format"),
+    [
+        (18, 4160, 2),
+        slow(31, DEMO_VALUES, 1),
+        slow(31, DEMO_VALUES, 2),
+        slow(40, DEMO_VALUES, 3),
+    ],
+)
 def test_a_small_fragment_with_few_reducers_gets_a_commit(
     make_run: MakeRun, count: int, values: int, format: int
 ) -> None:

@@ -14,6 +14,7 @@ from tests.unit.averaging.four_peers import Tell, joined_through, learn, open_ro
 
 async def miss_the_commit(peers: list[Peer]) -> Peer:
     """The last peer contributes to a round, and does not hear that it was committed."""
+
     async def deaf(*_: object) -> tuple[dict[str, Any], bytes]:
         return {}, b""
 

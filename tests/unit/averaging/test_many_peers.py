@@ -64,7 +64,7 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         received = {}
         for name, contribution in offered.items():
             data = compress.compress_and_dequantise(
-                contribution.with_feedback()[start * BLOCK_VALUES:end * BLOCK_VALUES], fine, bits
+                contribution.with_feedback()[start * BLOCK_VALUES : end * BLOCK_VALUES], fine, bits
             )[0]
             received[name] = compress.decompress_values(data, end - start, fine, bits)
             said[name].append(received[name])
@@ -81,10 +81,12 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
         peer.ledger.mark_sent(proposal, sent.clone, QuantisedVector.of(offered[peer.name].with_feedback() - sent))
     tokens = sum(contribution.tokens for contribution in offered.values())
     for peer in peers:  # everyone on their own, from the same bytes
-        average = torch.cat([
-            compress.decompress_values(data, end - start, fine, bits) for data,
-            (start, end, fine) in zip(bodies, spans, strict=True)
-        ])
+        average = torch.cat(
+            [
+                compress.decompress_values(data, end - start, fine, bits)
+                for data, (start, end, fine) in zip(bodies, spans, strict=True)
+            ]
+        )
         before = peer.ledger.state
         step = OuterStep(run, before.version + 1, before.tokens, before.tokens + tokens)
         weights, buffers = outer_step.apply(step, before.weights, list(before.buffers), average, decay)
@@ -97,9 +99,9 @@ def round_of(run: RunConfig, peers: list[Peer], contributors: list[Peer], propos
 @pytest.fixture
 def swarm_of(layout: FragmentLayout) -> Callable[[int], list[Peer]]:
     def make(count: int) -> list[Peer]:
-        start = layout.flatten({
-            slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(1)) for slot in layout.slots
-        })
+        start = layout.flatten(
+            {slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(1)) for slot in layout.slots}
+        )
         return [Peer(f"peer-{i}", layout, start) for i in range(count)]
 
     return make
@@ -164,7 +166,7 @@ def test_what_is_learnt_survives_quantising_both_ways(
     for peer in peers:
         owed += peer.ledger.contribute("probe", 99).with_feedback().double() / 4
         for (first, end), values in peer.feedback.items():
-            owed[first * BLOCK_VALUES:end * BLOCK_VALUES] += values.double()
+            owed[first * BLOCK_VALUES : end * BLOCK_VALUES] += values.double()
     assert torch.allclose(reached - owed, wanted, atol=1e-5)
     assert float((reached - wanted).abs().max()) < 2e-3, "within about one quantum of one round"
 
@@ -190,6 +192,6 @@ def test_a_peer_that_is_always_too_late_loses_nothing(
 
 
 def swarm_start(layout: FragmentLayout) -> torch.Tensor:
-    return layout.flatten({
-        slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(1)) for slot in layout.slots
-    }).double()
+    return layout.flatten(
+        {slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(1)) for slot in layout.slots}
+    ).double()

@@ -78,7 +78,7 @@ def test_commits_of_the_losing_side_go_back_into_the_drift(num_lost: int) -> Non
     assert set(lost) <= set(peer.ledger.recent())
     peer.ledger.adopt(peer.state(other_weights(), 10_000), absorbed=[], lost=lost)
     assert peer.ledger.pending_tokens == 7 + 100 * num_lost
-    heard = sum(said[:5 - num_lost], torch.zeros(LAYOUT.numel, dtype=torch.float64))
+    heard = sum(said[: 5 - num_lost], torch.zeros(LAYOUT.numel, dtype=torch.float64))
     assert torch.allclose(peer.offers(), peer.learnt - heard, atol=5e-5), "nothing lost, nothing said twice"
 
 
@@ -170,9 +170,15 @@ def test_a_passed_over_contribution_that_nobody_has_is_still_in_the_drift() -> N
     assert torch.allclose(peer.offers(), peer.learnt - said, atol=5e-5)
 
 
-@pytest.mark.parametrize(("tokens", "digest", "wins"), [
-    (101, "f" * 64, True), (99, "0" * 64, False), (100, "0" * 64, True), (100, "f" * 64, False),
-])
+@pytest.mark.parametrize(
+    ("tokens", "digest", "wins"),
+    [
+        (101, "f" * 64, True),
+        (99, "0" * 64, False),
+        (100, "0" * 64, True),
+        (100, "f" * 64, False),
+    ],
+)
 def test_of_two_histories_all_prefer_the_same(tokens: int, digest: str, wins: bool) -> None:
     peer = Peer()
     state = peer.state(other_weights(), 100)

@@ -41,19 +41,30 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
     versions = range(1, peer.tip_of(fragment)[0] + 1)
     mine = [commit for version in versions if (commit := applier.history.commit(version)) is not None]
     known = {
-        commit.hash for other in others for version in versions
+        commit.hash
+        for other in others
+        for version in versions
         if (commit := fragment_of(other, fragment).applier.history.commit(version)) is not None
     }
     unseen = [
-        c.tokens for commit in mine if commit.hash not in known
-        for c in commit.contributors if commit.opening.members[c.member] == peer.id
+        c.tokens
+        for commit in mine
+        if commit.hash not in known
+        for c in commit.contributors
+        if commit.opening.members[c.member] == peer.id
     ]
     return peer.averager.pending()[fragment] + sum(unseen)
 
 
-@pytest.mark.parametrize("stages", [
-    STAGES, ((0, 1, 2), (1,)), slow(((0,), (1,), (2,))), slow(((0, 1, 2),) * 3),
-])
+@pytest.mark.parametrize(
+    "stages",
+    [
+        STAGES,
+        ((0, 1, 2), (1,)),
+        slow(((0,), (1,), (2,))),
+        slow(((0, 1, 2),) * 3),
+    ],
+)
 def test_without_faults_each_fragment_averages_among_all_its_holders(
     make_run: MakeRun, keys: list[Keypair], stages: tuple[tuple[int, ...], ...]
 ) -> None:
@@ -103,17 +114,18 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
 ) -> None:
     """In the middle of a round of one of its fragments more often than not. Every fragment keeps a holder, and its
     rounds go on."""
+
     async def story() -> None:
         world = make_world(make_run, keys, seed=seed)
         peers = start_all(world)
         await asyncio.sleep(12 + seed * 0.83)
         victim = peers[seed % 4]
         others = [peer for peer in peers if peer is not victim]
-        held = {
-            f: own_only(victim, f, [p for p in others if f in p.averager.held()]) for f in victim.averager.held()
+        held = {f: own_only(victim, f, [p for p in others if f in p.averager.held()]) for f in victim.averager.held()}
+        before = {
+            fragment: max(p.tip_of(fragment)[2] for p in others if fragment in p.averager.held())
+            for fragment in FRAGMENTS
         }
-        before = {fragment: max(p.tip_of(fragment)[2] for p in others if fragment in p.averager.held())
-                  for fragment in FRAGMENTS}
         await victim.kill()
         await until(lambda: all(committed(world, fragment) > before[fragment] for fragment in FRAGMENTS))
         await settle(world)
@@ -129,6 +141,7 @@ def test_the_death_of_a_holder_takes_no_more_than_what_it_held(
 @pytest.mark.parametrize("seed", seeds(8, always=2))
 def test_a_parted_swarm_comes_together_and_loses_nothing(make_run: MakeRun, keys: list[Keypair], seed: int) -> None:
     """Some fragments are then held on both sides, and some on one."""
+
     async def story() -> None:
         world = make_world(make_run, keys, seed=seed)
         peers = start_all(world)
@@ -216,6 +229,7 @@ def test_a_fragment_that_nobody_holds_is_said_to_be_so_and_the_others_go_on(
 
 def test_when_the_last_holder_dies_the_others_remember_how_far_it_was(make_run: MakeRun, keys: list[Keypair]) -> None:
     """Or the learning rate of everybody would go back to that of the run's start."""
+
     async def story() -> None:
         world = make_world(make_run, keys, ((0,), (0,), (1,), (1, 2)), seed=6)
         peers = start_all(world)

@@ -17,9 +17,15 @@ BASE, NEW = "b" * 64, "n" * 64
 
 
 def heard(
-    progress: HolderProgress, peer_id: str, *, pending: int = 100, version: int = 3, digest: str = BASE,
+    progress: HolderProgress,
+    peer_id: str,
+    *,
+    pending: int = 100,
+    version: int = 3,
+    digest: str = BASE,
     speed: float = 0.0,
-    leaving: bool = False, now: float = 0.0,
+    leaving: bool = False,
+    now: float = 0.0,
 ) -> None:
     progress.on_status(
         peer_id, version=version, digest=digest, pending=pending, tokens_per_s=speed, leaving=leaving, now=now
@@ -52,9 +58,7 @@ def test_a_commit_takes_off_what_it_absorbed(signed_commit: MakeCommit, keys: li
     assert progress.pending([a], now=2.0) == {a: 50.0}
 
 
-def test_who_gives_little_of_what_it_says_is_believed_so_much(
-    signed_commit: MakeCommit, keys: list[Keypair]
-) -> None:
+def test_who_gives_little_of_what_it_says_is_believed_so_much(signed_commit: MakeCommit, keys: list[Keypair]) -> None:
     """One peer's wrong word made everybody run rounds without pause, ninety times as many."""
     liar, busy, newcomer = (key.peer_id for key in keys[:3])
     progress = HolderProgress(tokens_per_round=1000)
@@ -114,9 +118,7 @@ def test_who_does_not_hold_the_fragment_is_neither_asked_nor_kept() -> None:
 
 @settings(max_examples=80, derandomize=True, deadline=None)
 @given(st.integers(0, 10**9), st.floats(0, 1e9), st.floats(0, 100), st.floats(0, 100))
-def test_an_estimate_never_shrinks_by_itself_and_is_bounded(
-    pending: int, speed: float, one: float, two: float
-) -> None:
+def test_an_estimate_never_shrinks_by_itself_and_is_bounded(pending: int, speed: float, one: float, two: float) -> None:
     progress = HolderProgress(tokens_per_round=1000)
     heard(progress, "a", pending=pending, speed=speed)
     early, late = (progress.pending(["a"], now=now)["a"] for now in sorted((one, two)))

@@ -46,9 +46,15 @@ def test_an_applicant_asks_at_once():
     assert requests_per_interval(ahead=1, duty="applying") == 1
 
 
-@pytest.mark.parametrize(("data", "words"), [
-    (b"{}", "cannot be decompressed"), (b"", "not JSON"), (zlib.compress(b"{" + b" " * 10**6 + b"}"), "not JSON"),
-], ids=["plain", "empty", "too long"])
+@pytest.mark.parametrize(
+    ("data", "words"),
+    [
+        (b"{}", "cannot be decompressed"),
+        (b"", "not JSON"),
+        (zlib.compress(b"{" + b" " * 10**6 + b"}"), "not JSON"),
+    ],
+    ids=["plain", "empty", "too long"],
+)
 def test_bytes_that_are_no_notice_are_refused(data, words):
     with pytest.raises(BadMessage, match=words):
         RosterNotice.decode(data)

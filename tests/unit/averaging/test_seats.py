@@ -24,6 +24,7 @@ slow = pytest.mark.slow
 
 def play_seats(story, size=9, *, seats=4, seed=0, **options):
     """`story` begins when the roster is formed."""
+
     async def told(loop):
         swarm = LargeSwarm(loop, size, seats=seats, seed=seed, **{"founders": size, **options})
         while swarm.roster() is None:
@@ -199,6 +200,7 @@ def test_every_fragment_of_a_pipeline_keeps_trainers_and_commits(stages):
 @slow
 def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
     """Eight keys of one network always have a winning ticket, and a hundred more are only counted in the DHT."""
+
     async def story(loop):
         swarm = LargeSwarm(loop, 16, seats=4, founders=16)
         idle, address_of = {swarm.peers[row].id for row in range(8, 16)}, swarm.address_of

@@ -54,7 +54,11 @@ class Stranger(Peer):
     def status(self) -> Status:
         tip = self.claim or self.tip_of_all.averager.tips()[0]
         return Status(
-            run_id=self.world.run.run_id, name="stranger", role="trainer", heads=[tip], pending=[0],
+            run_id=self.world.run.run_id,
+            name="stranger",
+            role="trainer",
+            heads=[tip],
+            pending=[0],
             formats=list(SPOKEN_FORMATS),
         )
 
@@ -63,9 +67,14 @@ class Stranger(Peer):
         (version, digest, tokens), members = self.tip_of_all.tip, [self.id, *others]
         parts = policy.split_into_parts(self.world.layouts[0].num_blocks, members)
         return RoundProposal(
-            fragment=0, version=version + 1, base=digest, members=members,
+            fragment=0,
+            version=version + 1,
+            base=digest,
+            members=members,
             parts=[Part(start=start, end=end, owner=members.index(reducer)) for start, end, reducer in parts],
-            nonce="0" * 16, push_s=push_s, bits=policy.round_bits(self.world.run, tokens),
+            nonce="0" * 16,
+            push_s=push_s,
+            bits=policy.round_bits(self.world.run, tokens),
             format=self.world.run.newest_format,
         )
 
@@ -86,7 +95,6 @@ class Idle(Endpoint):
         """It does not care."""
 
 
-
 Begin = Callable[..., tuple[World, list[Peer]]]
 
 
@@ -95,6 +103,7 @@ def begin(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], request: pytest.FixtureRequest
 ) -> Begin:
     """Some peers that train a protected run."""
+
     def make(count: int) -> tuple[World, list[Peer]]:
         run = make_run({"total_tokens": 10**9}, bits=4, tokens_per_round=1000 * count, max_round_s=20.0)
         world = World(dataclasses.replace(run, format=request.param), layout, seed=1)
@@ -162,6 +171,7 @@ def test_a_commit_that_a_stranger_signs_alone_moves_nobody(begin: Begin, keys: l
 
 def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys: list[Keypair]) -> None:
     """However many tokens it says it has, and though it gives the weights to whoever asks."""
+
     async def story() -> None:
         world, peers = begin(3)
         await asyncio.sleep(20)
@@ -193,6 +203,7 @@ def test_a_version_that_a_stranger_alone_claims_moves_nobody(begin: Begin, keys:
 
 def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys: list[Keypair]) -> None:
     """It would give its members ten minutes, and never end it."""
+
     async def story() -> None:
         world, peers = begin(3)
         stranger = Stranger(world, keys[7])
@@ -223,6 +234,7 @@ def test_a_stranger_opens_no_round_where_others_have_trained(begin: Begin, keys:
 @pytest.mark.parametrize("count", some([20, 200], always=1))
 def test_idle_peers_keep_nobody_out_of_the_rounds(begin: Begin, count: int) -> None:
     """They say that they hold the fragment, and answer nothing. There are places for 64."""
+
     async def story() -> None:
         world, peers = begin(6)
         await asyncio.sleep(20)

@@ -24,14 +24,25 @@ pytestmark = pytest.mark.usefixtures("small_pieces")
 @pytest.fixture
 def layout() -> FragmentLayout:
     """Eleven blocks."""
-    return fragment_layout(FragmentSpec(0, (0, 1), (
-        TensorSpec("bias", (10,), needs_more_bits=True), TensorSpec("matrix", (64, 40), needs_more_bits=False),
-    )))
+    return fragment_layout(
+        FragmentSpec(
+            0,
+            (0, 1),
+            (
+                TensorSpec("bias", (10,), needs_more_bits=True),
+                TensorSpec("matrix", (64, 40), needs_more_bits=False),
+            ),
+        )
+    )
 
 
 def make_world(
-    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], count: int, bits: int = 4,
-    **more: float
+    make_run: Callable[..., RunConfig],
+    layout: FragmentLayout,
+    keys: list[Keypair],
+    count: int,
+    bits: int = 4,
+    **more: float,
 ) -> World:
     run = make_run({"total_tokens": 10**9}, bits=bits, tokens_per_round=1000 * count, max_round_s=20.0)
     world = World(run, layout, **more)  # type: ignore[arg-type]
@@ -69,11 +80,11 @@ def held_by(peer: Peer, others: list[Peer]) -> int:
     versions = range(1, peer.tip[0] + 1)
     histories = [other.averager._fragments[0].applier.history for other in others]
     known = {
-        commit.hash for history in histories for version in versions
-        if (commit := history.commit(version)) is not None
+        commit.hash for history in histories for version in versions if (commit := history.commit(version)) is not None
     }
     unseen = [
-        commit for version in versions
+        commit
+        for version in versions
         if (commit := applier.history.commit(version)) is not None and commit.hash not in known
     ]
     own = [c.tokens for commit in unseen for c in commit.contributors if commit.opening.members[c.member] == peer.id]
@@ -85,6 +96,7 @@ def test_two_that_stop_at_the_same_moment_make_one_version_of_what_they_have_lef
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
     """All that they know of each other is that nothing was left."""
+
     async def story() -> None:
         world = make_world(make_run, layout, keys, 2, seed=seed)
         for peer in world.peers.values():
@@ -151,6 +163,7 @@ def test_the_death_of_one_takes_no_more_than_what_it_held(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
     """At any moment, in the middle of a round more often than not, an opener, a reducer or neither."""
+
     async def story() -> None:
         world = make_world(make_run, layout, keys, 4, seed=seed)
         peers = list(world.peers.values())
@@ -197,6 +210,7 @@ def test_every_peer_has_credit_for_what_it_has_trained_and_all_agree(
     make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair], seed: int
 ) -> None:
     """One side of a parted swarm gives up its commits, one peer dies, and another one downloads the state."""
+
     async def story() -> None:
         world = make_world(make_run, layout, keys, 4, seed=seed)
         peers = list(world.peers.values())
@@ -264,7 +278,9 @@ def test_what_a_story_leaves_undone_ends_with_it() -> None:
 
 
 def test_who_has_no_place_in_a_round_comes_with_a_member(
-    make_run: Callable[..., RunConfig], layout: FragmentLayout, keys: list[Keypair],
+    make_run: Callable[..., RunConfig],
+    layout: FragmentLayout,
+    keys: list[Keypair],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Four places for eight: all contribute to nearly every round, and nothing is lost."""

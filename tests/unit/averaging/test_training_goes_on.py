@@ -12,8 +12,12 @@ from swarm.testing.faults.loop import StepLoop
 from swarm.testing.simulated_swarm import Peer, World, play
 
 ARITHMETIC = [
-    (contribution, "whitened"), (compress, "compress_and_dequantise"), (compress, "decompress_values"),
-    (quantise, "quantise_values"), (quantise, "dequantise_values"), (outer_step, "advance"),
+    (contribution, "whitened"),
+    (compress, "compress_and_dequantise"),
+    (compress, "decompress_values"),
+    (quantise, "quantise_values"),
+    (quantise, "dequantise_values"),
+    (outer_step, "advance"),
 ]
 
 

@@ -39,13 +39,20 @@ class Owner:
         self.path, self.file = path, write_jsonl(path / "rows.jsonl", numbered(ROWS))
         with Home.open(path / "home") as home:
             self.key = Keypair(home.key_bytes())
-            run = RunConfig(**{
-                "name": "mine", "model": ModelConfig(config=MODEL), "fragments": 1, "format": 3, "share_text": True,
-                "sources": {"rows": SourceConfig(files=[str(self.file)], held_out_percent=10.0)},
-                "access": AccessConfig(self.key.peer_id), "averaging": AveragingConfig(tokens_per_round=4 * LENGTH),
-                "train": TrainConfig(sequence_length=LENGTH, total_tokens=TOTAL_TOKENS, final_learning_rate=0.0),
-                **changes,
-            })
+            run = RunConfig(
+                **{
+                    "name": "mine",
+                    "model": ModelConfig(config=MODEL),
+                    "fragments": 1,
+                    "format": 3,
+                    "share_text": True,
+                    "sources": {"rows": SourceConfig(files=[str(self.file)], held_out_percent=10.0)},
+                    "access": AccessConfig(self.key.peer_id),
+                    "averaging": AveragingConfig(tokens_per_round=4 * LENGTH),
+                    "train": TrainConfig(sequence_length=LENGTH, total_tokens=TOTAL_TOKENS, final_learning_rate=0.0),
+                    **changes,
+                }
+            )
             self.run = prepare_shared_text(run, home, LocalFiles(), lambda event: None)
             self.folder = save_run(self.run, home)
 
@@ -162,11 +169,16 @@ def test_an_edited_document_brings_no_held_out_line_and_a_folder_no_credentials(
     assert "A new first line" in added and "hunter2" not in added
 
 
-@pytest.mark.parametrize(("content", "words", "said"), [
-    (None, [], "no file matches"), ('{"other": 1}\n', [], "in the form of the run's"),
-    ('{"text": "new"}\n', ["--source", "x"], "choose one with --source: rows"),
-    ('{"text": "new"}\n', ["--total-tokens", "5"], "would end before"), ('{"text": "new"}\n', ["--check"], ""),
-])
+@pytest.mark.parametrize(
+    ("content", "words", "said"),
+    [
+        (None, [], "no file matches"),
+        ('{"other": 1}\n', [], "in the form of the run's"),
+        ('{"text": "new"}\n', ["--source", "x"], "choose one with --source: rows"),
+        ('{"text": "new"}\n', ["--total-tokens", "5"], "would end before"),
+        ('{"text": "new"}\n', ["--check"], ""),
+    ],
+)
 def test_a_mistake_or_a_check_changes_nothing(tmp_path, capsys, content, words, said):
     owner = Owner(tmp_path)
     owner.reach(100)

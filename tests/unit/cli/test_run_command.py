@@ -54,20 +54,35 @@ def test_rollback_lists_the_kept_versions_and_names_one_by_its_digest(tmp_path, 
     assert main([*command, "--to", "3"]) == 0 and load_amendment(folder).rollback_digests == [states[0].digest]
 
 
-@pytest.mark.parametrize(("changes", "why"), [
-    ({"format": 2}, "need format 3"), ({"access": None}, "no owner"),
-    ({"access": AccessConfig(Keypair(bytes(32)).peer_id)}, "its owner is"),
-])
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"format": 2}, "need format 3"),
+        ({"access": None}, "no owner"),
+        ({"access": AccessConfig(Keypair(bytes(32)).peer_id)}, "its owner is"),
+    ],
+)
 def test_only_the_owner_of_a_run_of_format_3_may(tmp_path, capsys, changes, why):
     _, folder = make_home(tmp_path, **changes)
     assert main(["stop", "--home", str(tmp_path)]) != 0
     assert why in capsys.readouterr().err and load_amendment(folder) is None
 
 
-@pytest.mark.parametrize("words", [
-    "set", "set --learning-rate nan", "set --total-tokens 0", "stop --total-tokens 5", "set --to 3 --total-tokens 5",
-    "rollback --learning-rate 1e-3", "add-text", "stop more.txt", "stop --check", "add-text more.txt --to 3",
-])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "set",
+        "set --learning-rate nan",
+        "set --total-tokens 0",
+        "stop --total-tokens 5",
+        "set --to 3 --total-tokens 5",
+        "rollback --learning-rate 1e-3",
+        "add-text",
+        "stop more.txt",
+        "stop --check",
+        "add-text more.txt --to 3",
+    ],
+)
 def test_bad_options_are_refused(tmp_path, words):
     with pytest.raises(SystemExit, match="2"):
         main([*words.split(), "--home", str(tmp_path)])

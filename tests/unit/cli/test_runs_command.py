@@ -17,7 +17,9 @@ from swarm.train.storage.validation_record import ValidationRecord, write_valida
 from swarm.ui.journal import Journal
 
 FIRST = RunConfig(
-    "notes", ModelConfig(source="some/model", lora=LoraConfig()), DataConfig(files=["notes"]),
+    "notes",
+    ModelConfig(source="some/model", lora=LoraConfig()),
+    DataConfig(files=["notes"]),
     train=TrainConfig(total_tokens=1000),
 )
 SECOND = dataclasses.replace(FIRST, model=ModelConfig(source="some/model", lora=LoraConfig(rank=4)))

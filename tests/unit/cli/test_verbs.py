@@ -40,20 +40,32 @@ def peer(line):
     return parse_peer_config(shlex.split(line), {})
 
 
-@pytest.mark.parametrize(("typed", "meant"), [
-    ("a/b notes.txt", f"{NEW} --lora --private"), ("a/b notes.txt --full --open", NEW), ("--home h", "--home h"),
-    ("--lr 1e-4 a/b --check --set bits=2 notes.txt", f"{NEW} --lora --private --lr 1e-4 --check --set bits=2"),
-    ("--model a/b --data=notes.txt --share-text", f"{NEW} --lora --private --share-text"),
-])
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("a/b notes.txt", f"{NEW} --lora --private"),
+        ("a/b notes.txt --full --open", NEW),
+        ("--home h", "--home h"),
+        ("--lr 1e-4 a/b --check --set bits=2 notes.txt", f"{NEW} --lora --private --lr 1e-4 --check --set bits=2"),
+        ("--model a/b --data=notes.txt --share-text", f"{NEW} --lora --private --share-text"),
+    ],
+)
 def test_start_is_a_private_lora_run(typed, meant):
     assert start_config(shlex.split(typed)) == peer(meant)
 
 
-@pytest.mark.parametrize(("typed", "message"), [
-    ("a/b", "needs one model and one file"), ("a/b x.txt y.txt", "name their folder"), ("a/b none", "no file or"),
-    ("a/b notes.txt --full --lora", "cannot be used together"), ("a/b notes.txt --full --rank 8", "trains all weights"),
-    ("a/b notes.txt --max-steps 9", "--set train.total_tokens="), ("a/b notes.txt --what", "see swarm start --help"),
-])
+@pytest.mark.parametrize(
+    ("typed", "message"),
+    [
+        ("a/b", "needs one model and one file"),
+        ("a/b x.txt y.txt", "name their folder"),
+        ("a/b none", "no file or"),
+        ("a/b notes.txt --full --lora", "cannot be used together"),
+        ("a/b notes.txt --full --rank 8", "trains all weights"),
+        ("a/b notes.txt --max-steps 9", "--set train.total_tokens="),
+        ("a/b notes.txt --what", "see swarm start --help"),
+    ],
+)
 def test_mistakes_in_a_start(typed, message):
     with pytest.raises(ConfigError, match=message):
         start_config(shlex.split(typed))
@@ -92,11 +104,17 @@ def test_a_yes_does_not_cover_changed_validation_data(types, tmp_path):
     assert not start_config([*words, "--new-data"]).share_text
 
 
-@pytest.mark.parametrize("typed", [
-    f"--initial-peers {ADDRESS} --ticket abc", f"{ADDRESS} --ticket abc", f"\u2014initial-peers {ADDRESS} --ticket abc",
-    f"'swarm join --initial-peers {ADDRESS} --ticket abc'", f"swarm join --initial-peers {ADDRESS} --ticket abc",
-    f"python -m swarm.peer --initial-peers {ADDRESS} --ticket abc",
-])
+@pytest.mark.parametrize(
+    "typed",
+    [
+        f"--initial-peers {ADDRESS} --ticket abc",
+        f"{ADDRESS} --ticket abc",
+        f"\u2014initial-peers {ADDRESS} --ticket abc",
+        f"'swarm join --initial-peers {ADDRESS} --ticket abc'",
+        f"swarm join --initial-peers {ADDRESS} --ticket abc",
+        f"python -m swarm.peer --initial-peers {ADDRESS} --ticket abc",
+    ],
+)
 def test_join_reads_every_form_of_an_invitation(typed):
     assert join_config(shlex.split(f"{typed} --home h")) == peer(f"--initial-peers {ADDRESS} --ticket abc --home h")
 

@@ -23,7 +23,7 @@ def normal(num_blocks: int, seed: int = 0) -> torch.Tensor:
 @given(st.integers(0, 9), st.integers(0, 9), st.sampled_from([1, 2, 3, 4, 8, 32]), st.integers(0, 3))
 def test_it_says_what_the_codec_says(num_fine: int, num_coarse: int, bits: int, seed: int) -> None:
     values, num_blocks = normal(num_fine + num_coarse, seed), num_fine + num_coarse
-    values[torch.randperm(len(values))[:len(values) * seed // 3]] = 0.0
+    values[torch.randperm(len(values))[: len(values) * seed // 3]] = 0.0
     data, said = compress.compress_and_dequantise(values, num_fine, bits)
     assert torch.equal(said, compress.decompress_values(data, num_blocks, num_fine, bits))
     assert torch.equal(
@@ -55,9 +55,9 @@ def test_one_bit_is_half_of_two_and_feedback_says_the_rest() -> None:
 def test_no_values_are_worse_than_plain(bits: int) -> None:
     """Bytes that no code makes shorter: whole numbers that are all equally frequent."""
     levels = {1: 4, 2: 4, 3: 16, 4: 16, 8: 255}[bits]
-    numbers = torch.randint(
-        0, levels, (600, BLOCK_VALUES), generator=torch.Generator().manual_seed(1)
-    ) - (levels // 2 - 1)
+    numbers = torch.randint(0, levels, (600, BLOCK_VALUES), generator=torch.Generator().manual_seed(1)) - (
+        levels // 2 - 1
+    )
     data, _ = compress.compress_and_dequantise(numbers.float().view(-1), 0, bits)
     assert len(data) <= compress.max_size(0, 600, bits)
 

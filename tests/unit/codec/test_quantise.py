@@ -65,7 +65,7 @@ def assert_within_bounds(values: torch.Tensor, num_fine: int, bits: int) -> None
     least = 2**-149
     unit = ideal.abs().max()
     off = (scales - ideal).abs()
-    assert bool((off <= ideal.abs() * (2**-(places + 1) + 1e-3 * 2**-places) + unit * step * 0.51 + 2 * least).all())
+    assert bool((off <= ideal.abs() * (2 ** -(places + 1) + 1e-3 * 2**-places) + unit * step * 0.51 + 2 * least).all())
 
     ends = torch.tensor([{1: (-1.0, 2.0), 2: (-1.0, 2.0), 3: (-7.0, 8.0), 4: (-7.0, 8.0), 8: (-127.0, 127.0)}[bits]])
     ends = ends.repeat(num_blocks, 1).double()
@@ -88,9 +88,12 @@ def test_the_size_is_exact_arithmetic(num_fine: int, num_coarse: int, bits: int)
     assert len(data) == quantise.encoded_bytes(num_fine, num_coarse, bits)
     assert quantise.dequantise_values(data, num_blocks, num_fine, bits).shape == (num_blocks * BLOCK_VALUES,)
     by_hand = {
-        1: 4 + num_fine * (2 + 256) + num_coarse * (2 + 64), 2: 4 + num_fine * (2 + 256) + num_coarse * (2 + 64),
-        3: 4 + num_fine * (2 + 256) + num_coarse * (2 + 128), 4: 4 + num_fine * (2 + 256) + num_coarse * (2 + 128),
-        8: 4 + num_blocks * (2 + 256), 32: num_blocks * 1024,
+        1: 4 + num_fine * (2 + 256) + num_coarse * (2 + 64),
+        2: 4 + num_fine * (2 + 256) + num_coarse * (2 + 64),
+        3: 4 + num_fine * (2 + 256) + num_coarse * (2 + 128),
+        4: 4 + num_fine * (2 + 256) + num_coarse * (2 + 128),
+        8: 4 + num_blocks * (2 + 256),
+        32: num_blocks * 1024,
     }
     assert len(data) == by_hand[bits]
 
@@ -116,12 +119,11 @@ def test_error_is_half_a_quantum_at_any_magnitude(bits: int, scale: float) -> No
 
 @fixed
 @given(
-    st.lists(st.tuples(st.floats(-30, 12), st.integers(0, 99)), min_size=1, max_size=4), st.integers(0, 4),
+    st.lists(st.tuples(st.floats(-30, 12), st.integers(0, 99)), min_size=1, max_size=4),
+    st.integers(0, 4),
     st.sampled_from([1, 2, 3, 4, 8]),
 )
-def test_blocks_of_very_different_size_in_one_part(
-    blocks: list[tuple[float, int]], num_fine: int, bits: int
-) -> None:
+def test_blocks_of_very_different_size_in_one_part(blocks: list[tuple[float, int]], num_fine: int, bits: int) -> None:
     values = torch.cat([gaussian(1, seed=seed) * 10.0**exponent for exponent, seed in blocks])
     assert_within_bounds(values, min(num_fine, len(blocks)), bits)
 
@@ -196,10 +198,10 @@ def test_what_is_not_finite_is_refused_before_it_is_sent(bits: int, bad: float, 
 
 
 @bits_of_runs
-@pytest.mark.parametrize("change", [-1, 1, -10**9, 5])
+@pytest.mark.parametrize("change", [-1, 1, -(10**9), 5])
 def test_a_wrong_size_is_refused(bits: int, change: int) -> None:
     data = quantise.quantise_values(gaussian(3), 1, bits)
-    wrong = data[:max(0, len(data) + change)] + bytes(max(0, change))
+    wrong = data[: max(0, len(data) + change)] + bytes(max(0, change))
     with pytest.raises(BadMessage, match="wrong size"):
         quantise.dequantise_values(wrong, 3, 1, bits)
 
@@ -217,7 +219,7 @@ def test_an_impossible_unit_is_refused(bits: int, unit: float) -> None:
 @pytest.mark.parametrize("block", [0, 2])
 def test_an_impossible_scale_is_refused(bits: int, scale: float, block: int) -> None:
     data = bytearray(quantise.quantise_values(gaussian(3), 1, bits))
-    data[4 + 2 * block:6 + 2 * block] = struct.pack("<e", scale)
+    data[4 + 2 * block : 6 + 2 * block] = struct.pack("<e", scale)
     with pytest.raises(BadMessage, match="impossible scale"):
         quantise.dequantise_values(bytes(data), 3, 1, bits)
 
@@ -243,7 +245,7 @@ def test_bytes_of_a_stranger_are_refused_or_give_bounded_values(
     data = bytearray(random.bytes(quantise.encoded_bytes(num_fine, num_coarse, bits)))
     if plausible and bits != 32:
         data[:4] = struct.pack("<f", 10.0 ** random.uniform(-40, 29.9))
-        data[4:4 + 2 * num_blocks] = random.uniform(-1, 1, num_blocks).astype("<f2").tobytes()
+        data[4 : 4 + 2 * num_blocks] = random.uniform(-1, 1, num_blocks).astype("<f2").tobytes()
     try:
         values = quantise.dequantise_values(bytes(data), num_blocks, num_fine, bits)
     except BadMessage:
@@ -274,8 +276,8 @@ def test_decoding_is_one_rounded_multiplication(bits: int) -> None:
     num_blocks, num_fine = 5, 2
     data = quantise.quantise_values(gaussian(num_blocks, scale=3e-6), num_fine, bits)
     unit = np.frombuffer(data[:4], "<f4")[0]
-    relative = np.frombuffer(data[4:4 + 2 * num_blocks], "<f2").astype("<f4")
-    rest = data[4 + 2 * num_blocks:]
+    relative = np.frombuffer(data[4 : 4 + 2 * num_blocks], "<f2").astype("<f4")
+    rest = data[4 + 2 * num_blocks :]
     fine = (num_blocks if bits == 8 else num_fine) * BLOCK_VALUES
     integers = np.frombuffer(rest[:fine], "i1").astype("<f4")
     packed = np.frombuffer(rest[fine:], "u1")
@@ -330,7 +332,7 @@ def test_turning_every_sign_turns_every_sign(bits: int) -> None:
 def test_two_bits_lose_no_block_with_few_values() -> None:
     """Of an embedding's neighbours, or a head's rows: levels without a zero would put noise on all that stood still."""
     values = torch.zeros(4 * BLOCK_VALUES)
-    values[::50] = gaussian(1)[:len(values[::50])]
+    values[::50] = gaussian(1)[: len(values[::50])]
     said = round_trip(values, 0, 2)
     assert torch.count_nonzero(said[values == 0]) == 0
     assert float((said - values).norm() / values.norm()) < 0.5
@@ -344,9 +346,9 @@ def test_the_feedback_of_two_bits_stays_within_a_block_s_own_values(tail: str) -
         "gauss": lambda: torch.randn(8 * BLOCK_VALUES, generator=generator),
         "laplace": lambda: torch.empty(8 * BLOCK_VALUES).exponential_(generator=generator) * gaussian(8).sign(),
         "student": lambda: gaussian(8, seed=1) / gaussian(8, seed=2).abs().clamp(min=0.05),
-        "one": lambda: torch.nn.functional.one_hot(
-            torch.arange(8), BLOCK_VALUES
-        ).float().view(-1) + gaussian(8) * 0.001,
+        "one": lambda: (
+            torch.nn.functional.one_hot(torch.arange(8), BLOCK_VALUES).float().view(-1) + gaussian(8) * 0.001
+        ),
     }[tail]()
     feedback, told = torch.zeros(8 * BLOCK_VALUES), torch.zeros(8 * BLOCK_VALUES, dtype=torch.float64)
     largest = direction.view(-1, BLOCK_VALUES).abs().amax(dim=1)

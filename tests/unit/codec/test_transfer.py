@@ -70,15 +70,22 @@ def device(request):
 def test_kernels_wait_for_their_values_and_no_copy_waits_for_kernels(calls):
     assert torch.equal(transfer.to_device(VALUES, CPU), VALUES)
     assert calls == [
-        "3000 bytes to device", "thread waits for to device", "1096 bytes to device", "thread waits for to device",
-        "compute waits for to device", "kept for compute",
+        "3000 bytes to device",
+        "thread waits for to device",
+        "1096 bytes to device",
+        "thread waits for to device",
+        "compute waits for to device",
+        "kept for compute",
     ]
 
 
 def test_weights_are_read_after_their_step_and_no_kernel_waits_for_that(calls):
     assert torch.equal(FragmentLayout((Slot("w", (1024,), 0, 1024),), 0, 4).flatten({"w": VALUES}), VALUES)
     assert calls == [
-        "to host waits for compute", "3000 bytes to host", "1096 bytes to host", "thread waits for to host",
+        "to host waits for compute",
+        "3000 bytes to host",
+        "1096 bytes to host",
+        "thread waits for to host",
     ]
 
 

@@ -82,9 +82,14 @@ def test_a_folder_name_cannot_add_a_setting(home, tmp_path, monkeypatch, capsys,
     assert not [*tmp_path.rglob("*.service"), *tmp_path.rglob("*.plist")]
 
 
-@pytest.mark.parametrize("platform, is_wsl, words", [
-    ("linux", False, "enable-linger"), ("linux", True, "does not keep WSL running"), ("darwin", False, "local network"),
-])
+@pytest.mark.parametrize(
+    "platform, is_wsl, words",
+    [
+        ("linux", False, "enable-linger"),
+        ("linux", True, "does not keep WSL running"),
+        ("darwin", False, "local network"),
+    ],
+)
 def test_a_service_gets_the_hubs_folder_but_no_token(home, tmp_path, monkeypatch, capsys, platform, is_wsl, words):
     monkeypatch.setattr(sys, "platform", platform)
     monkeypatch.setattr("swarm.session.service_files.is_wsl", lambda: is_wsl)

@@ -64,10 +64,14 @@ class World:
 
     def mixture(self, state: Any = None) -> Mixture:
         made = Mixture(
-            self.phases, lambda phase, name: self.sources[phase, name], sequence_length=LENGTH,
+            self.phases,
+            lambda phase, name: self.sources[phase, name],
+            sequence_length=LENGTH,
             swarm_tokens=lambda: self.tokens,
             phase_at=lambda tokens: min(tokens // self.phase_tokens, len(self.phases) - 1),
-            warn=self.warnings.append, clock=self._clock, pause=self._pause,
+            warn=self.warnings.append,
+            clock=self._clock,
+            pause=self._pause,
         )
         if state is not None:
             made.load_state(state)

@@ -18,8 +18,11 @@ SETTINGS = "prompt_construction_settings.jsonl"
 
 def made_up(task: str, *, rows: int = 50, labels: Sequence[str] = LABELS) -> list[dict[str, Any]]:
     return [
-        {**{field: f"{field.lower()} number {row}, \"so\"" for field in FIELDS[task]},
-         "Label": labels[row * row % 7 % len(labels)], "ID": row}
+        {
+            **{field: f'{field.lower()} number {row}, "so"' for field in FIELDS[task]},
+            "Label": labels[row * row % 7 % len(labels)],
+            "ID": row,
+        }
         for row in range(rows)
     ]
 

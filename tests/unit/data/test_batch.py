@@ -38,10 +38,19 @@ def test_parts_are_the_whole(sequences: int) -> None:
     assert sum(part.num_targets for part in parts) == batch.num_targets
 
 
-@pytest.mark.parametrize("segments", [
-    (((0, 6),),) * 3, (((0, 5),),) * 4, (((0, 7),),) * 4, (((7, 6),),) * 4, (((-1, 6),),) * 4, (((0, 1), (-6, 5)),) * 4,
-    (((0, 6), (0, 0)),) * 4, ((),) * 4,
-])
+@pytest.mark.parametrize(
+    "segments",
+    [
+        (((0, 6),),) * 3,
+        (((0, 5),),) * 4,
+        (((0, 7),),) * 4,
+        (((7, 6),),) * 4,
+        (((-1, 6),),) * 4,
+        (((0, 1), (-6, 5)),) * 4,
+        (((0, 6), (0, 0)),) * 4,
+        ((),) * 4,
+    ],
+)
 def test_segments_that_make_no_rows_are_refused(segments: tuple[tuple[tuple[int, int], ...], ...]) -> None:
     with pytest.raises(ValueError, match="row"):
         Batch(TOKENS, segments)

@@ -27,21 +27,36 @@ def turns_of(row: dict[str, Any], **named: Any) -> list[tuple[str, str]]:
 SAID = [("user", "Who?"), ("assistant", "Me.")]
 
 
-@pytest.mark.parametrize(("row", "turns"), [
-    ({"instruction": "Who?", "input": "", "output": "Me."}, SAID),
-    ({"instruction": "Who?", "input": "A. B.", "output": "Me."}, [("user", "Who?\nA. B."), ("assistant", "Me.")]),
-    ({"instruction": "Who?", "context": "A. B.", "response": "Me.", "category": "qa"},
-     [("user", "Who?\nA. B."), ("assistant", "Me.")]),
-    ({"system": "Be brief.", "instruction": "Who?", "output": "Me."}, [("system", "Be brief."), *SAID]),
-    ({"system_prompt": "Be brief.", "question": "Who?", "response": "Me."}, [("system", "Be brief."), *SAID]),
-    ({"question": "Who?", "answer": "Me."}, SAID),
-    ({"input": "Who?", "output": "Me."}, SAID),
-    ({"messages": [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Me."}]}, SAID),
-    ({"conversations": [{"from": "human", "value": "Who?"}, {"from": "gpt", "value": "Me."}]}, SAID),
-    ({"prompt": [{"role": "user", "content": "Who?"}], "completion": [{"role": "assistant", "content": "Me."}]}, SAID),
-    ({"messages": [{"role": "user", "content": [{"type": "text", "text": "Who?"}]},
-                   {"role": "assistant", "content": "Me."}]}, SAID),
-])
+@pytest.mark.parametrize(
+    ("row", "turns"),
+    [
+        ({"instruction": "Who?", "input": "", "output": "Me."}, SAID),
+        ({"instruction": "Who?", "input": "A. B.", "output": "Me."}, [("user", "Who?\nA. B."), ("assistant", "Me.")]),
+        (
+            {"instruction": "Who?", "context": "A. B.", "response": "Me.", "category": "qa"},
+            [("user", "Who?\nA. B."), ("assistant", "Me.")],
+        ),
+        ({"system": "Be brief.", "instruction": "Who?", "output": "Me."}, [("system", "Be brief."), *SAID]),
+        ({"system_prompt": "Be brief.", "question": "Who?", "response": "Me."}, [("system", "Be brief."), *SAID]),
+        ({"question": "Who?", "answer": "Me."}, SAID),
+        ({"input": "Who?", "output": "Me."}, SAID),
+        ({"messages": [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Me."}]}, SAID),
+        ({"conversations": [{"from": "human", "value": "Who?"}, {"from": "gpt", "value": "Me."}]}, SAID),
+        (
+            {"prompt": [{"role": "user", "content": "Who?"}], "completion": [{"role": "assistant", "content": "Me."}]},
+            SAID,
+        ),
+        (
+            {
+                "messages": [
+                    {"role": "user", "content": [{"type": "text", "text": "Who?"}]},
+                    {"role": "assistant", "content": "Me."},
+                ]
+            },
+            SAID,
+        ),
+    ],
+)
 def test_the_usual_columns_are_found(row: dict[str, Any], turns: list[tuple[str, str]]) -> None:
     assert turns_of(row) == turns
 
@@ -62,11 +77,14 @@ def test_columns_that_the_run_names_come_first() -> None:
 
 def test_tools_and_their_calls_are_kept() -> None:
     call = {"type": "function", "function": {"name": "add", "arguments": '{"a": 1}'}}
-    row = {"tools": '[{"name": "add"}]', "messages": [
-        {"role": "user", "content": "1+1?", "tool_calls": None},
-        {"role": "assistant", "content": None, "tool_calls": [call]},
-        {"role": "tool", "content": "2", "tool_call_id": "x"},
-    ]}
+    row = {
+        "tools": '[{"name": "add"}]',
+        "messages": [
+            {"role": "user", "content": "1+1?", "tool_calls": None},
+            {"role": "assistant", "content": None, "tool_calls": [call]},
+            {"role": "tool", "content": "2", "tool_call_id": "x"},
+        ],
+    }
     found = chat_of(row)
     assert found["tools"] == [{"type": "function", "function": {"name": "add"}}]
     asked, called, result = found["messages"]
@@ -74,12 +92,17 @@ def test_tools_and_their_calls_are_kept() -> None:
     assert called["content"] == "" and called["tool_calls"][0]["function"] == {"name": "add", "arguments": {"a": 1}}
 
 
-@pytest.mark.parametrize("row", [
-    {"instruction": "Who?", "output": ""}, {"prompt": "x", "completion": ""}, {"messages": []},
-    {"messages": [{"role": "user", "content": "Who?"}]},
-    {"messages": [{"role": "user", "content": None}, {"role": "assistant", "content": "Me."}]},
-    {"messages": [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Me.", "weight": 0}]},
-])
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"instruction": "Who?", "output": ""},
+        {"prompt": "x", "completion": ""},
+        {"messages": []},
+        {"messages": [{"role": "user", "content": "Who?"}]},
+        {"messages": [{"role": "user", "content": None}, {"role": "assistant", "content": "Me."}]},
+        {"messages": [{"role": "user", "content": "Who?"}, {"role": "assistant", "content": "Me.", "weight": 0}]},
+    ],
+)
 def test_without_an_answer_there_is_nothing_to_learn(row: dict[str, Any]) -> None:
     assert chat_of(row) is None
 
@@ -98,10 +121,16 @@ def test_what_is_no_chat_is_refused_with_what_to_do() -> None:
     assert "title, body" in caught.value.why
 
 
-@pytest.mark.parametrize(("fields", "name"), [
-    (["instruction", "output"], "chat"), (["messages"], "chat"), (["prompt", "completion"], "chat"),
-    (["inputs", "targets"], "p3"), (["definition", "inputs", "targets"], "natural-instructions"),
-])
+@pytest.mark.parametrize(
+    ("fields", "name"),
+    [
+        (["instruction", "output"], "chat"),
+        (["messages"], "chat"),
+        (["prompt", "completion"], "chat"),
+        (["inputs", "targets"], "p3"),
+        (["definition", "inputs", "targets"], "natural-instructions"),
+    ],
+)
 def test_rows_without_a_text_say_what_they_are(fields: list[str], name: str) -> None:
     with pytest.raises(OtherFormat) as caught:
         find_columns("text", fields, "a.jsonl", text_field="text")

@@ -25,7 +25,9 @@ def text_of(tokens: int, seed: int = 0) -> np.ndarray:
 
 @pytest.mark.parametrize("mixture", [UL2, UL2R], ids=["ul2", "ul2r"])
 @given(
-    ids=st.lists(st.integers(0, 98), max_size=200), length=st.integers(8, 64), seed=st.integers(0, 10**6),
+    ids=st.lists(st.integers(0, 98), max_size=200),
+    length=st.integers(8, 64),
+    seed=st.integers(0, 10**6),
     prompt=st.integers(0, 40),
 )
 @settings(max_examples=100, deadline=None)

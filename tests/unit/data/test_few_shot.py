@@ -49,9 +49,9 @@ def test_packs_are_of_all_sizes_and_in_random_order() -> None:
     assert all(0.2 < sizes[size] / len(made) < 0.3 for size in (1, 2, 3, 4))
     names = [pack.samples[0].task for pack in made]
     assert 10 < names[: len(names) // 2].count("b") < names.count("b") - 10
-    assert made == group_samples(
-        task("a", 4000) + task("b", 400), dice(), shots=3, room_chars=10_000
-    ), "not by the dice alone"
+    assert made == group_samples(task("a", 4000) + task("b", 400), dice(), shots=3, room_chars=10_000), (
+        "not by the dice alone"
+    )
     assert made != group_samples(task("a", 4000) + task("b", 400), dice(1), shots=3, room_chars=10_000)
 
 
@@ -80,7 +80,8 @@ def test_p3_is_worded_as_published() -> None:
     assert {answer for _, answer in ways} == {" no"}
     expected = {
         f"Is 2 even?{before}{words} yes{between}Is 3 even?{before}{words}"
-        for between in few_shot.BETWEEN_EXAMPLES for before in few_shot.BEFORE_ANSWER
+        for between in few_shot.BETWEEN_EXAMPLES
+        for before in few_shot.BEFORE_ANSWER
         for words in few_shot.ANSWER_WORDS
     }
     assert {prompt for prompt, _ in ways} == expected
@@ -105,9 +106,9 @@ def test_definitions_and_labels_come_as_often_as_published() -> None:
     asked = [f"{word}a question 1" for word in few_shot.INPUT_WORDS if word]
     words = Counter(any(question in prompt for question in asked) for prompt, _ in ways)
     assert abs(words[True] / len(ways) - 1 / 2) < 0.03
-    assert not any(
-        "Possible" in prompt for prompt, _ in all_ways(SampleGroup(samples), 200)
-    ), "labels of a task without"
+    assert not any("Possible" in prompt for prompt, _ in all_ways(SampleGroup(samples), 200)), (
+        "labels of a task without"
+    )
 
 
 def test_code_keeps_its_indentation() -> None:

@@ -104,7 +104,9 @@ def test_a_saved_data_set_is_its_rows_of_one_split(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("2,cut,off", "3 columns, and the first line names 2"), ('2,"a"b', "is not CSV"), ("2", "1 columns"),
+        ("2,cut,off", "3 columns, and the first line names 2"),
+        ('2,"a"b', "is not CSV"),
+        ("2", "1 columns"),
         ("2,caf\udce9", "is not UTF-8"),
     ],
 )

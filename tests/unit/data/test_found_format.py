@@ -19,9 +19,13 @@ ROWS = [{"instruction": f"Say {number}.", "output": str(number)} for number in r
 def test_instructions_in_data_become_a_source_of_chats(tmp_path: Path) -> None:
     path = write_jsonl(tmp_path / "a.jsonl", ROWS)
     data = DataConfig(files=[str(path)], held_out_percent=10.0)
-    run = with_found_formats(RunConfig(
-        name="test", data=data, model=ModelConfig(config={"model_type": "gptj", "vocab_size": 320}),
-    ))
+    run = with_found_formats(
+        RunConfig(
+            name="test",
+            data=data,
+            model=ModelConfig(config={"model_type": "gptj", "vocab_size": 320}),
+        )
+    )
     assert run.data is None and run.sources["data"].format == "chat" and run.sources["data"].held_out_percent == 10.0
     assert run_from_json(canonical_json(run), run_id=run.run_id) == run
     told: list[str] = []
@@ -34,10 +38,15 @@ def test_instructions_in_data_become_a_source_of_chats(tmp_path: Path) -> None:
     assert batch.segments is not None and 0 < batch.num_targets < batch.numel() / 2, "the questions are not learnt"
 
 
-@pytest.mark.parametrize(("row", "name"), [
-    ({"text": "a", "instruction": "b", "output": "c"}, "text"), ({"inputs": "a", "targets": "b"}, "p3"),
-    ({"messages": [{"role": "user", "content": "a"}]}, "chat"), ({"title": "a", "body": "b"}, "text"),
-])
+@pytest.mark.parametrize(
+    ("row", "name"),
+    [
+        ({"text": "a", "instruction": "b", "output": "c"}, "text"),
+        ({"inputs": "a", "targets": "b"}, "p3"),
+        ({"messages": [{"role": "user", "content": "a"}]}, "chat"),
+        ({"title": "a", "body": "b"}, "text"),
+    ],
+)
 def test_the_first_row_says_the_format(row: dict[str, object], name: str, tmp_path: Path) -> None:
     run = run_over({"a": {"files": [str(write_jsonl(tmp_path / "a.jsonl", [row]))]}, "b": {"stdlib": True}})
     found = with_found_formats(run)
@@ -58,10 +67,13 @@ def test_chats_are_not_for_models_that_read_both_ways() -> None:
 
 def test_prompts_with_completions_need_no_chat_template(tmp_path: Path) -> None:
     rows = [{"prompt": f"After {number} comes", "completion": f" {number + 1}"} for number in range(60)]
-    run = with_found_formats(RunConfig(
-        name="test", data=DataConfig(files=[str(write_jsonl(tmp_path / "a.jsonl", rows))]),
-        model=ModelConfig(config={"model_type": "gptj", "vocab_size": 320}),
-    ))
+    run = with_found_formats(
+        RunConfig(
+            name="test",
+            data=DataConfig(files=[str(write_jsonl(tmp_path / "a.jsonl", rows))]),
+            model=ModelConfig(config={"model_type": "gptj", "vocab_size": 320}),
+        )
+    )
     told: list[str] = []
     mixture = open_mixture(
         run, load_tokenizer(run), vocabulary=320, reader="a", swarm_tokens=lambda: 0, warn=told.append

@@ -359,7 +359,7 @@ def test_pieces_from_all_over_a_single_document_are_held_out(monkeypatch, long_c
     text = "".join(f"{number:09d} " for number in range(20_000)) + "Licence. " * 300
 
     def held_out(size):
-        parts = [Sample("book", text[at:at + size]) for at in range(0, len(text), size)]
+        parts = [Sample("book", text[at : at + size]) for at in range(0, len(text), size)]
         found = list(held_out_split.split_samples([lambda: parts], HeldOutRule(4, by_name=True)))
         assert "".join(one.sample.text for one in found) == text
         return "".join(one.sample.text for one in found if one.is_held_out)

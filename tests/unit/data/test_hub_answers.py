@@ -186,13 +186,19 @@ def test_every_source_of_the_recipe_draws_its_share(hub: SmallHub) -> None:
         row = {"inputs": [1], "targets": [2], "inputs_pretokenized": WORDS * 5, "targets_pretokenized": WORDS}
         write_rows(p3 / task / "train" / "0000.parquet", [{**row, **more}] * 300)
     for split in ("train", "test"):
-        rows = [{"task_name": f"t{i % 9}", "id": f"{i}", "definition": "Do.", "inputs": WORDS * 5, "targets": WORDS}
-                for i in range(300)]
+        rows = [
+            {"task_name": f"t{i % 9}", "id": f"{i}", "definition": "Do.", "inputs": WORDS * 5, "targets": WORDS}
+            for i in range(300)
+        ]
         write_rows(ni / "default" / split / "0000.parquet", rows)
     recipe, said = load_run(RECIPE), list[str]()
     mixture = open_mixture(
-        dataclasses.replace(recipe, tokenizer="bytes"), byte_tokenizer(), vocabulary=50400, reader="me",
-        swarm_tokens=lambda: 2_620_000_000, warn=said.append,
+        dataclasses.replace(recipe, tokenizer="bytes"),
+        byte_tokenizer(),
+        vocabulary=50400,
+        reader="me",
+        swarm_tokens=lambda: 2_620_000_000,
+        warn=said.append,
     )
     mixture.start()
     try:

@@ -44,9 +44,12 @@ def names(path: Path, warnings: list[str], **options: Any) -> list[str]:
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        (CUT, "line 3 is not JSON"), (b'{"text": 3}', "line 3: 'text' is not text"),
-        (b'{"text": ["x"]}', "it is a list"), (b'{"text": "caf\xe9"}', "line 3 is not UTF-8"),
-        (b'{"words": "x"}', "line 3: no field 'text'"), (b"3", "line 3: no field 'text'"),
+        (CUT, "line 3 is not JSON"),
+        (b'{"text": 3}', "line 3: 'text' is not text"),
+        (b'{"text": ["x"]}', "it is a list"),
+        (b'{"text": "caf\xe9"}', "line 3 is not UTF-8"),
+        (b'{"words": "x"}', "line 3: no field 'text'"),
+        (b"3", "line 3: no field 'text'"),
     ],
 )
 def test_a_bad_line_is_left_out_and_the_others_keep_their_numbers(

@@ -162,8 +162,9 @@ def gate(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 def opened(path: Path, cache: Path, state: dict[str, Any] | None = None) -> TextStream:
     run = run_over({"a": {"files": [str(path)]}})
     run = type(run)(**{**vars(run), "sources": {}, "phases": [], "data": DataConfig(files=[str(path)])})
-    stream = open_data(run, byte_tokenizer(), reader="anna", is_resumed="opening" not in (state or {"opening": 0}),
-                       cache=cache)
+    stream = open_data(
+        run, byte_tokenizer(), reader="anna", is_resumed="opening" not in (state or {"opening": 0}), cache=cache
+    )
     if state:
         stream.load_state(state)
     return stream

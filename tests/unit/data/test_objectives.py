@@ -68,12 +68,15 @@ def test_a_task_is_split_at_the_end_of_its_prompt() -> None:
     assert example.tokens.tolist() == [*range(12), 99] and example.prefix == 12, "no answer: the end is one"
 
 
-@pytest.mark.parametrize(("tokens", "prompt", "wanted"), [
-    (30, 27, ([*range(15, 30), 99], 12)),  # the beginning of the prompt goes
-    (30, 20, ([*range(13, 28)], 7)),  # down to half of the row, then the end of the answer, which has no end then
-    (30, 4, ([*range(15)], 4)),
-    (15, 12, ([*range(15), 99], 12)),
-])
+@pytest.mark.parametrize(
+    ("tokens", "prompt", "wanted"),
+    [
+        (30, 27, ([*range(15, 30), 99], 12)),  # the beginning of the prompt goes
+        (30, 20, ([*range(13, 28)], 7)),  # down to half of the row, then the end of the answer, which has no end then
+        (30, 4, ([*range(15)], 4)),
+        (15, 12, ([*range(15), 99], 12)),
+    ],
+)
 def test_of_a_task_longer_than_a_row(tokens: int, prompt: int, wanted: tuple[list[int], int]) -> None:
     objective = make_objective("prefix", sequence_length=16, special=MARKS)
     (example,) = objective.examples(np.arange(tokens), dice(), prompt=prompt)

@@ -85,9 +85,9 @@ def test_the_next_block_is_made_while_this_one_is_used(one):
     each = one(made)
     each.take(1)
     each.until(lambda: each.feeder._ready is not None)
-    assert made.asked[:2] == [
-        ChunkCursor(), ChunkCursor(0, 0, 1)
-    ] and len(made.asked) <= 3, "and no more than that is kept"
+    assert made.asked[:2] == [ChunkCursor(), ChunkCursor(0, 0, 1)] and len(made.asked) <= 3, (
+        "and no more than that is kept"
+    )
 
 
 def test_a_failure_is_tried_again_after_longer_and_longer(one):

@@ -37,7 +37,11 @@ def test_data_is_sorted_and_read_once_over_all_patterns(patterns):
     train, held_out = load_documents(DataConfig(files=patterns, held_out_percent=10.0))
     names = train["name"][:]
     assert [names[0], names[6], names[12], names[30], names[-1]] == [
-        "a/sub/b0.txt", "a0.txt", "m.jsonl#1", "p.parquet#1", "z5.txt"
+        "a/sub/b0.txt",
+        "a0.txt",
+        "m.jsonl#1",
+        "p.parquet#1",
+        "z5.txt",
     ]
     assert digest([names, train["text"][:], held_out["name"][:], held_out["text"][:]]) == "1350b4125f58"
     tokens = tokenise_documents(train, byte_tokenizer())
@@ -53,7 +57,11 @@ def test_a_source_is_sorted_within_each_pattern(patterns):
     train, held_out = list(source.train()), list(source.held_out())
     names = [sample.name for sample in train]
     assert [names[0], names[18], names[24], names[30], names[-1]] == [
-        "m.jsonl#1", "z0.txt", "a0.txt", "p.parquet#1", "z/z5.txt"
+        "m.jsonl#1",
+        "z0.txt",
+        "a0.txt",
+        "p.parquet#1",
+        "z/z5.txt",
     ]
     assert digest([train, held_out]) == "38efcb14aa47"
 

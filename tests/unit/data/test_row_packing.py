@@ -119,12 +119,24 @@ def test_what_no_row_can_hold_is_a_bug(size: int) -> None:
 @pytest.mark.parametrize("name", ["causal", "answers", "prefix", "ul2", "ul2r"])
 def test_a_model_computes_packed_examples_as_each_alone(name: str) -> None:
     """From documents to logits, and to the mean loss: nothing of one example is in another, padding is in none."""
-    model = build_held_model(RunConfig(
-        name="test", fragments=1, data=DataConfig(stdlib=True), model=ModelConfig(config={
-            "model_type": "gptj", "n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 64,
-            "vocab_size": 320,
-        }),
-    )).model.eval()
+    model = build_held_model(
+        RunConfig(
+            name="test",
+            fragments=1,
+            data=DataConfig(stdlib=True),
+            model=ModelConfig(
+                config={
+                    "model_type": "gptj",
+                    "n_layer": 2,
+                    "n_embd": 16,
+                    "n_head": 2,
+                    "rotary_dim": 4,
+                    "n_positions": 64,
+                    "vocab_size": 320,
+                }
+            ),
+        )
+    ).model.eval()
     marks, dice = SpecialTokens.of(byte_tokenizer(), 320), np.random.RandomState(1)
     objective, packer = make_objective(name, sequence_length=48, special=marks), Packer(48, marks.end, open_rows=2)
     documents = [dice.randint(0, 256, size).astype(np.uint16) for size in (5, 70, 20, 11, 33, 2)]

@@ -73,8 +73,12 @@ def test_the_pile_is_packed_lines(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("kind", "name", "says"),
-    [("p3", "a.txt", "has no rows"), ("text", "a.json", "no field 'text'"), ("cot", "none*", "no file matches"),
-     ("natural-instructions", "nothere", "no file matches")],
+    [
+        ("p3", "a.txt", "has no rows"),
+        ("text", "a.json", "no field 'text'"),
+        ("cot", "none*", "no file matches"),
+        ("natural-instructions", "nothere", "no file matches"),
+    ],
 )
 def test_files_of_another_kind_are_refused(kind: str, name: str, says: str, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text("x")

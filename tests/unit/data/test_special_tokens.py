@@ -25,9 +25,9 @@ def test_rows_beyond_the_tokenizer_are_spare() -> None:
 def test_gpt_js_extra_tokens_are_spare() -> None:
     tokenizer = words(*(f"<|extratoken_{number}|>" for number in range(1, 8)))
     assert len(tokenizer) == 18
-    assert SpecialTokens.of(tokenizer, 20) == SpecialTokens(
-        10, (11, 12, 13), (14, 15, 16, 17, 18, 19)
-    ), "and the rows beyond"
+    assert SpecialTokens.of(tokenizer, 20) == SpecialTokens(10, (11, 12, 13), (14, 15, 16, 17, 18, 19)), (
+        "and the rows beyond"
+    )
     assert SpecialTokens.of(tokenizer, 18) == SpecialTokens(10, (11, 12, 13), (14, 15, 16, 17))
 
 

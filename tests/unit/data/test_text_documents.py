@@ -43,7 +43,9 @@ def test_end_of_text_separates_the_documents_of_a_txt(tmp_path: Path) -> None:
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\noid sha256:12\n", "run: git lfs pull"),
         ("a.txt", "caf\u00e9".encode("latin-1"), "iconv"),
         ("a.png", b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", "is not text"),
-        ("a.pdf", b"%PDF-1.4", "is damaged"), ("a.docx", b"PK", "is damaged"), ("a.epub", b"PK", "pandoc"),
+        ("a.pdf", b"%PDF-1.4", "is damaged"),
+        ("a.docx", b"PK", "is damaged"),
+        ("a.epub", b"PK", "pandoc"),
     ],
 )
 def test_what_is_no_text_is_left_out_and_named(name: str, content: bytes, says: str, tmp_path: Path) -> None:

@@ -127,7 +127,10 @@ def test_a_measurement_samples_all_of_a_sorted_file(tmp_path):
 @pytest.mark.parametrize("streaming", [False, True])
 def test_eval_files_replace_the_held_out_share_and_their_prompts_are_not_trained_on(tmp_path, streaming):
     source = SourceConfig(
-        "chat", files=[write(tmp_path / "a.jsonl", range(100))], streaming=streaming, held_out_percent=50,
+        "chat",
+        files=[write(tmp_path / "a.jsonl", range(100))],
+        streaming=streaming,
+        held_out_percent=50,
         eval_files=[write(tmp_path / "b.jsonl", range(97, 110), answer="There.")],
     )
     warnings = []
@@ -157,24 +160,29 @@ def test_a_folder_is_read_by_its_splits(tmp_path):
 def test_a_saved_dataset_dict_is_read_by_its_splits(tmp_path):
     from datasets import Dataset, DatasetDict
 
-    DatasetDict({
-        name: Dataset.from_list([ROWS["chat"](f"Where is <{number}>?", "Here.") for number in numbers])
-        for name, numbers in (("train", range(50)), ("validation", range(50, 60)), ("test", range(60, 70)))
-    }).save_to_disk(tmp_path)
+    DatasetDict(
+        {
+            name: Dataset.from_list([ROWS["chat"](f"Where is <{number}>?", "Here.") for number in numbers])
+            for name, numbers in (("train", range(50)), ("validation", range(50, 60)), ("test", range(60, 70)))
+        }
+    ).save_to_disk(tmp_path)
     assert sides(SourceConfig("chat", files=[str(tmp_path)])) == (set(range(50)), set(range(50, 60)))
 
 
-@pytest.mark.parametrize(("names", "validation", "test"), [
-    ("data/train-00000-of-00002.parquet data/val-00000-of-00001.parquet", "data/val-00000-of-00001.parquet", ""),
-    ("train/a.txt dev/a.txt test/a.txt", "dev/a.txt", "test/a.txt"),
-    ("wiki.train.raw wiki.valid.raw", "wiki.valid.raw", ""),
-    ("train_data/Train.csv train_data/Test.csv.gz", "", "train_data/Test.csv.gz"),
-    ("chats.jsonl validation.jsonl", "validation.jsonl", ""),
-    ("chats.jsonl dev_notes.csv", "", ""),
-    ("README.md test.jsonl", "", ""),
-    ("train.py test.py tests/test_a.py", "", ""),
-    ("the_train.txt the_test.txt latest.csv", "", ""),
-])
+@pytest.mark.parametrize(
+    ("names", "validation", "test"),
+    [
+        ("data/train-00000-of-00002.parquet data/val-00000-of-00001.parquet", "data/val-00000-of-00001.parquet", ""),
+        ("train/a.txt dev/a.txt test/a.txt", "dev/a.txt", "test/a.txt"),
+        ("wiki.train.raw wiki.valid.raw", "wiki.valid.raw", ""),
+        ("train_data/Train.csv train_data/Test.csv.gz", "", "train_data/Test.csv.gz"),
+        ("chats.jsonl validation.jsonl", "validation.jsonl", ""),
+        ("chats.jsonl dev_notes.csv", "", ""),
+        ("README.md test.jsonl", "", ""),
+        ("train.py test.py tests/test_a.py", "", ""),
+        ("the_train.txt the_test.txt latest.csv", "", ""),
+    ],
+)
 def test_splits_are_recognised_by_their_names(tmp_path, names, validation, test):
     split = divide_files([(name, tmp_path / name) for name in names.split()])
     assert [[name for name, _ in side] for side in split[1:]] == [validation.split(), test.split()]
@@ -192,7 +200,9 @@ def test_a_peer_without_the_validation_files_does_not_validate_on_training_rows(
 @pytest.mark.parametrize("has_eval_files", [False, True])
 def test_shared_own_and_added_text_have_no_held_out_prompt(tmp_path, has_eval_files):
     source = SourceConfig(
-        "chat", files=[write(tmp_path / "a.jsonl", [*range(80), *range(40)])], held_out_percent=20,
+        "chat",
+        files=[write(tmp_path / "a.jsonl", [*range(80), *range(40)])],
+        held_out_percent=20,
         eval_files=[write(tmp_path / "b.jsonl", range(70, 90))] if has_eval_files else [],
     )
     run = run_of(source, share_text=True)

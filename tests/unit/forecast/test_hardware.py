@@ -12,7 +12,10 @@ from swarm.forecast.hardware import GIB, KNOWN_GPUS, PLAIN_CPU, REST_WATTS, UTIL
 
 def test_the_smallest_known_gpu_with_the_memory_is_assumed() -> None:
     assert [hardware_spec(None, gpu_bytes=size * 10**9).name for size in (6, 8, 12, 24)] == [
-        "rtx-3060-laptop", "rtx-4060", "rtx-3060", "rtx-3090",
+        "rtx-3060-laptop",
+        "rtx-4060",
+        "rtx-3060",
+        "rtx-3090",
     ]
     assert hardware_spec(None, gpu_bytes=0) is PLAIN_CPU
     with pytest.raises(ConfigError, match="no known GPU has 200 GB") as caught:
@@ -53,10 +56,21 @@ def test_an_unknown_gpu_names_those_that_are_known() -> None:
     assert "rtx-3060, rtx-4070" in caught.value.do
 
 
-@pytest.mark.parametrize("wrong", [
-    {"flops": 0.0}, {"flops": -1e12}, {"flops": math.nan}, {"flops": math.inf}, {"utilisation": 0.0},
-    {"utilisation": 1.5}, {"utilisation": -0.1}, {"utilisation": math.nan}, {"watts": -1.0}, {"watts": math.nan},
-])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"flops": 0.0},
+        {"flops": -1e12},
+        {"flops": math.nan},
+        {"flops": math.inf},
+        {"utilisation": 0.0},
+        {"utilisation": 1.5},
+        {"utilisation": -0.1},
+        {"utilisation": math.nan},
+        {"watts": -1.0},
+        {"watts": math.nan},
+    ],
+)
 def test_impossible_figures_are_refused(wrong: dict[str, float]) -> None:
     with pytest.raises(ConfigError, match=f"--{next(iter(wrong))}"):
         hardware_spec("rtx-3060", gpu_bytes=0, **wrong)

@@ -15,18 +15,33 @@ from swarm.train.holding.planner import MemoryPlanner, planner_of
 
 MB = 1_000_000
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 6, "n_embd": 256, "n_head": 4, "rotary_dim": 8, "n_positions": 64,
-    "vocab_size": 2600, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 6,
+    "n_embd": 256,
+    "n_head": 4,
+    "rotary_dim": 8,
+    "n_positions": 64,
+    "vocab_size": 2600,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 COSTS = Costs(
-    total_tokens=1000, rounds=10, round_bytes=(100, 50, 50, 200), forward_bytes=7.0, back_bytes=5.0, parameters=3000,
+    total_tokens=1000,
+    rounds=10,
+    round_bytes=(100, 50, 50, 200),
+    forward_bytes=7.0,
+    back_bytes=5.0,
+    parameters=3000,
     step_tokens=25,
 )
 
 
 def run_with(**model: Any) -> RunConfig:
     return RunConfig(
-        name="test", model=ModelConfig(config=GPTJ, **model), data=DataConfig(stdlib=True), fragments=6,
+        name="test",
+        model=ModelConfig(config=GPTJ, **model),
+        data=DataConfig(stdlib=True),
+        fragments=6,
         train=TrainConfig(sequence_length=64, batch_sequences=4, total_tokens=1_000_000),
         averaging=AveragingConfig(tokens_per_round=300_000, bits=8),
     )

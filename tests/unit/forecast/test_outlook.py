@@ -30,11 +30,21 @@ from swarm.host.memory import PROGRAM_BYTES
 from swarm.train.holding.planner import HoldingPlan, planner_of
 
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 4, "n_embd": 64, "n_head": 4, "rotary_dim": 8, "n_positions": 64,
-    "vocab_size": 260, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 4,
+    "n_embd": 64,
+    "n_head": 4,
+    "rotary_dim": 8,
+    "n_positions": 64,
+    "vocab_size": 260,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 RUN = RunConfig(
-    name="test", model=ModelConfig(config=GPTJ), data=DataConfig(stdlib=True), fragments=4,
+    name="test",
+    model=ModelConfig(config=GPTJ),
+    data=DataConfig(stdlib=True),
+    fragments=4,
     train=TrainConfig(sequence_length=64, batch_sequences=4, total_tokens=10_000_000),
     averaging=AveragingConfig(tokens_per_round=100_000, max_round_s=86_400),
 )
@@ -189,9 +199,8 @@ def test_the_chain_that_was_measured_on_home_100_is_foretold(measured: int) -> N
     int8, 13 under way."""
     on, back = (TCP_OVER_PAYLOAD * (1024 * (1 + 2 / 256) + ids) for ids in (2, 0))
     stages = [
-        StageForecast(
-            (index, index + 1), 1024 / 0.15, on * (index < 3) + back * (index > 0), 0.0, 13
-        ) for index in range(4)
+        StageForecast((index, index + 1), 1024 / 0.15, on * (index < 3) + back * (index > 0), 0.0, 13)
+        for index in range(4)
     ]
     stages = [replace(stage, received_bytes=stage.sent_bytes) for stage in stages]
     [line] = read_topology("home-100").first(1).lines

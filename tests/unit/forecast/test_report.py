@@ -10,15 +10,40 @@ from swarm.forecast import report
 from swarm.forecast.report import format_plan
 
 OUTLOOK: dict[str, Any] = {
-    "machines": 8, "computer": "rtx-3090", "flop_per_s": 21.4e12, "tokens_per_s": 1234.5, "bound_by": "lines",
-    "least_in_flight": 3, "computing_tokens_per_s": 5000.0, "line_tokens_per_s": 1234.5, "memory_tokens_per_s": None,
-    "wire_bytes": 1e9, "round_s": 75.0, "period_s": 3600.0, "due_s": 3600.0, "opened_by_time": False, "hidden": True,
-    "round_share": 0.123, "core_share": 0.004, "num_rounds": 541, "sent_bytes": 2.5e12, "seconds": 864_000.0,
-    "kwh": 4800.0, "electricity": 1440.0, "rent": 576.0,
+    "machines": 8,
+    "computer": "rtx-3090",
+    "flop_per_s": 21.4e12,
+    "tokens_per_s": 1234.5,
+    "bound_by": "lines",
+    "least_in_flight": 3,
+    "computing_tokens_per_s": 5000.0,
+    "line_tokens_per_s": 1234.5,
+    "memory_tokens_per_s": None,
+    "wire_bytes": 1e9,
+    "round_s": 75.0,
+    "period_s": 3600.0,
+    "due_s": 3600.0,
+    "opened_by_time": False,
+    "hidden": True,
+    "round_share": 0.123,
+    "core_share": 0.004,
+    "num_rounds": 541,
+    "sent_bytes": 2.5e12,
+    "seconds": 864_000.0,
+    "kwh": 4800.0,
+    "electricity": 1440.0,
+    "rent": 576.0,
 }
 PEER: dict[str, Any] = {
-    "fragments": [0, 2], "settings": "fp32 weights", "in_flight": 1, "gpu_bytes": 0, "main_bytes": 4e9, "table": "row",
-    "averaging_bytes": 1e9, "pipeline_bytes": 2e9, "sent_bytes": 3e9,
+    "fragments": [0, 2],
+    "settings": "fp32 weights",
+    "in_flight": 1,
+    "gpu_bytes": 0,
+    "main_bytes": 4e9,
+    "table": "row",
+    "averaging_bytes": 1e9,
+    "pipeline_bytes": 2e9,
+    "sent_bytes": 3e9,
 }
 RESULT: dict[str, Any] = {
     "run": "letters", "fragments": 4, "replicas": 4, "tokens": 5e7, "trained_parameters": 1.2e6, "adapters": False,
@@ -64,16 +89,24 @@ def test_with_lines_it_says_speed_rounds_and_cost() -> None:
     assert "--line 20/100/30ms" not in found and "assumed unless given" in found
 
 
-@pytest.mark.parametrize(("changes", "said"), [
-    ({"bound_by": "memory for microbatches"}, "bound by memory for microbatches, 3 in flight in the fullest stage"),
-    ({"hidden": False}, "cannot keep up, so rounds come later"),
-    ({"opened_by_time": True, "due_s": 7200.0},
-     "opened by max_round_s (their tokens take 2:00:00): 541 rounds in total"),
-    ({"wire_bytes": 0.0}, "a single peer has nothing to average"),
-    ({"seconds": 4000.0, "kwh": 0.123, "electricity": 0.037}, "1:06:40; a machine sends 2.5 TB; 0.12 kWh, 0.037 at"),
-    ({"tokens_per_s": 0.456, "round_s": 0.59}, "0.46 tokens/s"),
-    ({"round_s": 0.59}, "takes 0.59 s, every"),
-])
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"bound_by": "memory for microbatches"}, "bound by memory for microbatches, 3 in flight in the fullest stage"),
+        ({"hidden": False}, "cannot keep up, so rounds come later"),
+        (
+            {"opened_by_time": True, "due_s": 7200.0},
+            "opened by max_round_s (their tokens take 2:00:00): 541 rounds in total",
+        ),
+        ({"wire_bytes": 0.0}, "a single peer has nothing to average"),
+        (
+            {"seconds": 4000.0, "kwh": 0.123, "electricity": 0.037},
+            "1:06:40; a machine sends 2.5 TB; 0.12 kWh, 0.037 at",
+        ),
+        ({"tokens_per_s": 0.456, "round_s": 0.59}, "0.46 tokens/s"),
+        ({"round_s": 0.59}, "takes 0.59 s, every"),
+    ],
+)
 def test_what_is_special_is_said(changes: dict[str, Any], said: str) -> None:
     assert said in text(**changes)
 
@@ -81,7 +114,9 @@ def test_what_is_special_is_said(changes: dict[str, Any], said: str) -> None:
 def test_rent_is_said_where_it_has_a_price() -> None:
     [machine] = RESULT["machines"]
     rented = {
-        **RESULT, "lines": "some", "prices": {"kwh": 0.3, "gpu_hour": 0.5},
+        **RESULT,
+        "lines": "some",
+        "prices": {"kwh": 0.3, "gpu_hour": 0.5},
         "machines": [{**machine, "outlook": OUTLOOK}, machine],
     }
     found = "\n".join(format_plan(rented))

@@ -35,7 +35,9 @@ def test_rounds_that_were_measured_are_foretold(
     size: str, bits: int, peers: int, megabytes: float, seconds: float
 ) -> None:
     found = round_time(
-        read_topology("home-100").first(peers), round_bytes=int(megabytes * 1e6), num_values=VALUES[size],
+        read_topology("home-100").first(peers),
+        round_bytes=int(megabytes * 1e6),
+        num_values=VALUES[size],
         cores=2 / peers,
     )
     assert found.total_s == pytest.approx(seconds, rel=0.15)
@@ -81,6 +83,7 @@ def test_a_round_by_hand_on_lines_without_delay() -> None:
 
 def test_the_slowest_line_up_or_down_and_the_slowest_path_count() -> None:
     fast = LineTopology((Line("a", 1e9, 1e9), Line("b", 1e9, 1e9), Line("c", 1e9, 1e9)))
+
     def seconds(lines: LineTopology) -> float:
         return round_time(lines, round_bytes=10_000_000, num_values=10_000).sending_s
 
@@ -101,9 +104,10 @@ def test_alone_there_is_arithmetic_only() -> None:
 
 def test_while_tcp_starts_others_have_room() -> None:
     found = round_time(read_topology("home-100"), round_bytes=300_000, num_values=600_000)
-    assert found.line_s == pytest.approx(
-        found.wire_bytes * 8 / (ROUND_LINE_SHARE * 100e6)
-    ) and found.line_s < found.sending_s / 3
+    assert (
+        found.line_s == pytest.approx(found.wire_bytes * 8 / (ROUND_LINE_SHARE * 100e6))
+        and found.line_s < found.sending_s / 3
+    )
     unlimited = LineTopology((Line("a"), Line("b")))
     assert round_time(unlimited, round_bytes=300_000, num_values=600_000).line_s == 0
 

@@ -80,25 +80,28 @@ def test_defaults_give_way_to_what_a_host_says() -> None:
     assert [(line.up_bits_per_s, line.down_bits_per_s) for line in lines.lines] == [(9e6, 2e6), (1e6, 2e6)]
 
 
-@pytest.mark.parametrize(("document", "says"), [
-    (None, "needs 1 to 64 hosts"),
-    ([], "must be a mapping of settings"),
-    ({"hosts": {}}, "needs 1 to 64 hosts"),
-    ({"hosts": {f"h{n}": None for n in range(65)}}, "needs 1 to 64 hosts"),
-    ({"hosts": TWO, "speed": 1}, "unknown: speed"),
-    ({"hosts": {"a": {"upp": "1mbit"}}}, "host a: unknown: upp"),
-    ({"hosts": {"a": {"up": "1mb"}}}, "host a: up: cannot read '1mb'"),
-    ({"hosts": {"a": {"up": "-1mbit"}}}, "cannot read '-1mbit'"),
-    ({"hosts": {"a": {"latency": 20}}}, "cannot read 20"),
-    ({"hosts": {"a": {"latency": "61s"}}}, "too long for a latency"),
-    ({"hosts": TWO, "defaults": {"latency": "soon"}}, "defaults: latency: cannot read 'soon'"),
-    ({"hosts": TWO, "pairs": {"a": "b"}}, "it is not a list"),
-    ({"hosts": TWO, "pairs": [{"between": ["a", "z"]}]}, "between two hosts, not ['a', 'z']"),
-    ({"hosts": TWO, "pairs": [{"between": ["a", "a"]}]}, "is one host"),
-    ({"hosts": TWO, "pairs": [{"between": ["a", "b"]}, {"between": ["b", "a"]}]}, "appears twice"),
-    ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "rate": "x"}]}, "pair a, b: rate: cannot read 'x'"),
-    ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "speed": 1}]}, "unknown: speed"),
-])
+@pytest.mark.parametrize(
+    ("document", "says"),
+    [
+        (None, "needs 1 to 64 hosts"),
+        ([], "must be a mapping of settings"),
+        ({"hosts": {}}, "needs 1 to 64 hosts"),
+        ({"hosts": {f"h{n}": None for n in range(65)}}, "needs 1 to 64 hosts"),
+        ({"hosts": TWO, "speed": 1}, "unknown: speed"),
+        ({"hosts": {"a": {"upp": "1mbit"}}}, "host a: unknown: upp"),
+        ({"hosts": {"a": {"up": "1mb"}}}, "host a: up: cannot read '1mb'"),
+        ({"hosts": {"a": {"up": "-1mbit"}}}, "cannot read '-1mbit'"),
+        ({"hosts": {"a": {"latency": 20}}}, "cannot read 20"),
+        ({"hosts": {"a": {"latency": "61s"}}}, "too long for a latency"),
+        ({"hosts": TWO, "defaults": {"latency": "soon"}}, "defaults: latency: cannot read 'soon'"),
+        ({"hosts": TWO, "pairs": {"a": "b"}}, "it is not a list"),
+        ({"hosts": TWO, "pairs": [{"between": ["a", "z"]}]}, "between two hosts, not ['a', 'z']"),
+        ({"hosts": TWO, "pairs": [{"between": ["a", "a"]}]}, "is one host"),
+        ({"hosts": TWO, "pairs": [{"between": ["a", "b"]}, {"between": ["b", "a"]}]}, "appears twice"),
+        ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "rate": "x"}]}, "pair a, b: rate: cannot read 'x'"),
+        ({"hosts": TWO, "pairs": [{"between": ["a", "b"], "speed": 1}]}, "unknown: speed"),
+    ],
+)
 def test_what_is_no_topology_is_said_by_plans_and_the_lab(document: Any, says: str, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=re.escape(says)):
         parse_topology(document)

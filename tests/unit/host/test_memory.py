@@ -69,8 +69,12 @@ def test_muon_works_on_one_matrix_at_a_time() -> None:
 
 def test_with_as_few_bytes_as_can_be() -> None:
     work = {
-        "uses_bf16": True, "optimizer_bits": 8, "retention": MINIMAL_RETENTION, "microbatches_in_flight": 1,
-        "microbatches_per_step": 1, "buffers": 0
+        "uses_bf16": True,
+        "optimizer_bits": 8,
+        "retention": MINIMAL_RETENTION,
+        "microbatches_in_flight": 1,
+        "microbatches_per_step": 1,
+        "buffers": 0,
     }
     assert rows(**work) == {
         "program": PROGRAM_BYTES + EIGHT_BIT_BYTES,
@@ -179,9 +183,9 @@ def test_masks_of_packed_rows_are_of_length_squared() -> None:
     """One a row of each graph, in the type of hidden states; and three bytes a pair of those that are being made."""
     assert rows(masked=True) == {**rows(), "attention masks": (3 * 2 * 4 + 2 * 3) * 10**2}
     assert rows(masked=True, uses_bf16=True)["attention masks"] == (3 * 2 * 2 + 2 * 3) * 10**2
-    assert rows(
-        masked=True, forward_sequences=1
-    )["attention masks"] == (4 + 3) * 10**2, "a graph of one sequence at a time"
+    assert rows(masked=True, forward_sequences=1)["attention masks"] == (4 + 3) * 10**2, (
+        "a graph of one sequence at a time"
+    )
     alone = {"batch_sequences": 8, "microbatches_in_flight": 0}
     assert rows(masked=True, **alone)["attention masks"] == 8 * (4 + 3) * 10**2
     helping = rows(masked=True, batch_sequences=8, microbatches_in_flight=2)["attention masks"]
@@ -203,11 +207,16 @@ def test_a_spare_copy_takes_its_state_twice_and_a_result_for_a_moment() -> None:
 
 # --- how many fit
 
+
 def test_gpt_j_on_a_laptop() -> None:
     """28 blocks of 201 M parameters: what fits in 8 and in 16 GB, with as few bytes as can be."""
     block = StageSize(201_000_000, 1)
     light = Workload(
-        hidden_size=4096, num_heads=16, sequence_length=512, retention=MINIMAL_RETENTION, uses_bf16=True,
+        hidden_size=4096,
+        num_heads=16,
+        sequence_length=512,
+        retention=MINIMAL_RETENTION,
+        uses_bf16=True,
         optimizer_bits=8,
         microbatches_in_flight=1,
     )

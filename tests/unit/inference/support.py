@@ -23,8 +23,17 @@ from swarm.train.storage import checkpoint
 
 TEXT = "The quick brown fox jumps over the lazy dog, and the dog does not mind at all. "
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 128,
-    "vocab_size": 300, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0, "bos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 2,
+    "n_embd": 16,
+    "n_head": 2,
+    "rotary_dim": 4,
+    "n_positions": 128,
+    "vocab_size": 300,
+    "resid_pdrop": 0.0,
+    "embd_pdrop": 0.0,
+    "attn_pdrop": 0.0,
+    "bos_token_id": 256,
     "eos_token_id": 256,
 }
 
@@ -35,7 +44,10 @@ def make_run(folder: Path, **changes: Any) -> tuple[RunConfig, held_model.HeldMo
     text = folder / "text.txt"
     text.write_text("".join(f"{number}. {TEXT}\n" for number in range(200)))
     document: dict[str, Any] = {
-        "name": "tiny", "model": {"config": GPTJ}, "fragments": 2, "data": {"files": [str(text)]},
+        "name": "tiny",
+        "model": {"config": GPTJ},
+        "fragments": 2,
+        "data": {"files": [str(text)]},
         "train": {"sequence_length": 32, "batch_sequences": 4, "total_tokens": 100_000},
     }
     for key, value in changes.items():
@@ -62,7 +74,8 @@ def recipe(folder: Path, *, last: str = "prefix") -> dict[str, Any]:
     (folder / "p3.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     (folder / "pile.txt").write_text("".join(f"{number}. {TEXT}\n" for number in range(200)))
     return {
-        "data": None, "name": "recipe",
+        "data": None,
+        "name": "recipe",
         "sources": {
             "pile": {"files": [str(folder / "pile.txt")]},
             "p3": {"format": "p3", "files": [str(folder / "p3.jsonl")], "shots": 1, "held_out_percent": 20.0},

@@ -49,14 +49,16 @@ def test_the_folder_has_the_layout_of_peft(folder: Path, weights: GlobalWeights)
     layers = ["attn.q_proj", "mlp.fc_in"]
     assert set(tensors) == {
         f"base_model.model.transformer.h.{block}.{layer}.lora_{part}.weight"
-        for block in (0, 1) for layer in layers for part in "AB"
+        for block in (0, 1)
+        for layer in layers
+        for part in "AB"
     }
     name = "transformer.h.1.mlp.fc_in.lora_b"
     assert torch.equal(tensors["base_model.model.transformer.h.1.mlp.fc_in.lora_B.weight"], weights.parameters()[name])
     assert not (folder / "config.json").exists(), "transformers would take it for a whole model"
     assert (folder / RUN_FILE).exists() and len(AutoTokenizer.from_pretrained(folder)) == 257
     card = (folder / "README.md").read_text()
-    assert "library_name: \"peft\"" in card and "PeftModel.from_pretrained(base, folder)" in card
+    assert 'library_name: "peft"' in card and "PeftModel.from_pretrained(base, folder)" in card
     assert str(Path.home()) not in card and "the model computes what was trained" in card
 
 

@@ -11,20 +11,38 @@ from swarm.evaluation.answer_metrics import macro_f1, mean, normal_form, quasi_e
 LABELS = st.sampled_from(["yes", "no", "it depends"])
 
 
-@pytest.mark.parametrize(("text", "form"), [
-    ("The University.", "university"), ("  a  B\tc\n", "b c"), ("ADE-related", "aderelated"),
-    ("an apple a day", "apple day"),
-    ("theory", "theory"), ("", ""), ("The", ""), ("doesn't mention", "doesnt mention"), ("!?", ""),
-])
+@pytest.mark.parametrize(
+    ("text", "form"),
+    [
+        ("The University.", "university"),
+        ("  a  B\tc\n", "b c"),
+        ("ADE-related", "aderelated"),
+        ("an apple a day", "apple day"),
+        ("theory", "theory"),
+        ("", ""),
+        ("The", ""),
+        ("doesn't mention", "doesnt mention"),
+        ("!?", ""),
+    ],
+)
 def test_the_normal_form_leaves_out_what_does_not_matter(text: str, form: str) -> None:
     assert normal_form(text) == form
 
 
-@pytest.mark.parametrize(("answer", "right", "same"), [
-    (" not ADE-related", "not ADE-related", True), ("not ade related", "not ADE-related", False),
-    ("ADE-related", "not ADE-related", False), ("The company", "company", True), ("company and more", "company", False),
-    ("", "", False), ("the", "a", False), ("12.", "12", True), ("1 2", "12", False),
-])
+@pytest.mark.parametrize(
+    ("answer", "right", "same"),
+    [
+        (" not ADE-related", "not ADE-related", True),
+        ("not ade related", "not ADE-related", False),
+        ("ADE-related", "not ADE-related", False),
+        ("The company", "company", True),
+        ("company and more", "company", False),
+        ("", "", False),
+        ("the", "a", False),
+        ("12.", "12", True),
+        ("1 2", "12", False),
+    ],
+)
 def test_quasi_exact_match(answer: str, right: str, same: bool) -> None:
     assert quasi_exact_match(answer, right) is same
 

@@ -102,7 +102,8 @@ def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerat
     card = compare(before, taken(19, ["yes"] * 17 + ["not_so not_so"] * 3))
     assert [score_line(score) for score in card.scores] == [
         "answers right 100.0 % -> 85.0 % (20 rows, within noise)",
-        "pairs ranked right 55.0 % -> 95.0 % (20 rows, better)", "loss 1.000 -> 1.000 (20 rows, within noise)",
+        "pairs ranked right 55.0 % -> 95.0 % (20 rows, better)",
+        "loss 1.000 -> 1.000 (20 rows, within noise)",
     ]
     assert card.warnings == ["the answers have degenerated: 3 of 20 repeat themselves, against 0 before"]
     assert (card.samples[0].before, card.samples[0].after) == ("yes", "not_so not_so")
@@ -113,7 +114,8 @@ def test_a_dpo_result_has_a_real_baseline_and_a_warning_if_its_answers_degenerat
 def test_texts_of_other_peers_are_safe_to_show_and_fit_the_terminal():
     bad = "\x1b[2J`|<img src=x>\n" * 20
     card = Scorecard(
-        samples=[ComparedAnswers(prompt=bad, expected=bad, before="", after=bad)], warnings=[bad],
+        samples=[ComparedAnswers(prompt=bad, expected=bad, before="", after=bad)],
+        warnings=[bad],
         contributors=[Contributor(peer_id="p", name=bad, tokens=1, share=0.1)] * 10,
     )
     lines, text = scorecard_lines(card), scorecard_markdown(card)

@@ -66,7 +66,7 @@ def test_of_a_line_that_is_too_long_the_end_is_shown(mark: int) -> None:
     parrot = reads_out("x")
     talk = conversation(parrot, length=20, max_tokens=4, mark=mark)
     list(talk.reply("0123456789abcdefghijklmnopqrstuvwxyz"))
-    assert shown(parrot) == "0123456789abcdefghijklmnopqrstuvwxyz\n"[-(16 - mark):]
+    assert shown(parrot) == "0123456789abcdefghijklmnopqrstuvwxyz\n"[-(16 - mark) :]
     assert parrot.shown[0][0][:mark] == [299] * mark
 
 

@@ -11,10 +11,22 @@ from swarm.evaluation.evaluation_report import markdown, report_lines, tables
 SCORE = {"name": "overruling", "questions": 120, "quasi_exact_match": 0.625, "macro_f1": 0.5, "shortened": 0}
 REPORT: dict[str, Any] = {
     "held_out": [
-        {"source": "pile", "objective": "causal", "nats_per_token": 2.34567, "nats_per_byte": 0.7, "targets": 12_345,
-         "sequences": 9},
-        {"source": "p3", "objective": "prefix", "nats_per_token": 1.0, "nats_per_byte": 0.25, "targets": 7,
-         "sequences": 1},
+        {
+            "source": "pile",
+            "objective": "causal",
+            "nats_per_token": 2.34567,
+            "nats_per_byte": 0.7,
+            "targets": 12_345,
+            "sequences": 9,
+        },
+        {
+            "source": "p3",
+            "objective": "prefix",
+            "nats_per_token": 1.0,
+            "nats_per_byte": 0.25,
+            "targets": 7,
+            "sequences": 1,
+        },
     ],
     "tasks": [{**SCORE, "name": "sums", "questions": 40}],
     "raft": [SCORE, {**SCORE, "name": "banking_77", "quasi_exact_match": 0.0}],

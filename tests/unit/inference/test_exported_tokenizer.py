@@ -16,8 +16,14 @@ from swarm.inference import run_export
 from tests.unit.inference.support import make_weights
 
 SIZES: dict[str, Any] = {
-    "hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2,
-    "num_key_value_heads": 2, "head_dim": 8, "max_position_embeddings": 128, "pad_token_id": 0,
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "head_dim": 8,
+    "max_position_embeddings": 128,
+    "pad_token_id": 0,
 }
 TEMPLATE = "{% for message in messages %}<|im_start|>{{ message.content }}<|im_end|>{% endfor %}"
 
@@ -28,7 +34,9 @@ def chat_tokenizer(tmp_path: Path) -> Path:
     core = Tokenizer(models.BPE(vocab={chr(97 + letter): letter for letter in range(26)} | {"</s>": 26}, merges=[]))
     core.pre_tokenizer = pre_tokenizers.Whitespace()
     tokenizer = PreTrainedTokenizerFast(  # type: ignore[no-untyped-call]
-        tokenizer_object=core, eos_token="</s>", additional_special_tokens=["<|im_start|>", "<|im_end|>"],
+        tokenizer_object=core,
+        eos_token="</s>",
+        additional_special_tokens=["<|im_start|>", "<|im_end|>"],
         chat_template=TEMPLATE,
     )
     folder = tmp_path / "tokenizer"

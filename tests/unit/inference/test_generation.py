@@ -58,9 +58,10 @@ def test_it_goes_on_until_it_may_not() -> None:
 
 
 def test_the_end_of_the_text_ends_it_and_is_not_told() -> None:
-    assert list(
-        generate_tokens(Parrot(last), [253], MANNER, choose=make_token_sampler(MANNER), max_tokens=9)
-    ) == [254, 255]
+    assert list(generate_tokens(Parrot(last), [253], MANNER, choose=make_token_sampler(MANNER), max_tokens=9)) == [
+        254,
+        255,
+    ]
 
 
 def test_an_empty_prompt_is_the_beginning_of_a_text() -> None:
@@ -73,7 +74,10 @@ def test_of_a_long_text_it_is_shown_the_end() -> None:
     parrot = Parrot(lambda ids: 9)
     list(generate_tokens(parrot, list(range(7)), MANNER, choose=make_token_sampler(MANNER), max_tokens=4))
     assert [ids for ids, _ in parrot.shown] == [
-        [0, 1, 2, 3, 4, 5, 6], [0, 1, 2, 3, 4, 5, 6, 9], [1, 2, 3, 4, 5, 6, 9, 9], [2, 3, 4, 5, 6, 9, 9, 9],
+        [0, 1, 2, 3, 4, 5, 6],
+        [0, 1, 2, 3, 4, 5, 6, 9],
+        [1, 2, 3, 4, 5, 6, 9, 9],
+        [2, 3, 4, 5, 6, 9, 9, 9],
     ]
 
 
@@ -82,8 +86,11 @@ def test_where_a_prefix_was_learnt_the_prompt_is_one() -> None:
     parrot = Parrot(lambda ids: 9)
     list(generate_tokens(parrot, [1, 2, 3, 4, 5], manner, choose=make_token_sampler(manner), max_tokens=5))
     assert parrot.shown == [
-        ([299, 1, 2, 3, 4, 5], 6), ([299, 1, 2, 3, 4, 5, 9], 6), ([299, 1, 2, 3, 4, 5, 9, 9], 6),
-        ([299, 2, 3, 4, 5, 9, 9, 9], 5), ([299, 3, 4, 5, 9, 9, 9, 9], 4),
+        ([299, 1, 2, 3, 4, 5], 6),
+        ([299, 1, 2, 3, 4, 5, 9], 6),
+        ([299, 1, 2, 3, 4, 5, 9, 9], 6),
+        ([299, 2, 3, 4, 5, 9, 9, 9], 5),
+        ([299, 3, 4, 5, 9, 9, 9, 9], 4),
     ], "what was written is no part of it, and the mark always is"
 
 
@@ -94,9 +101,10 @@ def test_it_is_never_shown_more_than_it_sees_at_once(prompt: int, tokens: int, p
         sequence_length=8, end=256, num_tokens=257, has_bidirectional_prompt=prefix, leading_ids=(299,) * mark
     )
     parrot = Parrot(lambda ids: 9)
-    assert len(
-        list(generate_tokens(parrot, [1] * prompt, manner, choose=make_token_sampler(manner), max_tokens=tokens))
-    ) == tokens
+    assert (
+        len(list(generate_tokens(parrot, [1] * prompt, manner, choose=make_token_sampler(manner), max_tokens=tokens)))
+        == tokens
+    )
     for ids, prompted in parrot.shown:
         assert len(ids) <= 8 and ids[:mark] == [299] * mark
         # the prompt's tokens are ones: all of those that are still there, and the mark, see each other

@@ -110,9 +110,7 @@ def test_whoever_gave_a_name_is_remembered_by_the_journal(found: GlobalWeights, 
 
 def test_credit_and_names_of_contributors_come_with_a_checkpoint(found: GlobalWeights, tmp_path: Path) -> None:
     ada, bob = (Keypair(bytes([i]) * 32).peer_id for i in range(1, 3))
-    states = [
-        dataclasses.replace(state, credit={ada: state.tokens - 100, bob: 100}) for state in found.states
-    ]
+    states = [dataclasses.replace(state, credit={ada: state.tokens - 100, bob: 100}) for state in found.states]
     run_folder = make_home(tmp_path, dataclasses.replace(found, states=states))
     (run_folder / NAMES_FILE).write_text(json.dumps({ada: "Ada"}))
     again = from_folder(tmp_path, say=print)

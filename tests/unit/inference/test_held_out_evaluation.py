@@ -36,11 +36,14 @@ PREFIXED = Batch(torch.full((2, 10), 4), (((4, 10),), ((2, 5), (5, 5))))
 def test_each_source_and_objective_has_its_loss() -> None:
     heard: list[tuple[str, int, int]] = []
     found = losses(
-        Known(), byte_tokenizer(), {("pile", "causal"): Batch(ROWS), ("p3", "prefix"): PREFIXED},
+        Known(),
+        byte_tokenizer(),
+        {("pile", "causal"): Batch(ROWS), ("p3", "prefix"): PREFIXED},
         on_progress=lambda *what: heard.append(what),
     )
     assert [(loss.source, loss.objective, loss.nats_per_token, loss.targets, loss.sequences) for loss in found] == [
-        ("pile", "causal", 2.0, 27, 3), ("p3", "prefix", 4.0, 9, 2),
+        ("pile", "causal", 2.0, 27, 3),
+        ("p3", "prefix", 4.0, 9, 2),
     ]
     assert all(loss.nats_per_byte == loss.nats_per_token for loss in found), "a token is a byte here"
     assert heard == [("pile, causal", 3, 3), ("p3, prefix", 2, 2)]

@@ -13,6 +13,7 @@ from tests.unit.inference.support import adapted, make_home, make_weights
 @pytest.fixture
 def answer(tmp_path, monkeypatch, capsys):
     """Runs a command with the model ada/tiny on the hub and an empty home folder: (exit code, JSON, stderr)."""
+
     def run(command, *words):
         code = command.main([*map(str, words), "--json", "--device", "cpu"])
         out, err = capsys.readouterr()

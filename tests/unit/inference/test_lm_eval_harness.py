@@ -38,8 +38,12 @@ def test_results_come_through(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -
     found = run_lm_eval(tmp_path, ["piqa"], num_fewshot=2, limit=7, device="cpu")
     assert found == {"piqa": {"acc,none": 0.5}}
     assert asked == {
-        "model": "hf", "model_args": {"pretrained": str(tmp_path), "dtype": "float32"}, "tasks": ["piqa"],
-        "num_fewshot": 2, "limit": 7, "device": "cpu",
+        "model": "hf",
+        "model_args": {"pretrained": str(tmp_path), "dtype": "float32"},
+        "tasks": ["piqa"],
+        "num_fewshot": 2,
+        "limit": 7,
+        "device": "cpu",
     }
 
 

@@ -17,7 +17,11 @@ from swarm.model.compute.segment_attention import segment_mask
 FAMILIES: dict[str, dict[str, Any]] = {
     "gptj": {"n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 64, "vocab_size": 300},
     "llama": {
-        "num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 32, "vocab_size": 300,
+        "num_hidden_layers": 2,
+        "hidden_size": 16,
+        "num_attention_heads": 2,
+        "intermediate_size": 32,
+        "vocab_size": 300,
     },
 }
 MANNER = PromptFormat(sequence_length=40, end=-1, num_tokens=300)
@@ -97,9 +101,9 @@ def test_a_prefix_is_seen_from_both_sides(model: Any) -> None:
     text = ids_of(8)
     plain, prefixed = (LocalModel(model).next_logits(text, prefix=prefix) for prefix in (0, 6))
     assert not torch.allclose(plain, prefixed, atol=1e-4)
-    assert torch.allclose(
-        LocalModel(model).next_logits(text, prefix=1), plain, atol=1e-5
-    ), "one token sees itself anyway"
+    assert torch.allclose(LocalModel(model).next_logits(text, prefix=1), plain, atol=1e-5), (
+        "one token sees itself anyway"
+    )
 
 
 def test_the_loss_of_plain_rows_is_that_of_transformers(model: Any) -> None:
@@ -121,14 +125,20 @@ def alone(model: Any, tokens: torch.Tensor, prefix: int) -> tuple[float, int]:
     with torch.no_grad():
         logits = model(input_ids=tokens[None], attention_mask=mask).logits[0, :-1]
     first = max(1, prefix)
-    costs = functional.cross_entropy(logits, tokens[1:], reduction="none")[first - 1:]
+    costs = functional.cross_entropy(logits, tokens[1:], reduction="none")[first - 1 :]
     return float(costs.sum()), len(costs)
 
 
-@pytest.mark.parametrize("rows", [
-    [[(0, 12)]], [[(5, 12)]], [[(3, 7), (0, 5)]], [[(4, 4), (2, 5), (1, 3)], [(0, 2), (10, 10)]],
-    [[(1, 1)] * 5 + [(3, 7)]],
-])
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [[(0, 12)]],
+        [[(5, 12)]],
+        [[(3, 7), (0, 5)]],
+        [[(4, 4), (2, 5), (1, 3)], [(0, 2), (10, 10)]],
+        [[(1, 1)] * 5 + [(3, 7)]],
+    ],
+)
 def test_segments_of_a_row_are_texts_of_their_own(model: Any, rows: Rows) -> None:
     tokens = torch.tensor([ids_of(12, seed=seed) for seed in range(len(rows))])
     loss, targets = LocalModel(model).loss(Batch(tokens, tuple(map(tuple, rows))))
@@ -136,7 +146,7 @@ def test_segments_of_a_row_are_texts_of_their_own(model: Any, rows: Rows) -> Non
     for row, segments in zip(tokens, rows, strict=True):
         start = 0
         for prefix, length in segments:
-            costs, found = alone(model, row[start:start + length], prefix)
+            costs, found = alone(model, row[start : start + length], prefix)
             total, count, start = total + costs, count + found, start + length
     assert targets == count > 0
     assert loss == pytest.approx(total / count, rel=1e-4)

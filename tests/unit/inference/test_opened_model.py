@@ -48,7 +48,9 @@ def test_all_places_answer_alike(weights: GlobalWeights, places: dict[str, Path]
             logits.append(target.model.next_logits([84, 104, 101]))
             assert target.run == weights.run and target.vocabulary == 300
             assert (
-                target.prompt_format.sequence_length, target.prompt_format.end, target.prompt_format.num_tokens
+                target.prompt_format.sequence_length,
+                target.prompt_format.end,
+                target.prompt_format.num_tokens,
             ) == (32, 256, 257)
             assert not target.prompt_format.has_bidirectional_prompt and target.prompt_format.leading_ids == ()
             assert target.metadata["run_id"] == weights.run.run_id and json.dumps(target.metadata)
@@ -81,10 +83,15 @@ def test_a_run_config_that_is_none(places: dict[str, Path], tmp_path: Path) -> N
         pass
 
 
-@pytest.mark.parametrize(("problem", "says"), [
-    ("nowhere", "there is no folder"), ("not a model", "cannot load the model"),
-    ("no tokenizer", "cannot load the model"), ("device", "cannot be used"),
-])
+@pytest.mark.parametrize(
+    ("problem", "says"),
+    [
+        ("nowhere", "there is no folder"),
+        ("not a model", "cannot load the model"),
+        ("no tokenizer", "cannot load the model"),
+        ("device", "cannot be used"),
+    ],
+)
 def test_what_is_wrong_is_said(places: dict[str, Path], tmp_path: Path, problem: str, says: str) -> None:
     folder, device = tmp_path, "cpu"
     if problem == "nowhere":

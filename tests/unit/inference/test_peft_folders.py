@@ -35,11 +35,17 @@ def logits(path, **options):
         return target.model.next_logits(IDS)
 
 
-@pytest.mark.parametrize("options", [
-    {"use_dora": True, "use_rslora": True, "rank_pattern": {"v_proj": 4}}, {"modules_to_save": ["lm_head"]},
-    {"target_modules": ["lm_head", "q_proj"]}, {"target_modules": ["embed_tokens"], "rows": 270},
-    {"trainable_token_indices": [2, 3]}, {"trainable_token_indices": {"embed_tokens": [2, 3], "lm_head": [2, 3, 2]}},
-])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"use_dora": True, "use_rslora": True, "rank_pattern": {"v_proj": 4}},
+        {"modules_to_save": ["lm_head"]},
+        {"target_modules": ["lm_head", "q_proj"]},
+        {"target_modules": ["embed_tokens"], "rows": 270},
+        {"trainable_token_indices": [2, 3]},
+        {"trainable_token_indices": {"embed_tokens": [2, 3], "lm_head": [2, 3, 2]}},
+    ],
+)
 def test_an_adapter_on_a_tied_model_gives_the_logits_of_peft(tmp_path, options):
     chat_model(tmp_path / "base", tie_word_embeddings=True)
     expected = peft_adapter(tmp_path / "adapter", tmp_path / "base", **options)
@@ -77,8 +83,10 @@ def test_an_unusable_adapter_is_explained(tmp_path):
     peft_adapter(folder := tmp_path / "adapter", tmp_path / "base")
     config = json.loads((folder / "adapter_config.json").read_text())
     for change, message in [
-        ({"base_model_name_or_path": None}, "does not name its base"), ({"r": 3}, "size mismatch"),
-        ({"target_modules": ["k_proj"]}, "missing adapter keys"), ({"task_type": "SEQ_CLS"}, "causal language model"),
+        ({"base_model_name_or_path": None}, "does not name its base"),
+        ({"r": 3}, "size mismatch"),
+        ({"target_modules": ["k_proj"]}, "missing adapter keys"),
+        ({"task_type": "SEQ_CLS"}, "causal language model"),
     ]:
         (folder / "adapter_config.json").write_text(json.dumps(config | change))
         with pytest.raises(ConfigError, match=message):

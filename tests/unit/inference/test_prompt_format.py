@@ -10,10 +10,17 @@ from swarm.inference.prompt_format import make_prompt_format
 from swarm.model.export.hf_folder import with_names
 
 
-@pytest.mark.parametrize(("objective", "prefix", "mark"), [
-    ("causal", False, ()), ("answers", False, ()),
-    ("prefix", True, ()), ("ul2", True, (257,)), ("ul2r", True, (257,)), ("prefix:x", True, ()),
-])
+@pytest.mark.parametrize(
+    ("objective", "prefix", "mark"),
+    [
+        ("causal", False, ()),
+        ("answers", False, ()),
+        ("prefix", True, ()),
+        ("ul2", True, (257,)),
+        ("ul2r", True, (257,)),
+        ("prefix:x", True, ()),
+    ],
+)
 def test_the_objective_decides(objective: str, prefix: bool, mark: tuple[int, ...]) -> None:
     manner = make_prompt_format(byte_tokenizer(), sequence_length=64, objective=objective, vocabulary=300)
     assert (manner.has_bidirectional_prompt, manner.leading_ids) == (prefix, mark)

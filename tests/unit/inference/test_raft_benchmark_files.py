@@ -115,11 +115,20 @@ def wrong(folder: Path, problem: str) -> None:
         pyarrow.parquet.write_table(table, folder / ADE / "train.parquet")
 
 
-@pytest.mark.parametrize(("problem", "says"), [
-    ("column", "no column 'Sentence'.*columns are: Text, Label"), ("unlabelled", "row 8 .*no label"),
-    ("one row", "has 1 rows"), ("ragged", "not a table"), ("bytes", "cannot read"), ("task.json", "labels in"),
-    ("settings", "two lines of JSON"), ("parquet", "not parquet"), ("names", "a label has no name"),
-])
+@pytest.mark.parametrize(
+    ("problem", "says"),
+    [
+        ("column", "no column 'Sentence'.*columns are: Text, Label"),
+        ("unlabelled", "row 8 .*no label"),
+        ("one row", "has 1 rows"),
+        ("ragged", "not a table"),
+        ("bytes", "cannot read"),
+        ("task.json", "labels in"),
+        ("settings", "two lines of JSON"),
+        ("parquet", "not parquet"),
+        ("names", "a label has no name"),
+    ],
+)
 def test_what_is_wrong_with_the_files_is_said(tmp_path: Path, problem: str, says: str) -> None:
     import re
 

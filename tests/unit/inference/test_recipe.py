@@ -51,8 +51,11 @@ def test_it_is_asked_as_its_last_phase_taught(weights: GlobalWeights, export: Pa
             written.append(
                 list(
                     generate_tokens(
-                        target.model, ids, target.prompt_format, choose=make_token_sampler(target.prompt_format),
-                        max_tokens=12
+                        target.model,
+                        ids,
+                        target.prompt_format,
+                        choose=make_token_sampler(target.prompt_format),
+                        max_tokens=12,
                     )
                 )
             )
@@ -72,10 +75,12 @@ def test_what_the_card_says_works_with_plain_transformers(weights: GlobalWeights
         ids = text_to_ids(target.tokenizer, PROMPT)
         how = make_token_sampler(target.prompt_format)
         wanted = list(generate_tokens(target.model, ids, target.prompt_format, choose=how, max_tokens=12))
-    plain: list[int] = names["model"].generate(
-        names["ids"], max_new_tokens=12, do_sample=False, suppress_tokens=list(range(257, 300))
-    )[0].tolist()
-    found = plain[len(names["ids"][0]):]
+    plain: list[int] = (
+        names["model"]
+        .generate(names["ids"], max_new_tokens=12, do_sample=False, suppress_tokens=list(range(257, 300)))[0]
+        .tolist()
+    )
+    found = plain[len(names["ids"][0]) :]
     assert (found[:-1] if found[-1] == 256 else found) == wanted
     assert isinstance(names["found"], str) and ("is_causal" in code) is (last(weights) != "causal")
 

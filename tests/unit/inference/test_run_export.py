@@ -88,7 +88,9 @@ def test_marks_get_names_in_the_tokenizer_that_goes_out(tmp_path: Path) -> None:
     again = AutoTokenizer.from_pretrained(tmp_path)
     assert len(plain) == 257, "the run's own is left alone"
     assert len(again) == 300 and [again.convert_tokens_to_ids(name) for name in ("[S2S]", "[NLU]", "[NLG]")] == [
-        257, 258, 259,
+        257,
+        258,
+        259,
     ]
     assert all(again.convert_tokens_to_ids(name) == token for token, name in marks.names.items())
     assert SpecialTokens.of(again, 300) == marks, "whoever loads it finds the same marks"

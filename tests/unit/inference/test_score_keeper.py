@@ -36,6 +36,7 @@ def short_samples(monkeypatch):
 
 def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True):
     """As much of a `Participant` as is needed. `handlers`: the request handlers of the live peers."""
+
     async def call(peer_id, method, **_):
         return await handlers[peer_id](SimpleNamespace(peer_id=name), {}, b"")
 
@@ -45,8 +46,14 @@ def make_peer(folder, weights, handlers, name, *, fragments=None, has_model=True
     run_folder = make_home(folder, weights, fragments=fragments)
     plan = planner_of(weights.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, fragments or 2), "")
     return SimpleNamespace(
-        run=weights.run, name=name, bus=Bus(), config=PeerConfig(device="cpu", threads=1), reward=None,
-        home=SimpleNamespace(path=folder), plan=plan if has_model else None, is_complete=lambda: True,
+        run=weights.run,
+        name=name,
+        bus=Bus(),
+        config=PeerConfig(device="cpu", threads=1),
+        reward=None,
+        home=SimpleNamespace(path=folder),
+        plan=plan if has_model else None,
+        is_complete=lambda: True,
         tensors=tensors_of(weights.held) if has_model else lambda index: {},
         entry=SimpleNamespace(folder=run_folder, files=LocalFiles(), base_folder=base),
         network=SimpleNamespace(endpoint=endpoint, directory=directory, run=asyncio.run, peer_id=name),
@@ -84,15 +91,22 @@ def test_the_scores_are_the_same_from_memory_from_disk_and_from_the_owner(tmp_pa
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("source", "phase", "names"), [
-    ("pairs", {"objective": "dpo"}, ["answers right", "pairs ranked right", "loss"]),
-    ("prompts", {"objective": "grpo", "reward": "exact", "max_answer_tokens": 2}, ["answers right"]),
-])
+@pytest.mark.parametrize(
+    ("source", "phase", "names"),
+    [
+        ("pairs", {"objective": "dpo"}, ["answers right", "pairs ranked right", "loss"]),
+        ("prompts", {"objective": "grpo", "reward": "exact", "max_answer_tokens": 2}, ["answers right"]),
+    ],
+)
 def test_runs_with_preferences_and_rewards_are_measured_against_their_base(tmp_path, source, phase, names):
     answers = {"chosen": "yes", "rejected": "no"} if source == "pairs" else {"answer": "yes"}
     rows = write_rows(tmp_path / "rows.jsonl", [{"prompt": f"Is {number} fine?", **answers} for number in range(30)])
     weights = make_weights(
-        tmp_path, **adapted(tmp_path / "base"), data=None, phases=[phase], train={"sequence_length": 64},
+        tmp_path,
+        **adapted(tmp_path / "base"),
+        data=None,
+        phases=[phase],
+        train={"sequence_length": 64},
         sources={"rows": {"format": source, "files": [str(rows)], "held_out_percent": 20}},
     )
     peer = make_peer(tmp_path / "ada", weights, {}, "Ada")

@@ -64,11 +64,17 @@ def client(parrot):
         yield client
 
 
-@pytest.mark.parametrize(("options", "text", "reason"), [
-    ({}, ANSWER, "stop"), ({"max_tokens": 4}, "Zo\u00eb", "length"), ({"stop": "ys h"}, "Zo\u00eb sa", "stop"),
-    ({"stop": ["says no", ".."], "seed": None, "n": 1}, ANSWER, "stop"),
-    ({"temperature": 2, "top_p": 0}, ANSWER, "stop"), ({"temperature": 1e-300}, ANSWER, "stop"),
-])
+@pytest.mark.parametrize(
+    ("options", "text", "reason"),
+    [
+        ({}, ANSWER, "stop"),
+        ({"max_tokens": 4}, "Zo\u00eb", "length"),
+        ({"stop": "ys h"}, "Zo\u00eb sa", "stop"),
+        ({"stop": ["says no", ".."], "seed": None, "n": 1}, ANSWER, "stop"),
+        ({"temperature": 2, "top_p": 0}, ANSWER, "stop"),
+        ({"temperature": 1e-300}, ANSWER, "stop"),
+    ],
+)
 def test_whole_and_streamed_answers_are_the_same(client, options, text, reason):
     options = {"model": "any", "temperature": 0, **options}
     whole = client.chat.completions.create(messages=CHAT, **options)
@@ -96,6 +102,7 @@ def test_seeds_and_penalties_change_the_sampling():
             return torch.full((300,), -50.0).index_put((torch.tensor([97, 98]),), torch.tensor([0.1, 0.0]))
 
     with serving(Undecided(None)) as client:
+
         def text(**options):
             return client.completions.create(model="tiny", prompt="", max_tokens=40, **options).choices[0].text
 
@@ -104,17 +111,28 @@ def test_seeds_and_penalties_change_the_sampling():
         assert text(temperature=0, presence_penalty=1) == "ab" + "a" * 38
 
 
-@pytest.mark.parametrize(("body", "status", "message"), [
-    (b"{", 400, "Invalid JSON"), (b"[]", 400, "the request body"), (b"\xff", 400, "Invalid JSON"),
-    (b'{"x": ' + b"[" * 5000, 400, "Invalid JSON"), ({"messages": []}, 400, "messages: List should have at least 1"),
-    ({"messages": [{"role": "user", "content": "\ud800"}]}, 400, "Invalid JSON"),
-    ({"messages": [{"role": "king", "content": ""}]}, 400, "messages.0.role"),
-    ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, 400, "only text parts"),
-    ({"messages": [{"role": "user", "content": "a" * 200}]}, 400, "maximum context length is 100"),
-    ({"temperature": float("nan")}, 400, "temperature"), ({"max_tokens": 0}, 400, "max_tokens"),
-    ({"stop": ""}, 400, "stop.0"), ({"n": 2}, 400, "n is not supported"), ({"tools": [{}]}, 400, "tools is not"),
-    (b" " * (MAX_REQUEST_BYTES + 1), 413, "larger than 4"), ([b" " * MAX_REQUEST_BYTES, b" "], 413, "larger than 4"),
-], ids=lambda value: str(value)[:30])
+@pytest.mark.parametrize(
+    ("body", "status", "message"),
+    [
+        (b"{", 400, "Invalid JSON"),
+        (b"[]", 400, "the request body"),
+        (b"\xff", 400, "Invalid JSON"),
+        (b'{"x": ' + b"[" * 5000, 400, "Invalid JSON"),
+        ({"messages": []}, 400, "messages: List should have at least 1"),
+        ({"messages": [{"role": "user", "content": "\ud800"}]}, 400, "Invalid JSON"),
+        ({"messages": [{"role": "king", "content": ""}]}, 400, "messages.0.role"),
+        ({"messages": [{"role": "user", "content": [{"type": "image_url"}]}]}, 400, "only text parts"),
+        ({"messages": [{"role": "user", "content": "a" * 200}]}, 400, "maximum context length is 100"),
+        ({"temperature": float("nan")}, 400, "temperature"),
+        ({"max_tokens": 0}, 400, "max_tokens"),
+        ({"stop": ""}, 400, "stop.0"),
+        ({"n": 2}, 400, "n is not supported"),
+        ({"tools": [{}]}, 400, "tools is not"),
+        (b" " * (MAX_REQUEST_BYTES + 1), 413, "larger than 4"),
+        ([b" " * MAX_REQUEST_BYTES, b" "], 413, "larger than 4"),
+    ],
+    ids=lambda value: str(value)[:30],
+)
 def test_a_bad_request_gets_a_clear_error(client, body, status, message):
     content = json.dumps({"messages": CHAT} | body) if isinstance(body, dict) else body
     response = httpx.post(f"{client.base_url}chat/completions", content=content, trust_env=False, verify=False)
@@ -164,7 +182,7 @@ def test_the_command_gives_the_answer_of_transformers_and_ends_on_a_signal(tmp_p
     model, tokenizer = chat_model(tmp_path), AutoTokenizer.from_pretrained(tmp_path)
     inputs = tokenizer.apply_chat_template(CHAT, add_generation_prompt=True, return_tensors="pt")
     ids = model.generate(**inputs, max_new_tokens=8, suppress_tokens=[260, 261, 262, 263], eos_token_id=[0, 3])
-    expected = tokenizer.decode(ids[0, inputs["input_ids"].shape[1]:], skip_special_tokens=True).lstrip()
+    expected = tokenizer.decode(ids[0, inputs["input_ids"].shape[1] :], skip_special_tokens=True).lstrip()
     command = [sys.executable, "-m", "swarm", "serve", tmp_path, "--port", "0", "--device", "cpu"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:

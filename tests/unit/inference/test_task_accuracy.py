@@ -109,12 +109,17 @@ EXAMPLES = {
 
 
 def test_of_a_chain_of_thought_the_answer_counts() -> None:
-    says = {"2 and 3. A:": "Let me see.The answer is 5!", "4 and 4. A:": "the answer is 9", "sky? A:": " Blue.",
-            "grass? A:": "blue\n"}
+    says = {
+        "2 and 3. A:": "Let me see.The answer is 5!",
+        "4 and 4. A:": "the answer is 9",
+        "sky? A:": " Blue.",
+        "grass? A:": "blue\n",
+    }
     heard: list[tuple[str, int, int]] = []
     found = ask_tasks(target(Student(says.__getitem__)), EXAMPLES, on_progress=lambda *what: heard.append(what))
     assert [(score.name, score.questions, score.quasi_exact_match) for score in found] == [
-        ("sums", 2, 0.5), ("colours", 2, 0.5),
+        ("sums", 2, 0.5),
+        ("colours", 2, 0.5),
     ]
     assert heard == [("answers", done, 4) for done in (1, 2, 3, 4)]
 

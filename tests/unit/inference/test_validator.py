@@ -46,16 +46,24 @@ def note(folder, weights, *results):
     return read_validations(folder)
 
 
-@pytest.mark.parametrize(("earlier", "later", "wins", "wins_clearly"), [
-    ((2.0, 0, 0), (1.9, 0, 0), False, False),
-    ((2.0, 0, 0), (2.03, 0, 0), True, False),
-    ((1.95, 0, 15), (2.85, 1, 15), True, True),  # one lucky answer does not save a model that has memorised its text
-    ((1.0, 9, 15), (0.9, 6, 15), False, False),  # three of 15 answers are noise
-    ((1.0, 80, 100), (0.9, 72, 100), False, False),
-    ((1.0, 80, 100), (0.9, 55, 100), True, True),
-    ((0.2, 110, 150), (0.4, 113, 150), False, False),  # a classifier that has become confident
-    ((2.0, 0, 0), (math.nan, 0, 0), True, True),
-])
+@pytest.mark.parametrize(
+    ("earlier", "later", "wins", "wins_clearly"),
+    [
+        ((2.0, 0, 0), (1.9, 0, 0), False, False),
+        ((2.0, 0, 0), (2.03, 0, 0), True, False),
+        (
+            (1.95, 0, 15),
+            (2.85, 1, 15),
+            True,
+            True,
+        ),  # one lucky answer does not save a model that has memorised its text
+        ((1.0, 9, 15), (0.9, 6, 15), False, False),  # three of 15 answers are noise
+        ((1.0, 80, 100), (0.9, 72, 100), False, False),
+        ((1.0, 80, 100), (0.9, 55, 100), True, True),
+        ((0.2, 110, 150), (0.4, 113, 150), False, False),  # a classifier that has become confident
+        ((2.0, 0, 0), (math.nan, 0, 0), True, True),
+    ],
+)
 def test_the_loss_decides_unless_the_answers_differ_by_more_than_noise(earlier, later, wins, wins_clearly):
     earlier, later = result(10, *earlier), result(20, *later)
     assert (is_better(earlier, later), is_clearly_better(earlier, later)) == (wins, wins_clearly)
@@ -102,9 +110,16 @@ def test_a_checkpoint_of_an_earlier_phase_is_never_the_best(tmp_path):
     assert note(tmp_path, weights, result(1000, 1.0), result(2000, 3.0), result(3000, 4.0)).best.swarm_tokens == 2000
 
 
-@pytest.mark.parametrize(("run_format", "tokens", "last_loss", "expected"), [
-    (3, 100_000, 3.0, 20), (3, 100_000, 2.01, 100_000), (3, 50_000, 3.0, 50_000), (2, 100_000, 3.0, 100_000),
-], ids=["overfitted", "within noise", "not complete", "older format"])
+@pytest.mark.parametrize(
+    ("run_format", "tokens", "last_loss", "expected"),
+    [
+        (3, 100_000, 3.0, 20),
+        (3, 100_000, 2.01, 100_000),
+        (3, 50_000, 3.0, 50_000),
+        (2, 100_000, 3.0, 100_000),
+    ],
+    ids=["overfitted", "within noise", "not complete", "older format"],
+)
 def test_a_complete_run_leads_to_its_best_model(tmp_path, capsys, run_format, tokens, last_loss, expected):
     weights, home = make_weights(tmp_path, tokens=tokens, format=run_format), tmp_path / "home"
     note(make_home(home, weights), weights, result(0, 5.0), result(20, 2.0), result(tokens, last_loss))
@@ -162,9 +177,10 @@ class Peer:
         """`noise` on the weights makes the model worse."""
         dice = torch.Generator().manual_seed(0)
         self._states = [
-            dataclasses.replace(one, tokens=tokens, weights=one.weights + noise * torch.randn(
-                one.weights.shape, generator=dice
-            )) for one in self._start
+            dataclasses.replace(
+                one, tokens=tokens, weights=one.weights + noise * torch.randn(one.weights.shape, generator=dice)
+            )
+            for one in self._start
         ]
         self.bus.emit(Round(0, 1, "", 1, 1, 0, 0, 0.0))
 

@@ -15,18 +15,31 @@ from swarm.model.lora import adapt
 from swarm.model.objectives.training_loss import predictions_of
 
 OWN_SIZES = {
-    "gptj": {"rotary_dim": 4}, "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16}, "gemma": {"head_dim": 16},
+    "gptj": {"rotary_dim": 4},
+    "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16},
+    "gemma": {"head_dim": 16},
 }
 IDS = torch.randint(1024, (2, 9), generator=torch.Generator().manual_seed(0))
 
 
 def small(family):
     torch.manual_seed(0)
-    return AutoModelForCausalLM.from_config(AutoConfig.for_model(
-        family, vocab_size=1024, hidden_size=32, num_hidden_layers=1, num_attention_heads=2, num_key_value_heads=2,
-        intermediate_size=32, pad_token_id=0, bos_token_id=0, eos_token_id=0, initializer_range=0.3,
-        **OWN_SIZES.get(family, {}),
-    )).eval()
+    return AutoModelForCausalLM.from_config(
+        AutoConfig.for_model(
+            family,
+            vocab_size=1024,
+            hidden_size=32,
+            num_hidden_layers=1,
+            num_attention_heads=2,
+            num_key_value_heads=2,
+            intermediate_size=32,
+            pad_token_id=0,
+            bos_token_id=0,
+            eos_token_id=0,
+            initializer_range=0.3,
+            **OWN_SIZES.get(family, {}),
+        )
+    ).eval()
 
 
 @pytest.mark.parametrize("family", sorted(LINEAR_LM_HEADS))

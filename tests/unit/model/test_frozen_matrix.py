@@ -22,6 +22,7 @@ def weight(rows: int, columns: int, seed: int = 0) -> torch.Tensor:
 
 def test_the_levels_are_the_quantiles_of_a_normal_distribution() -> None:
     """Appendix E of the QLoRA paper: eight quantiles above zero, seven below, zero itself, the largest is one."""
+
     def quantiles(count: int) -> list[float]:
         edge = 0.5 * ((1 - 1 / 30) + (1 - 1 / 32))
         return [NormalDist().inv_cdf(edge + (0.5 - edge) * i / count) for i in range(count)]

@@ -57,7 +57,7 @@ class Page(BaseHTTPRequestHandler):
             self.do_HEAD()
             self.wfile.write(content)
             return
-        part = content[int(wanted[1]):int(wanted[2]) + 1]
+        part = content[int(wanted[1]) : int(wanted[2]) + 1]
         self.server.ranges.append(len(part))
         self.send_response(206)
         self.send_header("Content-Range", f"bytes {wanted[1]}-{wanted[2]}/{len(content)}")

@@ -62,8 +62,10 @@ def test_at_the_start_it_is_its_rounded_base(base: str) -> None:
         if isinstance(module, LoraLinear):
             whole.get_submodule(name).weight.data = values_of(module.matrix, torch.float32)
     for name, parameter in whole.named_parameters():
-        parameter.data = parameter.data.to(torch.bfloat16).float() if "attn" not in name and "fc_" not in name else (
-            parameter.data if name.endswith("weight") else parameter.data.to(torch.bfloat16).float()
+        parameter.data = (
+            parameter.data.to(torch.bfloat16).float()
+            if "attn" not in name and "fc_" not in name
+            else (parameter.data if name.endswith("weight") else parameter.data.to(torch.bfloat16).float())
         )
     with torch.no_grad():
         assert torch.equal(model(input_ids=IDS).logits, whole(input_ids=IDS).logits)

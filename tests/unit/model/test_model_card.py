@@ -24,7 +24,9 @@ from swarm.model.export.model_card import (
 )
 
 RUN = RunConfig(
-    name="gpt-jt", model=ModelConfig(source="EleutherAI/gpt-j-6b", revision="abc"), data=DataConfig(hub="some/text"),
+    name="gpt-jt",
+    model=ModelConfig(source="EleutherAI/gpt-j-6b", revision="abc"),
+    data=DataConfig(hub="some/text"),
     fragments=2,
 )
 PHASES = [(1000, "ul2r", {"pile": 1.0}), (None, "prefix", {"cot": 0.05, "p3": 0.2, "ni": 0.2, "pile": 0.55})]
@@ -33,8 +35,13 @@ TIPS = [(7, 1500, "a" * 64), (8, 1600, "b" * 64)]
 
 def facts(**changes: object) -> ModelCardFacts:
     values: dict[str, object] = {
-        "run": RUN, "parameters": 6_053_381_344, "tokens": 1500, "phases": PHASES, "tips": TIPS,
-        "names": ["Ada", "Grace"], "datasets": ["some/text", "bigscience/P3"],
+        "run": RUN,
+        "parameters": 6_053_381_344,
+        "tokens": 1500,
+        "phases": PHASES,
+        "tips": TIPS,
+        "names": ["Ada", "Grace"],
+        "datasets": ["some/text", "bigscience/P3"],
     }
     return ModelCardFacts(**{**values, **changes})  # type: ignore[arg-type]
 
@@ -49,13 +56,18 @@ def front_matter(text: str) -> dict[str, object]:
 def test_the_hub_can_read_its_beginning() -> None:
     metadata = front_matter(render_model_card(facts(has_bidirectional_prompt=True)))
     assert metadata == {
-        "library_name": "transformers", "pipeline_tag": "text-generation", "tags": ["swarm", "prefix-lm"],
-        "base_model": "EleutherAI/gpt-j-6b", "datasets": ["bigscience/P3", "some/text"],
+        "library_name": "transformers",
+        "pipeline_tag": "text-generation",
+        "tags": ["swarm", "prefix-lm"],
+        "base_model": "EleutherAI/gpt-j-6b",
+        "datasets": ["bigscience/P3", "some/text"],
     }
     alone = RunConfig(name="x", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True))
-    assert front_matter(
-        render_model_card(facts(run=alone, datasets=[]))
-    ).keys() == {"library_name", "pipeline_tag", "tags"}
+    assert front_matter(render_model_card(facts(run=alone, datasets=[]))).keys() == {
+        "library_name",
+        "pipeline_tag",
+        "tags",
+    }
 
 
 def test_it_states_the_run_config_tokens_people_and_digests() -> None:
@@ -84,12 +96,15 @@ def test_the_example_is_python_and_says_how_prompts_are_read() -> None:
     assert "Do not compute a text's likelihood" not in render_model_card(facts())
 
 
-@pytest.mark.parametrize(("tokens", "wanted"), [
-    (0, [("ul2r", 0, {"pile": 0})]),
-    (999, [("ul2r", 999, {"pile": 999})]),
-    (1000, [("ul2r", 1000, {"pile": 1000})]),
-    (1200, [("ul2r", 1000, {"pile": 1000}), ("prefix", 200, {"cot": 10, "p3": 40, "ni": 40, "pile": 110})]),
-])
+@pytest.mark.parametrize(
+    ("tokens", "wanted"),
+    [
+        (0, [("ul2r", 0, {"pile": 0})]),
+        (999, [("ul2r", 999, {"pile": 999})]),
+        (1000, [("ul2r", 1000, {"pile": 1000})]),
+        (1200, [("ul2r", 1000, {"pile": 1000}), ("prefix", 200, {"cot": 10, "p3": 40, "ni": 40, "pile": 110})]),
+    ],
+)
 def test_tokens_of_each_source_follow_from_the_phases(tokens: int, wanted: list[object]) -> None:
     assert tokens_by_phase(PHASES, tokens) == wanted
 
@@ -112,7 +127,9 @@ def test_contributors_are_listed_with_their_tokens() -> None:
     text = render_model_card(facts(contributors=[("Ada", 1125), ("misty|owl", 300), (None, 75)]))
     people = text.split("## Who trained it\n\n")[1].split("\n\n## ")[0]
     assert people.splitlines()[4:7] == [
-        "| `Ada` | 1,125 | 75.0% |", "| `misty?owl` | 300 | 20.0% |", "| others | 75 | 5.0% |",
+        "| `Ada` | 1,125 | 75.0% |",
+        "| `misty?owl` | 300 | 20.0% |",
+        "| others | 75 | 5.0% |",
     ]
     assert people.endswith("\n\nOther named contributors: `Grace`.")
 

@@ -24,8 +24,16 @@ from swarm.model.stage import Stage
 from tests.seeds import slow
 
 GPT_J: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 28, "n_embd": 4096, "n_head": 16, "rotary_dim": 64, "n_positions": 2048,
-    "vocab_size": 50400, "bos_token_id": 50256, "eos_token_id": 50256, "tie_word_embeddings": False,
+    "model_type": "gptj",
+    "n_layer": 28,
+    "n_embd": 4096,
+    "n_head": 16,
+    "rotary_dim": 64,
+    "n_positions": 2048,
+    "vocab_size": 50400,
+    "bos_token_id": 50256,
+    "eos_token_id": 50256,
+    "tie_word_embeddings": False,
 }
 NUM_PARAMETERS = 6_050_882_784
 BLOCK = 4 * 4096**2 + 2 * 4096 * 16384 + 16384 + 3 * 4096
@@ -35,14 +43,20 @@ SIZE = {"BF16": 2, "F32": 4, "U8": 1}
 
 def shapes() -> dict[str, tuple[str, list[int]]]:
     """name in the file -> (type, shape); "" stands for the checkpoint's own type"""
+
     def block(index: int) -> dict[str, tuple[str, list[int]]]:
         at = f"transformer.h.{index}"
         square = {f"{at}.attn.{name}_proj.weight": ("", [4096, 4096]) for name in ("k", "v", "q", "out")}
         return {
-            f"{at}.ln_1.weight": ("", [4096]), f"{at}.ln_1.bias": ("", [4096]),
-            f"{at}.attn.bias": ("U8", [1, 1, 2048, 2048]), f"{at}.attn.masked_bias": ("", []), **square,
-            f"{at}.mlp.fc_in.weight": ("", [16384, 4096]), f"{at}.mlp.fc_in.bias": ("", [16384]),
-            f"{at}.mlp.fc_out.weight": ("", [4096, 16384]), f"{at}.mlp.fc_out.bias": ("", [4096]),
+            f"{at}.ln_1.weight": ("", [4096]),
+            f"{at}.ln_1.bias": ("", [4096]),
+            f"{at}.attn.bias": ("U8", [1, 1, 2048, 2048]),
+            f"{at}.attn.masked_bias": ("", []),
+            **square,
+            f"{at}.mlp.fc_in.weight": ("", [16384, 4096]),
+            f"{at}.mlp.fc_in.bias": ("", [16384]),
+            f"{at}.mlp.fc_out.weight": ("", [4096, 16384]),
+            f"{at}.mlp.fc_out.bias": ("", [4096]),
         }
 
     found: dict[str, tuple[str, list[int]]] = {"transformer.wte.weight": ("", [50400, 4096])}

@@ -56,6 +56,7 @@ def test_names_of_parameters_stay() -> None:
 @pytest.mark.parametrize("name", ["gptj", "llama"])
 def test_a_block_keeps_what_came_in(name: str) -> None:
     """The constant of the memory plan: of each block more, one set of hidden states stays until the backward."""
+
     def kept(num_blocks: int) -> int:
         alive: list[weakref.ref[torch.UntypedStorage]] = []
         sizes: dict[int, int] = {}

@@ -25,19 +25,38 @@ from swarm.model.model_builder import build_model
 
 Segments = tuple[tuple[tuple[int, int], ...], ...]
 SIZES: dict[str, dict[str, Any]] = {
-    "gptj": {"n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 32, "resid_pdrop": 0.0,
-             "embd_pdrop": 0.0, "attn_pdrop": 0.0},
+    "gptj": {
+        "n_layer": 2,
+        "n_embd": 16,
+        "n_head": 2,
+        "rotary_dim": 4,
+        "n_positions": 32,
+        "resid_pdrop": 0.0,
+        "embd_pdrop": 0.0,
+        "attn_pdrop": 0.0,
+    },
     "llama": {"num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 32},
-    "gpt2": {"n_layer": 2, "n_embd": 16, "n_head": 2, "n_positions": 32, "resid_pdrop": 0.0, "embd_pdrop": 0.0,
-             "attn_pdrop": 0.0},
+    "gpt2": {
+        "n_layer": 2,
+        "n_embd": 16,
+        "n_head": 2,
+        "n_positions": 32,
+        "resid_pdrop": 0.0,
+        "embd_pdrop": 0.0,
+        "attn_pdrop": 0.0,
+    },
 }
 
 
 def tiny(family: str) -> Any:
-    return build_model(RunConfig(
-        name="test", model=ModelConfig(config={"model_type": family, "vocab_size": 257, **SIZES[family]}),
-        data=DataConfig(stdlib=True), fragments=1,
-    ))
+    return build_model(
+        RunConfig(
+            name="test",
+            model=ModelConfig(config={"model_type": family, "vocab_size": 257, **SIZES[family]}),
+            data=DataConfig(stdlib=True),
+            fragments=1,
+        )
+    )
 
 
 def places(row: tuple[tuple[int, int], ...]) -> list[tuple[int, int, bool, bool]]:
@@ -138,7 +157,8 @@ def test_nothing_is_made_where_all_is_causal(segments: Segments | None) -> None:
 @pytest.mark.parametrize("segments", [(((0, 4), (0, 4)),), (((2, 8),),), (((0, 3), (0, 4), (1, 1)),)])
 def test_what_is_not_causal_has_a_mask_and_positions(segments: Segments) -> None:
     assert not are_causal(segments) and attention_inputs(segments, dtype=torch.float32).keys() == {
-        "attention_mask", "position_ids"
+        "attention_mask",
+        "position_ids",
     }
 
 

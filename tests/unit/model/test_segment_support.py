@@ -38,18 +38,30 @@ def test_its_run_ends_in_an_error_that_says_what_to_do(name: str) -> None:
     assert "gptj" in caught.value.do and caught.value.why
 
 
-@pytest.mark.parametrize(("name", "changes"), [
-    ("gptj", {}), ("llama", {}), ("qwen2", {"sliding_window": 4}), ("mistral", {"sliding_window": None}),
-    ("mistral", {"sliding_window": 128}), ("gemma2", {"sliding_window": 4096}), ("llama4_text", {}),
-])
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("gptj", {}),
+        ("llama", {}),
+        ("qwen2", {"sliding_window": 4}),
+        ("mistral", {"sliding_window": None}),
+        ("mistral", {"sliding_window": 128}),
+        ("gemma2", {"sliding_window": 4096}),
+        ("llama4_text", {}),
+    ],
+)
 def test_whose_attention_reaches_as_far_as_a_sequence_may(name: str, changes: dict[str, Any]) -> None:
     check_segments(AutoConfig.for_model(name, **changes), sequence_length=128)
 
 
-@pytest.mark.parametrize(("name", "changes", "window"), [
-    ("mistral", {"sliding_window": 100}, 100), ("gemma2", {"sliding_window": 64}, 64),
-    ("llama4_text", {"attention_chunk_size": 32}, 32),
-])
+@pytest.mark.parametrize(
+    ("name", "changes", "window"),
+    [
+        ("mistral", {"sliding_window": 100}, 100),
+        ("gemma2", {"sliding_window": 64}, 64),
+        ("llama4_text", {"attention_chunk_size": 32}, 32),
+    ],
+)
 def test_a_window_shorter_than_a_sequence_would_be_lost(name: str, changes: dict[str, Any], window: int) -> None:
     with pytest.raises(ConfigError, match=f"sliding window has {window} tokens, and sequences have 128") as caught:
         check_segments(AutoConfig.for_model(name, **changes), sequence_length=128)

@@ -21,8 +21,11 @@ from tests.seeds import slow, some
 
 Span = tuple[int, int]
 IDS = torch.arange(3, 21).reshape(2, 9)
-SUPPORT = {name: level for name, level in json.loads(families.RESULTS.read_text())["support"].items()
-           if name in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES}
+SUPPORT = {
+    name: level
+    for name, level in json.loads(families.RESULTS.read_text())["support"].items()
+    if name in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+}
 FULL = [name for name, level in SUPPORT.items() if level in ("packed", "prefix")]
 CAUSAL = [name for name, level in SUPPORT.items() if level == "causal"]
 EACH_TIME = {"gptj", "llama", "gpt_neox", "gemma2", "gpt2", "opt", "mpt", "bloom", "bert", "mixtral", "deepseek_v3"}

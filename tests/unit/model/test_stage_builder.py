@@ -51,10 +51,16 @@ def test_a_part_of_a_folder_is_that_of_the_whole(name: str, tied: bool, tmp_path
     assert_part_of(build_stage(published, (2, 4), weights_from=str(tmp_path)), whole)
 
 
-@pytest.mark.parametrize(("name", "dtype"), [
-    ("gptj", torch.float16), ("mixtral", torch.bfloat16), slow("gptj", torch.bfloat16), slow("mixtral", torch.float16),
-    *(slow(name, dtype) for name in ("gpt_neox", "opt") for dtype in (torch.float16, torch.bfloat16)),
-])
+@pytest.mark.parametrize(
+    ("name", "dtype"),
+    [
+        ("gptj", torch.float16),
+        ("mixtral", torch.bfloat16),
+        slow("gptj", torch.bfloat16),
+        slow("mixtral", torch.float16),
+        *(slow(name, dtype) for name in ("gpt_neox", "opt") for dtype in (torch.float16, torch.bfloat16)),
+    ],
+)
 def test_sharded_half_precision_files_become_fp32(name: str, dtype: torch.dtype, tmp_path: Path) -> None:
     trained(name).to(dtype).save_pretrained(tmp_path, max_shard_size="10KB")
     assert len(list(tmp_path.glob("*.safetensors"))) > 2

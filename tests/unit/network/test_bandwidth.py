@@ -67,9 +67,9 @@ def test_who_has_sent_nothing_for_a_while_has_no_share_any_more() -> None:
     end = body(line, size=2**22, bytes_per_s=LINE, start=end, stream="here")
     assert line.share_bytes_per_s("here", now=end) == line.bytes_per_s / 2
     assert line.share_bytes_per_s("new", now=end + MEMORY_S) == line.bytes_per_s / 3
-    assert line.share_bytes_per_s(
-        "anybody", now=end + 100 * MEMORY_S
-    ) == line.bytes_per_s, "what is known of the line stays"
+    assert line.share_bytes_per_s("anybody", now=end + 100 * MEMORY_S) == line.bytes_per_s, (
+        "what is known of the line stays"
+    )
 
 
 @pytest.mark.parametrize("bytes_each_s", [1, STREAM_BYTES // 4])

@@ -37,14 +37,18 @@ def test_of_many_addresses_the_public_and_the_nearest_one_are_taken():
     """Bridges of containers have the same addresses on many machines."""
     public, near, bridge, far = at("8.8.8.8"), at("192.168.1.7"), at("172.18.0.1"), at("10.3.3.3")
     for maddrs, chosen in (
-        ([bridge, far, near, public], [public, near]), ([far, bridge, near], [near, bridge]),
-        ([public, at("8.8.4.4")], [public, at("8.8.4.4")]), ([at("127.0.0.1")], []), ([], []),
+        ([bridge, far, near, public], [public, near]),
+        ([far, bridge, near], [near, bridge]),
+        ([public, at("8.8.4.4")], [public, at("8.8.4.4")]),
+        ([at("127.0.0.1")], []),
+        ([], []),
     ):
         assert choose_maddrs(maddrs, seen="9.9.9.9", own=OWN) == chosen
 
 
 def test_a_name_is_looked_up_before_it_is_judged(monkeypatch):
     """Else it could stand for a machine in the local network."""
+
     async def test():
         async def look(host, port, **_):
             if host != "a.example":

@@ -6,9 +6,19 @@ from swarm.errors import PeerRefused
 from swarm.network.transport.greeting import common_format
 
 
-@pytest.mark.parametrize(("theirs", "common"), [
-    (None, 1), ([1, 1], 1), ([1, 2], 2), ([2, 5], 4), ("12", 1), ([2], 1), ([True, 2], 1), ([1, "2"], 1),
-])
+@pytest.mark.parametrize(
+    ("theirs", "common"),
+    [
+        (None, 1),
+        ([1, 1], 1),
+        ([1, 2], 2),
+        ([2, 5], 4),
+        ("12", 1),
+        ([2], 1),
+        ([True, 2], 1),
+        ([1, "2"], 1),
+    ],
+)
 def test_both_use_the_newest_format_that_both_speak(theirs, common):
     assert common_format(theirs) == common
 

@@ -80,7 +80,9 @@ def test_nonsense_is_passed_over() -> None:
         stranger: dict[str, Any] = {"peer_id": KEYS[3].peer_id, "maddrs": []}
         of_another = json.dumps(stranger)
         dht.kept[f"{RUN_ID}/holders/0"] = {
-            KEYS[1].peer_id: "{", KEYS[2].peer_id: of_another, KEYS[3].peer_id: json.dumps(stranger | {"maddrs": 1}),
+            KEYS[1].peer_id: "{",
+            KEYS[2].peer_id: of_another,
+            KEYS[3].peer_id: json.dumps(stranger | {"maddrs": 1}),
         }
         assert await dht.of(KEYS[0]).find([0]) == []
         dht.kept[f"{RUN_ID}/holders/0"][KEYS[3].peer_id] = json.dumps(stranger)

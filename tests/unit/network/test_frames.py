@@ -151,7 +151,7 @@ def test_a_nesting_bomb_is_refused(bomb):
         frames.parse_json(bomb)
 
 
-@pytest.mark.parametrize("text", [b'"', b'\\"', b'"\\', b'\\', b'"a'])
+@pytest.mark.parametrize("text", [b'"', b'\\"', b'"\\', b"\\", b'"a'])
 def test_quotes_without_end_take_linear_time(text):
     with pytest.raises(BadMessage):
         frames.parse_json(text * (frames.MAX_ENVELOPE_BYTES // len(text)))  # quadratic would take minutes
@@ -180,16 +180,28 @@ def test_we_never_send_what_others_would_refuse():
 
 def test_what_has_arrived_and_when():
     sent = frames.pack_ack(2**40, at=-1.5, share=6e6)
-    assert frames.parse_ack(sent[frames.HEADER_BYTES:]) == (2**40, -1.5, 6e6)
+    assert frames.parse_ack(sent[frames.HEADER_BYTES :]) == (2**40, -1.5, 6e6)
 
 
-@pytest.mark.parametrize("payload", [
-    b"", bytes(8), bytes(16), bytes(25), *(
-        struct.pack("!Qdd", 1, at, share) for at, share in (
-            (float("nan"), 1.0), (float("inf"), 1.0), (0.0, float("nan")), (0.0, float("inf")), (0.0, -1.0),
-        )
-    ),
-])
+@pytest.mark.parametrize(
+    "payload",
+    [
+        b"",
+        bytes(8),
+        bytes(16),
+        bytes(25),
+        *(
+            struct.pack("!Qdd", 1, at, share)
+            for at, share in (
+                (float("nan"), 1.0),
+                (float("inf"), 1.0),
+                (0.0, float("nan")),
+                (0.0, float("inf")),
+                (0.0, -1.0),
+            )
+        ),
+    ],
+)
 def test_bytes_that_arrived_at_no_time_and_shares_of_no_line_are_refused(payload):
     with pytest.raises(BadMessage):
         frames.parse_ack(payload)

@@ -22,10 +22,18 @@ THIRD = Contact(peer_id=C, maddrs=["/ip4/10.0.0.3/tcp/31337"])
 
 def status(**more: Any) -> Status:
     tips = [Tip(version=1, digest=str(index) * 64, tokens=10) for index in range(4)]
-    return Status(**{
-        "run_id": RUN, "name": "quick otter", "role": "trainer", "maddrs": ["/ip4/10.0.0.1/tcp/31337/p2p/" + A],
-        "heads": tips, "pending": [1, 2, 3, 4], "tokens": 100, **more,
-    })
+    return Status(
+        **{
+            "run_id": RUN,
+            "name": "quick otter",
+            "role": "trainer",
+            "maddrs": ["/ip4/10.0.0.1/tcp/31337/p2p/" + A],
+            "heads": tips,
+            "pending": [1, 2, 3, 4],
+            "tokens": 100,
+            **more,
+        }
+    )
 
 
 class Pair:
@@ -155,20 +163,35 @@ def test_in_a_crowd_what_all_are_told_is_worked_out_once(monkeypatch: pytest.Mon
     assert len(worked_out) == by_crowd + own + at_sender
 
 
-@pytest.mark.parametrize("document", [
-    {}, {"base": ""}, {"status": None}, {"base": "not a mark"}, {"base": "0" * 16, "gone": 1},
-    {"base": "0" * 16, "status": status().model_dump()}, {"base": "0" * 16, "gone": [1]},
-    {"base": "0" * 16, "gone": ["name"] * 40}, {"base": "0" * 16, "contacts": [THIRD.model_dump()] * 9},
-])
+@pytest.mark.parametrize(
+    "document",
+    [
+        {},
+        {"base": ""},
+        {"status": None},
+        {"base": "not a mark"},
+        {"base": "0" * 16, "gone": 1},
+        {"base": "0" * 16, "status": status().model_dump()},
+        {"base": "0" * 16, "gone": [1]},
+        {"base": "0" * 16, "gone": ["name"] * 40},
+        {"base": "0" * 16, "contacts": [THIRD.model_dump()] * 9},
+    ],
+)
 def test_nonsense_is_refused(document: dict[str, Any]) -> None:
     with pytest.raises(BadMessage, match="malformed Heartbeat"):
         parse(Heartbeat, document)
 
 
-@pytest.mark.parametrize("change", [
-    {"changed": {"tokens": -1}}, {"changed": {"tokens": "many"}}, {"changed": {"formats": 1}}, {"gone": ["run_id"]},
-    {"changed": {"heads": [{"version": 1}]}},
-])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"changed": {"tokens": -1}},
+        {"changed": {"tokens": "many"}},
+        {"changed": {"formats": 1}},
+        {"gone": ["run_id"]},
+        {"changed": {"heads": [{"version": 1}]}},
+    ],
+)
 def test_a_difference_that_makes_no_status_is_refused_and_spoils_nothing(change: dict[str, Any]) -> None:
     pair = Pair()
     pair.tell(A, status())
@@ -194,16 +217,26 @@ def test_addresses_are_passed_on_again_after_a_while_or_when_they_are_others() -
     assert not beats._passed_on[B], "what is news again need not be kept"
 
 
-changes = st.fixed_dictionaries({}, optional={
-    "tokens": st.integers(0, 5), "leaving": st.booleans(), "loss": st.sampled_from([None, 0.1, 1 / 3, 2.0]),
-    "pending": st.lists(st.integers(0, 3), max_size=4), "speed": st.floats(0, 1e12), "maddrs": st.just([]),
-})
+changes = st.fixed_dictionaries(
+    {},
+    optional={
+        "tokens": st.integers(0, 5),
+        "leaving": st.booleans(),
+        "loss": st.sampled_from([None, 0.1, 1 / 3, 2.0]),
+        "pending": st.lists(st.integers(0, 3), max_size=4),
+        "speed": st.floats(0, 1e12),
+        "maddrs": st.just([]),
+    },
+)
 
 
 @settings(max_examples=60, derandomize=True, deadline=None)
-@given(st.lists(
-    st.tuples(st.sampled_from([A, B]), changes, st.sampled_from(["in order", "lost", "late"])), max_size=25,
-))
+@given(
+    st.lists(
+        st.tuples(st.sampled_from([A, B]), changes, st.sampled_from(["in order", "lost", "late"])),
+        max_size=25,
+    )
+)
 def test_whatever_is_lost_or_late_nothing_but_what_was_said_is_heard(story: list[tuple[str, Any, str]]) -> None:
     pair, late = Pair(), []
     said: dict[str, list[Status]] = {A: [], B: []}

@@ -46,9 +46,9 @@ async def client(folder: Path, daemon: Daemon) -> tuple[Any, asyncio.AbstractSer
     return p2p, server
 
 
-@pytest.mark.parametrize("answer", [None, p2pd_pb2.Response(
-    type=p2pd_pb2.Response.ERROR, error=p2pd_pb2.ErrorResponse(msg="no route")
-)])
+@pytest.mark.parametrize(
+    "answer", [None, p2pd_pb2.Response(type=p2pd_pb2.Response.ERROR, error=p2pd_pb2.ErrorResponse(msg="no route"))]
+)
 def test_a_dial_in_vain_leaves_no_connection_open(tmp_path: Path, answer: Any) -> None:
     async def story() -> None:
         daemon = Daemon(answer)
@@ -68,9 +68,14 @@ def test_a_dial_in_vain_leaves_no_connection_open(tmp_path: Path, answer: Any) -
 
 def test_a_stream_that_is_open_stays_open(tmp_path: Path) -> None:
     async def story() -> None:
-        daemon = Daemon(p2pd_pb2.Response(type=p2pd_pb2.Response.OK, streamInfo=p2pd_pb2.StreamInfo(
-            peer=PEER.to_bytes(), addr=Multiaddr("/ip4/127.0.0.1/tcp/1").to_bytes(), proto="/x"
-        )))
+        daemon = Daemon(
+            p2pd_pb2.Response(
+                type=p2pd_pb2.Response.OK,
+                streamInfo=p2pd_pb2.StreamInfo(
+                    peer=PEER.to_bytes(), addr=Multiaddr("/ip4/127.0.0.1/tcp/1").to_bytes(), proto="/x"
+                ),
+            )
+        )
         p2p, server = await client(tmp_path, daemon)
         with closed_on_failure():
             _, _, writer = await p2p._client.control.stream_open(PEER, ("/x",))
@@ -93,9 +98,12 @@ def test_an_answer_to_a_call_that_was_just_given_up_is_passed_over(tmp_path: Pat
         first, second = control._pending_calls
         control._pending_calls[first].cancel()  # its caller has not run since
         for call_id in (first, second):
-            feed(reader, p2pd_pb2.PersistentConnectionResponse(
-                callId=call_id.bytes, callUnaryResponse=p2pd_pb2.CallUnaryResponse(response=b"hello")
-            ))
+            feed(
+                reader,
+                p2pd_pb2.PersistentConnectionResponse(
+                    callId=call_id.bytes, callUnaryResponse=p2pd_pb2.CallUnaryResponse(response=b"hello")
+                ),
+            )
         assert await waited_for == b"hello" and given_up.cancelled() and is_client_reading(p2p)
         reader.feed_eof()
         await control._read_task

@@ -126,9 +126,15 @@ def test_who_asked_knows_that_the_answer_is_coming_before_its_body():
     async def test():
         async with one_link() as (ours, reader, writer):
             envelopes = []
-            asked = asyncio.create_task(ours.call(
-                "big", {}, deadline_s=PATIENCE_S, max_answer=MB, on_header=lambda header: envelopes.append(asked.done())
-            ))
+            asked = asyncio.create_task(
+                ours.call(
+                    "big",
+                    {},
+                    deadline_s=PATIENCE_S,
+                    max_answer=MB,
+                    on_header=lambda header: envelopes.append(asked.done()),
+                )
+            )
             _, call, _ = await read_frame(reader)
             writer.write(frames.pack(frames.ANSWER, call, frames.pack_json({"h": {}, "n": 9})))
             await soon(lambda: envelopes == [False])
@@ -214,6 +220,7 @@ def test_whom_we_dialled_may_ask_at_once():
 
     async def test():
         async with one_link(greeted=False) as (ours, reader, writer):
+
             def greet(header):
                 ours.greeted = header["fine"]
 

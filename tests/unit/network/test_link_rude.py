@@ -87,12 +87,13 @@ def test_many_unfinished_bodies_close_the_link():
 
 def test_bodies_that_come_one_after_another_may_be_many_and_long():
     """A member sends all parts of a large fragment to their reducer, which closed the link at the second one."""
+
     async def test():
         budget = BodyBudget(limit=4 * MB)
         async with two_links({"push": Method(echo, OFTEN, 3 * MB)}, budget=budget) as (member, reducer):
-            answers = await asyncio.gather(*(
-                member.call("push", {}, bytes([n]) * 2 * MB, deadline_s=20, max_answer=3 * MB) for n in range(4)
-            ))
+            answers = await asyncio.gather(
+                *(member.call("push", {}, bytes([n]) * 2 * MB, deadline_s=20, max_answer=3 * MB) for n in range(4))
+            )
             assert [body == bytes([n]) * 2 * MB for n, (_, body) in enumerate(answers)] == [True] * 4
             assert not reducer.closed.is_set()
 

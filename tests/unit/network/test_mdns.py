@@ -25,20 +25,32 @@ def test_an_announcement_is_readable_only_with_the_peer_or_its_run():
     assert not {*first.values()} & {*second.values()} and key_of_peer_id(ME).hex().encode() not in first[b"a"]
 
 
-@pytest.mark.parametrize("listen, hosts", [
-    ("/ip4/127.0.0.1/tcp/0", []), ("/ip6/::1/tcp/0", []), ("/ip4/10.0.0.5/tcp/1", ["10.0.0.5"]),
-    ("/ip4/0.0.0.0/tcp/1", ["10.0.0.5", "192.168.1.7"]),
-])
+@pytest.mark.parametrize(
+    "listen, hosts",
+    [
+        ("/ip4/127.0.0.1/tcp/0", []),
+        ("/ip6/::1/tcp/0", []),
+        ("/ip4/10.0.0.5/tcp/1", ["10.0.0.5"]),
+        ("/ip4/0.0.0.0/tcp/1", ["10.0.0.5", "192.168.1.7"]),
+    ],
+)
 def test_only_local_networks_that_the_peer_listens_on_are_used(monkeypatch, listen, hosts):
     addresses = ["192.168.1.7", "10.0.0.5", "8.8.8.8", "fd00::2"]
     monkeypatch.setattr(mdns, "usable_addresses", lambda: list(map(ipaddress.ip_address, addresses)))
     assert local_hosts([listen]) == hosts
 
 
-@pytest.mark.parametrize("given, is_terminal, is_service, markers, chosen", [
-    ("auto", True, False, (), "on"), ("auto", False, True, (), "on"), ("auto", False, False, (), "off"),
-    ("auto", True, True, ("/",), "off"), ("on", False, False, ("/",), "on"), ("off", True, True, (), "off"),
-])
+@pytest.mark.parametrize(
+    "given, is_terminal, is_service, markers, chosen",
+    [
+        ("auto", True, False, (), "on"),
+        ("auto", False, True, (), "on"),
+        ("auto", False, False, (), "off"),
+        ("auto", True, True, ("/",), "off"),
+        ("on", False, False, ("/",), "on"),
+        ("off", True, True, (), "off"),
+    ],
+)
 def test_auto_is_on_only_on_a_personal_computer(monkeypatch, given, is_terminal, is_service, markers, chosen):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     monkeypatch.setattr(mdns_choice, "_CONTAINER_MARKERS", markers)

@@ -154,8 +154,12 @@ def test_nobody_but_the_owner_removes_anybody():
     other_run = member_of(OPEN_RUN)
     other_run.remove(OWNER, B.peer_id)
     for forged in (
-        {**signed, "payload": signed["payload"].replace(A.peer_id, B.peer_id)}, {**signed, "sig": "0" * 128}, {},
-        {**signed, "sig": "x"}, {**signed, "payload": 7}, json.loads(other_run.signed_notice),
+        {**signed, "payload": signed["payload"].replace(A.peer_id, B.peer_id)},
+        {**signed, "sig": "0" * 128},
+        {},
+        {**signed, "sig": "x"},
+        {**signed, "payload": 7},
+        json.loads(other_run.signed_notice),
     ):
         with pytest.raises(BadMessage):
             at_a.take(json.dumps(forged).encode())
@@ -170,8 +174,12 @@ def test_nobody_but_the_owner_removes_anybody():
 def test_the_longest_notice_fits():
     members, ids = member_of(), [Keypair(number.to_bytes(32, "big")).peer_id for number in range(1, 9)]
     many = ids * (membership.MAX_PEOPLE // len(ids))
-    signed = {"payload": membership.Notice(run_id="x" * 40 + "-0123456789ab", number=2**52, removed=many, staying=many)
-              .model_dump_json(), "sig": "0" * 128}
+    signed = {
+        "payload": membership.Notice(
+            run_id="x" * 40 + "-0123456789ab", number=2**52, removed=many, staying=many
+        ).model_dump_json(),
+        "sig": "0" * 128,
+    }
     assert len(json.dumps(signed)) < membership.MAX_NOTICE_BYTES and members.notice is None
 
 

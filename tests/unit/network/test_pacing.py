@@ -145,10 +145,13 @@ def exchange(ways, *, bytes_per_s, latency_s, seconds):
 
 
 @pytest.mark.parametrize("mbit", [10, 100])
-@pytest.mark.parametrize("ways", [
-    [("a", "b"), ("b", "a")],
-    [("a", "b"), ("b", "a"), ("b", "c"), ("c", "b"), ("c", "d"), ("d", "c")],
-])
+@pytest.mark.parametrize(
+    "ways",
+    [
+        [("a", "b"), ("b", "a")],
+        [("a", "b"), ("b", "a"), ("b", "c"), ("c", "b"), ("c", "d"), ("d", "c")],
+    ],
+)
 def test_lines_that_are_used_in_both_directions_are_full(ways, mbit):
     """What is said of arrived bytes waits behind bodies: it is no queue of the one who sent them."""
     lines = exchange(ways, bytes_per_s=mbit * 1e6 / 8, latency_s=0.04, seconds=30.0)
@@ -263,9 +266,17 @@ def pace_of(pacing, *, start, frames=12, **shares):
     return frames * FRAME / (now - began)
 
 
-@pytest.mark.parametrize(("own", "told", "kept_to"), [
-    (2e6, 0.0, 2e6), (0.0, 2e6, 2e6), (2e6, 3e6, 2e6), (3e6, 2e6, 2e6), (1.0, 3e6, SLOWEST), (1e6, 1e-9, SLOWEST),
-])
+@pytest.mark.parametrize(
+    ("own", "told", "kept_to"),
+    [
+        (2e6, 0.0, 2e6),
+        (0.0, 2e6, 2e6),
+        (2e6, 3e6, 2e6),
+        (3e6, 2e6, 2e6),
+        (1.0, 3e6, SLOWEST),
+        (1e6, 1e-9, SLOWEST),
+    ],
+)
 def test_a_stream_keeps_to_its_share_of_the_narrower_line(own, told, kept_to):
     pacing = Pacing()
     pacing.is_steady, pacing.told_share = True, told
@@ -347,10 +358,16 @@ def test_a_pause_is_not_taken_for_a_slow_path():
     assert pacing.bytes_per_s == pytest.approx(before, rel=0.2)
 
 
-@pytest.mark.parametrize("their_clock", [
-    lambda number: 0.0, lambda number: number * 1e300, lambda number: number * 1e-300, lambda number: -float(number),
-    lambda number: (-1.0) ** number * 1.7e308,
-])
+@pytest.mark.parametrize(
+    "their_clock",
+    [
+        lambda number: 0.0,
+        lambda number: number * 1e300,
+        lambda number: number * 1e-300,
+        lambda number: -float(number),
+        lambda number: (-1.0) ** number * 1.7e308,
+    ],
+)
 def test_a_receiver_that_lies_about_its_clock_neither_stops_nor_breaks_us(their_clock):
     pacing, now = Pacing(), 0.0
     transfer(pacing, 20_000_000, bytes_per_s=12.5e6, rtt_s=0.08)

@@ -38,10 +38,17 @@ def count(stored, *, seed=0, delay_s=lambda key: 0.0, **options):
     return found
 
 
-@pytest.mark.parametrize(("num_peers", "depths"), [
-    (0, lambda n: [0]), (1, lambda n: [0]), (64, lambda n: [0]), (70, lambda n: [0, 1]), (1000, lambda n: [4 + n % 2]),
-    (2000, lambda n: [6] if n % 50 else [0, 6]),
-])
+@pytest.mark.parametrize(
+    ("num_peers", "depths"),
+    [
+        (0, lambda n: [0]),
+        (1, lambda n: [0]),
+        (64, lambda n: [0]),
+        (70, lambda n: [0, 1]),
+        (1000, lambda n: [4 + n % 2]),
+        (2000, lambda n: [6] if n % 50 else [0, 6]),
+    ],
+)
 def test_small_swarms_are_counted_exactly_and_peers_with_two_records_once(num_peers, depths):
     found, _ = count(records(num_peers, depths))
     assert (found.peers, found.error, len(found.peer_ids)) == (num_peers, 0, num_peers)

@@ -107,6 +107,7 @@ def test_the_silent_are_not_counted_on_nor_waited_for_until_they_speak() -> None
 
 def test_after_the_end_of_a_link_only_a_status_is_a_sign_of_life() -> None:
     """A new process with that identity greets us, and what the old one said of itself holds no more."""
+
     async def story() -> None:
         endpoint: Any = Endpoint()
         directory = PeerDirectory(endpoint, endpoint, run_id=RUN, my_status=status, rng=random.Random(0))

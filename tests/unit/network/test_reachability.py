@@ -14,18 +14,21 @@ def seen(port, *, reached=False, host="203.0.113.7"):
     return Sighting(reached, host, port)
 
 
-@pytest.mark.parametrize(("sightings", "reach"), [
-    ([], UNKNOWN),
-    ([seen(5, reached=True)], PUBLIC),
-    ([seen(PORT), seen(5, reached=True), seen(9)], PUBLIC),  # one that gets in is proof; that others do not is none
-    ([seen(PORT)], PUNCHED),
-    ([seen(PORT), seen(PORT)], PUNCHED),
-    ([seen(40_000), seen(40_000)], PUNCHED),  # another port than ours, but the same one for everybody
-    ([seen(40_000)], OUTBOUND),  # one witness cannot tell whether it is the same one for everybody
-    ([seen(PORT), seen(40_000)], OUTBOUND),
-    ([seen(40_001), seen(40_002)], OUTBOUND),
-    ([seen(0), seen(0)], OUTBOUND),  # who does not say is no witness
-])
+@pytest.mark.parametrize(
+    ("sightings", "reach"),
+    [
+        ([], UNKNOWN),
+        ([seen(5, reached=True)], PUBLIC),
+        ([seen(PORT), seen(5, reached=True), seen(9)], PUBLIC),  # one that gets in is proof; that others do not is none
+        ([seen(PORT)], PUNCHED),
+        ([seen(PORT), seen(PORT)], PUNCHED),
+        ([seen(40_000), seen(40_000)], PUNCHED),  # another port than ours, but the same one for everybody
+        ([seen(40_000)], OUTBOUND),  # one witness cannot tell whether it is the same one for everybody
+        ([seen(PORT), seen(40_000)], OUTBOUND),
+        ([seen(40_001), seen(40_002)], OUTBOUND),
+        ([seen(0), seen(0)], OUTBOUND),  # who does not say is no witness
+    ],
+)
 def test_a_situation_follows_from_the_sightings(sightings, reach):
     assert judge(sightings, port=PORT).reach == reach
     for order in itertools.permutations(sightings):

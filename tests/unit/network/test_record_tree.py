@@ -262,9 +262,9 @@ def test_who_lives_deeper_stands_for_as_many_as_have_split() -> None:
     me = "me"
     deep = {3: [f"neighbour {number}" for number in range(10)]}
     assert settled_depth(hash_bits(me), deep, depth=0) == 1, "8 times 10 are too many for the root, 4 times are not"
-    assert settled_depth(
-        hash_bits(me), {**deep, 1: deep[3]}, depth=0
-    ) == 1, "who has moved is counted once, where it is"
+    assert settled_depth(hash_bits(me), {**deep, 1: deep[3]}, depth=0) == 1, (
+        "who has moved is counted once, where it is"
+    )
 
 
 def test_neither_65_nor_what_they_split_into_is_split_and_joined_for_ever() -> None:

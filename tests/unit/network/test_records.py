@@ -168,9 +168,7 @@ def test_nothing_but_none_stands_for_a_fragment_that_is_not_held(entry):
 def test_the_largest_status_fits_into_what_is_bounded():
     """Status of a peer that holds 256 fragments: told directly, in one tip."""
     tip = Tip(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
-    status = Status(
-        **SMALLEST, heads=[tip] * 256, pending=[records.MAX_TOKENS] * 256, maddrs=["/" + "x" * 199] * 8
-    )
+    status = Status(**SMALLEST, heads=[tip] * 256, pending=[records.MAX_TOKENS] * 256, maddrs=["/" + "x" * 199] * 8)
     assert len(Heartbeat(status=status.model_dump()).model_dump_json()) < 60_000
 
 
@@ -183,10 +181,18 @@ def test_a_status_names_spare_copies_and_the_room_for_them():
     assert parse(Status, SMALLEST).spares == [] and parse(Status, SMALLEST).spare_room_bytes == 0
 
 
-@pytest.mark.parametrize("spare", [
-    {"fragment": 256, "head": None}, {"fragment": -1}, {"fragment": 1}, {"head": {}}, None, 3,
-    {"fragment": 1, "head": {"version": 1, "digest": "x", "tokens": 1}},
-])
+@pytest.mark.parametrize(
+    "spare",
+    [
+        {"fragment": 256, "head": None},
+        {"fragment": -1},
+        {"fragment": 1},
+        {"head": {}},
+        None,
+        3,
+        {"fragment": 1, "head": {"version": 1, "digest": "x", "tokens": 1}},
+    ],
+)
 def test_a_spare_that_is_none_is_refused(spare):
     with pytest.raises(BadMessage, match="malformed Status"):
         parse(Status, {**SMALLEST, "spares": [spare]})
@@ -198,8 +204,11 @@ def test_a_status_with_as_many_spares_as_fragments_that_it_does_not_hold_fits_in
     tip = Tip(version=2**40, digest="f" * 64, tokens=records.MAX_TOKENS)
     half = records.MAX_SPARES
     status = Status(
-        **SMALLEST, heads=[tip] * (256 - half) + [None] * half, pending=[records.MAX_TOKENS] * 256,
-        maddrs=["/" + "x" * 199] * 8, spares=[records.Spare(fragment=255, head=tip)] * half,
+        **SMALLEST,
+        heads=[tip] * (256 - half) + [None] * half,
+        pending=[records.MAX_TOKENS] * 256,
+        maddrs=["/" + "x" * 199] * 8,
+        spares=[records.Spare(fragment=255, head=tip)] * half,
         spare_room_bytes=2**50,
     )
     assert len(Heartbeat(status=status.model_dump()).model_dump_json()) < 60_000

@@ -40,7 +40,7 @@ async def drained(outbox: SendQueue, size: int) -> float:
         while data:
             kind, length = data[0], int.from_bytes(data[5:9], "big")
             arrived += length if kind == frames.REQUEST_BODY else 0
-            data = data[frames.HEADER_BYTES + length:]
+            data = data[frames.HEADER_BYTES + length :]
         outbox.on_ack(arrived, there_at=now, share=0.0, now=now)
     return loop.time()
 

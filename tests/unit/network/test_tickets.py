@@ -109,7 +109,12 @@ def test_what_one_run_s_owner_signed_is_worth_nothing_elsewhere():
 def test_a_chain_cannot_be_cut_joined_or_signed_by_others():
     grants = HIS_FRIENDS.grants
     for forged in (
-        grants[1:], grants[2:], grants[:1] + grants[2:], grants[::-1], grants + grants, (FRIENDS.grants[1],),
+        grants[1:],
+        grants[2:],
+        grants[:1] + grants[2:],
+        grants[::-1],
+        grants + grants,
+        (FRIENDS.grants[1],),
         (grants[0], FRIENDS.grants[1].model_copy(update={"key": THIRD.peer_id})),
         (grants[0].model_copy(update={"uses": 4}), grants[1]),
         (MEMBER.grants[0].model_copy(update={"kind": "delegate"}), grants[1]),
@@ -126,10 +131,10 @@ def test_no_letter_of_a_word_can_be_changed_or_left_out(who):
     for place in sorted(rng.sample(range(len(word)), 30)):
         other = rng.choice([letter for letter in "abcdefghijklmnopqrstuvwxyz234567" if letter != word[place]])
         with pytest.raises(BadMessage):
-            decode.__wrapped__(word[:place] + other + word[place + 1:])
+            decode.__wrapped__(word[:place] + other + word[place + 1 :])
         try:
             left, _ = decode.__wrapped__(word[:place])
-            assert left.grants == ticket.grants[:len(left.grants)]
+            assert left.grants == ticket.grants[: len(left.grants)]
         except BadMessage as error:
             assert "damaged" in error.what
 

@@ -43,7 +43,9 @@ def test_others_do_not_see_whose_folder_it_is(letters: Path, monkeypatch: pytest
 def test_a_place_without_text_is_named(letters: Path) -> None:
     (letters / "old" / "b.jsonl").write_text("")
     for data, said in {
-        "letters": "no file or folder letters", "*.pdf": r"no file or folder \*.pdf", "My letters/old": "no text in",
+        "letters": "no file or folder letters",
+        "*.pdf": r"no file or folder \*.pdf",
+        "My letters/old": "no text in",
     }.items():
         with pytest.raises(ConfigError, match=said):
             choose_text(data)

@@ -77,8 +77,15 @@ def test_the_options_arrive_in_the_run(asked):
     rows = [{"ask": f"What is {number}?", "say": f"It is {number}. " * 20} for number in range(100)]
     Path("pairs.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     asked = replace(
-        asked, data="pairs.jsonl", lora=True, private=True, share_text=True, learning_rate=1.2345e-5, epochs=7.0,
-        text_field="say", prompt_field="ask",
+        asked,
+        data="pairs.jsonl",
+        lora=True,
+        private=True,
+        share_text=True,
+        learning_rate=1.2345e-5,
+        epochs=7.0,
+        text_field="say",
+        prompt_field="ask",
     )
     run, (chosen, size) = load_run(start(asked)[0]), run_from_model(asked)
     [source] = run.sources.values()
@@ -135,7 +142,8 @@ def test_a_run_is_never_open_if_the_command_says_private(asked):
         start(asked, private=True)
     for options, advice in [
         ({"run": str(file), "private": True}, "set `access: {join: invite}` there"),
-        ({"run": str(file), "share_text": True}, "set `share_text: true`"), ({"private": True}, "copy the file"),
+        ({"run": str(file), "share_text": True}, "set `share_text: true`"),
+        ({"private": True}, "copy the file"),
     ]:
         with pytest.raises(ConfigError, match="conflicts with the run file") as caught:
             check_early(PeerConfig(new_swarm=True, **options))

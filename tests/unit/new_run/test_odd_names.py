@@ -28,7 +28,11 @@ def odd(asked):
     (folder / f"{ODD} 2.jsonl").write_text("{")
     Path("model").rename(f"{ODD} model")
     return replace(
-        asked, data=str(folder), model=f"./{ODD} model", prompt_field="question", text_field=ODD,
+        asked,
+        data=str(folder),
+        model=f"./{ODD} model",
+        prompt_field="question",
+        text_field=ODD,
         home=os.path.abspath(f"{ODD} home"),
     )
 

@@ -14,28 +14,52 @@ NEW = "--new-swarm --model m --data d"
 def test_flags_and_variables_mean_the_same_and_a_restart_drops_them():
     flags = f"{NEW} --private --share-text --lr 2e-4 --epochs 0.5 --text-field a --prompt-field q"
     variables = {
-        "SWARM_PRIVATE": "1", "SWARM_SHARE_TEXT": "true", "SWARM_LEARNING_RATE": "2e-4", "SWARM_EPOCHS": "0.5",
-        "SWARM_TEXT_FIELD": "a", "SWARM_PROMPT_FIELD": "q",
+        "SWARM_PRIVATE": "1",
+        "SWARM_SHARE_TEXT": "true",
+        "SWARM_LEARNING_RATE": "2e-4",
+        "SWARM_EPOCHS": "0.5",
+        "SWARM_TEXT_FIELD": "a",
+        "SWARM_PROMPT_FIELD": "q",
     }
     config = parse_peer_config(flags.split(), {})
-    assert config == parse_peer_config(NEW.split(), variables) == PeerConfig(
-        new_swarm=True, model="m", data="d", private=True, share_text=True, learning_rate=2e-4, epochs=0.5,
-        text_field="a", prompt_field="q",
+    assert (
+        config
+        == parse_peer_config(NEW.split(), variables)
+        == PeerConfig(
+            new_swarm=True,
+            model="m",
+            data="d",
+            private=True,
+            share_text=True,
+            learning_rate=2e-4,
+            epochs=0.5,
+            text_field="a",
+            prompt_field="q",
+        )
     )
     assert parse_peer_config(flags.split(), {"SWARM_LEARNING_RATE": "1"}) == config
     assert parse_peer_config(peer_command(config)[3:], {}) == config
     assert resume_config(config) == PeerConfig()
 
 
-@pytest.mark.parametrize(("line", "said"), [
-    (f"{NEW} --lr fast", "'fast' is not a number"), (f"{NEW} --lr 0", "--learning-rate must be over 0"),
-    (f"{NEW} --lr nan", "must be over 0"), (f"{NEW} --lr 2e4", "at most 1"), (f"{NEW} --epochs 0", "must be over 0"),
-    (f"{NEW} --epochs inf", "at most 1000"), (f"{NEW} --text-field=", "must be the name of a column"),
-    (f"{NEW} --text-field a --prompt-field a", "must differ"), ("--private", "is only for --new-swarm"),
-    ("--share-text", "is only for --new-swarm"), ("--epochs 2", "decided by the swarm (train.total_tokens)"),
-    ("--new-swarm --run f.yaml --lr 1e-4", "set train.learning_rate in the run file"),
-    (f"{NEW} --alpha 8", "--alpha is a setting of the run file (model.lora.alpha)"),
-])
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        (f"{NEW} --lr fast", "'fast' is not a number"),
+        (f"{NEW} --lr 0", "--learning-rate must be over 0"),
+        (f"{NEW} --lr nan", "must be over 0"),
+        (f"{NEW} --lr 2e4", "at most 1"),
+        (f"{NEW} --epochs 0", "must be over 0"),
+        (f"{NEW} --epochs inf", "at most 1000"),
+        (f"{NEW} --text-field=", "must be the name of a column"),
+        (f"{NEW} --text-field a --prompt-field a", "must differ"),
+        ("--private", "is only for --new-swarm"),
+        ("--share-text", "is only for --new-swarm"),
+        ("--epochs 2", "decided by the swarm (train.total_tokens)"),
+        ("--new-swarm --run f.yaml --lr 1e-4", "set train.learning_rate in the run file"),
+        (f"{NEW} --alpha 8", "--alpha is a setting of the run file (model.lora.alpha)"),
+    ],
+)
 def test_mistakes_are_explained(line, said):
     with pytest.raises(ConfigError) as caught:
         parse_peer_config(line.split(), {})

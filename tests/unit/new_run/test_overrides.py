@@ -18,25 +18,36 @@ def parse(options):
     return parse_peer_config(shlex.split(f"--new-swarm --model a/b --data x --lora {options}"), {})
 
 
-@pytest.mark.parametrize(("options", "given"), [
-    ("--rank 8", {"model.lora.rank": 8, "model.lora.alpha": 16}),
-    ("--set rank=8 --set alpha=4", {"model.lora.rank": 8, "model.lora.alpha": 4}),
-    ("--seed 0 --set total_tokens=2M", {"seed": 0, "train.total_tokens": 2_000_000}),
-    ("--set targets=q_proj,v_proj", {"model.lora.targets": ["q_proj", "v_proj"]}),
-    ("--set 'train.betas=[0.9, 0.99]' --set name=1e3", {"train.betas": (0.9, 0.99), "name": "1e3"}),
-    ("--set learning-rate=2e-4 --set phases.beta=0.2", {"train.learning_rate": 2e-4, "phases.beta": 0.2}),
-])
+@pytest.mark.parametrize(
+    ("options", "given"),
+    [
+        ("--rank 8", {"model.lora.rank": 8, "model.lora.alpha": 16}),
+        ("--set rank=8 --set alpha=4", {"model.lora.rank": 8, "model.lora.alpha": 4}),
+        ("--seed 0 --set total_tokens=2M", {"seed": 0, "train.total_tokens": 2_000_000}),
+        ("--set targets=q_proj,v_proj", {"model.lora.targets": ["q_proj", "v_proj"]}),
+        ("--set 'train.betas=[0.9, 0.99]' --set name=1e3", {"train.betas": (0.9, 0.99), "name": "1e3"}),
+        ("--set learning-rate=2e-4 --set phases.beta=0.2", {"train.learning_rate": 2e-4, "phases.beta": 0.2}),
+    ],
+)
 def test_options_name_keys_of_the_run(options, given):
     config = parse(options)
     assert given_settings(config) == given and parse_peer_config(peer_command(config)[3:], {}) == config
 
 
-@pytest.mark.parametrize(("options", "message"), [
-    ("--set seed", "needs KEY=VALUE"), ("--set wieght_decay=1", "did you mean weight_decay"),
-    ("--set seed=many", "seed must be int"), ("--set seed=[", "seed must be int"), ("--rank 0", "must be 1 to 1,024"),
-    ("--seed 1 --set seed=2", "given twice"), ("--set share_text=true", "use --share-text"),
-    ("--set nonce=0123456789abcdef", "unknown key"), ("--set train=1", "unknown key"),
-])
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--set seed", "needs KEY=VALUE"),
+        ("--set wieght_decay=1", "did you mean weight_decay"),
+        ("--set seed=many", "seed must be int"),
+        ("--set seed=[", "seed must be int"),
+        ("--rank 0", "must be 1 to 1,024"),
+        ("--seed 1 --set seed=2", "given twice"),
+        ("--set share_text=true", "use --share-text"),
+        ("--set nonce=0123456789abcdef", "unknown key"),
+        ("--set train=1", "unknown key"),
+    ],
+)
 def test_a_wrong_setting_is_refused_at_once(options, message):
     with pytest.raises(ConfigError, match=message):
         parse(options)

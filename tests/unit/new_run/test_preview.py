@@ -19,7 +19,14 @@ def test_the_preview_shows_text_samples_memory_and_time_and_writes_nothing(asked
     assert "10 texts, about 39.6k tokens" in text and text.count("\n  learnt | ") > 3
     assert re.search(r"sample 3, \d+ tokens", text) and re.search(r"time +about [\d.]+ (s|min|h) alone", text)
     assert [line.split()[0] for line in lines if line[:1].isalpha() and "sample" not in line] == [
-        "run", "access", "files", "text", "device", "memory", "time", "traffic",
+        "run",
+        "access",
+        "files",
+        "text",
+        "device",
+        "memory",
+        "time",
+        "traffic",
     ]
     needed, most = re.search(r"needs ([\d.]+ \w+).*optional: up to ([\d.]+ \w+)", text, re.DOTALL).groups()
     assert parse_bytes(needed) < parse_bytes(most) and "open: anyone" in text

@@ -38,11 +38,14 @@ def warnings(home, run, config=ONE_LINE):
     return [event.text for event in start_notes(config, run, home) if event.kind == "warning"]
 
 
-@pytest.mark.parametrize(("changes", "said"), [
-    ({}, "open: anyone who has the address can join (see --private)"),
-    ({"access": AccessConfig()}, "open: anyone"),
-    ({"access": AccessConfig(join="invite")}, "private: only people that you invite"),
-])
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({}, "open: anyone who has the address can join (see --private)"),
+        ({"access": AccessConfig()}, "open: anyone"),
+        ({"access": AccessConfig(join="invite")}, "private: only people that you invite"),
+    ],
+)
 def test_the_start_says_who_can_join(home, changes, said):
     [check] = start_notes(ONE_LINE, replace(FIRST, **changes), home)
     assert check.name == "access" and check.text.startswith(said)

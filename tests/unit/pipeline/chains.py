@@ -57,7 +57,13 @@ class CountingOrigin(Origin):
 
 class World:
     def __init__(
-        self, num_fragments: int, *, seed: int, delay_s: float = 0.02, twice: float = 0.0, bits: Bits = 32,
+        self,
+        num_fragments: int,
+        *,
+        seed: int,
+        delay_s: float = 0.02,
+        twice: float = 0.0,
+        bits: Bits = 32,
         back_bits: Bits = 32,
     ) -> None:
         self.num_fragments, self.dice, self.bits, self.back_bits = num_fragments, random.Random(seed), bits, back_bits
@@ -143,10 +149,20 @@ class Peer:
         self.reputation = Reputation(lambda event: None, clock=asyncio.get_running_loop().time)
         self.numbers = itertools.count()
         self.chain = MicrobatchHandler(
-            self.id, self, self.work, self.compute, self.router, first=first, end=end, holders=self.holders,
-            is_alive=lambda peer_id: not world.peers[peer_id].forgotten, first_held=world.first_held,
-            shape=ModelShape(world.num_fragments, HIDDEN, VOCABULARY, 10 * LENGTH, LENGTH, 2 * LENGTH), bits=world.bits,
-            back_bits=world.back_bits, is_caught=self.reputation.is_caught,
+            self.id,
+            self,
+            self.work,
+            self.compute,
+            self.router,
+            first=first,
+            end=end,
+            holders=self.holders,
+            is_alive=lambda peer_id: not world.peers[peer_id].forgotten,
+            first_held=world.first_held,
+            shape=ModelShape(world.num_fragments, HIDDEN, VOCABULARY, 10 * LENGTH, LENGTH, 2 * LENGTH),
+            bits=world.bits,
+            back_bits=world.back_bits,
+            is_caught=self.reputation.is_caught,
         )
         self.losses: list[float] = []
         self.answering: set[asyncio.Task[Any]] = set()
@@ -161,14 +177,23 @@ class Peer:
     is_trainer = True
 
     def origin(
-        self, texts: Sequence[torch.Tensor | Batch], *, credit: int = 4,
+        self,
+        texts: Sequence[torch.Tensor | Batch],
+        *,
+        credit: int = 4,
         warn: Callable[[str], None] = lambda text: None,
     ) -> tuple[Origin, Callable[[], bool]]:
         """An origin of these microbatches, and whether all are drawn."""
         left = [text if isinstance(text, Batch) else Batch(text) for text in texts]
         made = CountingOrigin(
-            self.id, self.chain, self, draw=lambda: left.pop(0), numbers=self.numbers, max_in_flight=credit,
-            on_done=lambda loss, tokens: self.losses.append(loss), warn=warn,
+            self.id,
+            self.chain,
+            self,
+            draw=lambda: left.pop(0),
+            numbers=self.numbers,
+            max_in_flight=credit,
+            on_done=lambda loss, tokens: self.losses.append(loss),
+            warn=warn,
         )
         return made, lambda: not left
 
@@ -187,8 +212,15 @@ class Peer:
     # -- the endpoint -----------------------------------------------------------------------------------------------
 
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, on_header: Callable[[dict[str, Any]], None] = lambda header: None,
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any],
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        on_header: Callable[[dict[str, Any]], None] = lambda header: None,
     ) -> Answer:
         other = self.world.peers[peer_id]
         self.world.messages.append((self.id, peer_id, method, len(body)))
@@ -285,7 +317,12 @@ class Visitor(Peer):
         super().__init__(world, name, 0, 1)
         self.first = self.end = self.chain.end = 0
         self.guest = InferenceClient(
-            self.id, self, self.router, shape=self.chain.shape, holders=self.holders, bits=world.bits,
+            self.id,
+            self,
+            self.router,
+            shape=self.chain.shape,
+            holders=self.holders,
+            bits=world.bits,
             back_bits=world.back_bits,
         )
 

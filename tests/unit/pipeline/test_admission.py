@@ -51,16 +51,19 @@ def of(origin: str) -> MicrobatchRequest:
 # ---- sizes ----
 
 
-@pytest.mark.parametrize(("change", "what"), [
-    ({"sequences": 9}, "a microbatch of 72 tokens"),
-    ({"length": 7}, "training rows of 7 tokens"),
-    ({"length": 9}, "training rows of 9 tokens"),
-    ({"train": False, "length": 17}, "rows of 17 tokens"),
-    ({"train": False, "length": 16}, ""),
-    ({"train": False, "length": 2}, ""),
-    ({"train": False, "logits": 9}, "logits of 9 positions of 8"),
-    ({"train": False, "logits": 8, "sequences": 8}, ""),
-])
+@pytest.mark.parametrize(
+    ("change", "what"),
+    [
+        ({"sequences": 9}, "a microbatch of 72 tokens"),
+        ({"length": 7}, "training rows of 7 tokens"),
+        ({"length": 9}, "training rows of 9 tokens"),
+        ({"train": False, "length": 17}, "rows of 17 tokens"),
+        ({"train": False, "length": 16}, ""),
+        ({"train": False, "length": 2}, ""),
+        ({"train": False, "logits": 9}, "logits of 9 positions of 8"),
+        ({"train": False, "logits": 8, "sequences": 8}, ""),
+    ],
+)
 def test_only_sizes_that_the_model_can_compute_are_taken(change: dict[str, object], what: str) -> None:
     asked = TRAINS.model_copy(update=change)
     if what:
@@ -78,16 +81,22 @@ def test_logits_are_bounded_in_bytes() -> None:
         check_size(asked, large)
 
 
-@pytest.mark.parametrize(("config", "longest"), [
-    ({"model_type": "gptj", "n_layer": 2, "n_embd": 8, "n_head": 2, "rotary_dim": 4, "n_positions": 32}, 32),
-    ({"model_type": "llama", "hidden_size": 8, "num_attention_heads": 2, "max_position_embeddings": 8}, 16),
-    ({"model_type": "mpt", "n_layers": 2, "d_model": 8, "n_heads": 2, "max_seq_len": 48}, 48),
-    ({"model_type": "bloom", "n_layer": 2, "hidden_size": 8, "n_head": 2}, 64),
-])
+@pytest.mark.parametrize(
+    ("config", "longest"),
+    [
+        ({"model_type": "gptj", "n_layer": 2, "n_embd": 8, "n_head": 2, "rotary_dim": 4, "n_positions": 32}, 32),
+        ({"model_type": "llama", "hidden_size": 8, "num_attention_heads": 2, "max_position_embeddings": 8}, 16),
+        ({"model_type": "mpt", "n_layers": 2, "d_model": 8, "n_heads": 2, "max_seq_len": 48}, 48),
+        ({"model_type": "bloom", "n_layer": 2, "hidden_size": 8, "n_head": 2}, 64),
+    ],
+)
 def test_the_longest_row_is_what_the_model_has_positions_for(config: dict[str, object], longest: int) -> None:
     """Rows as long as the run's are always possible, and a model without positions is limited by memory alone."""
     run = RunConfig(
-        name="test", fragments=2, data=DataConfig(stdlib=True), model=ModelConfig(config=config),
+        name="test",
+        fragments=2,
+        data=DataConfig(stdlib=True),
+        model=ModelConfig(config=config),
         train=TrainConfig(sequence_length=16, batch_sequences=4),
     )
     shape = ModelShape.of(run, hidden=8, vocabulary=100, positions=max_positions(architecture(run)))
@@ -97,18 +106,19 @@ def test_the_longest_row_is_what_the_model_has_positions_for(config: dict[str, o
 # ---- senders ----
 
 
-@pytest.mark.parametrize(("change", "asker", "what"), [
-    ({}, B, ""),
-    ({"start": 3}, C, ""),
-    ({}, STRANGER, "only peers that train"),
-    ({"origin": STRANGER}, B, "only peers that train"),
-    ({"start": 2}, C, "a microbatch at fragment 2 from a peer that holds none before it"),
-    ({"start": 0}, B, "a microbatch at fragment 0"),
-    ({"train": False, "origin": STRANGER, "start": 0}, STRANGER, ""),
-])
-def test_training_is_for_trainers_and_inference_for_everybody(
-    change: dict[str, object], asker: str, what: str
-) -> None:
+@pytest.mark.parametrize(
+    ("change", "asker", "what"),
+    [
+        ({}, B, ""),
+        ({"start": 3}, C, ""),
+        ({}, STRANGER, "only peers that train"),
+        ({"origin": STRANGER}, B, "only peers that train"),
+        ({"start": 2}, C, "a microbatch at fragment 2 from a peer that holds none before it"),
+        ({"start": 0}, B, "a microbatch at fragment 0"),
+        ({"train": False, "origin": STRANGER, "start": 0}, STRANGER, ""),
+    ],
+)
+def test_training_is_for_trainers_and_inference_for_everybody(change: dict[str, object], asker: str, what: str) -> None:
     asked = TRAINS.model_copy(update=change)
     if what:
         with pytest.raises(PeerRefused, match=what):
@@ -126,8 +136,10 @@ def test_statuses_say_who_trains_and_from_which_fragment_on() -> None:
     class Directory:
         def alive(self) -> dict[str, Status]:
             return {
-                "first": status("trainer", tip, None, None), "last": status("trainer", None, None, tip),
-                "joins": status("trainer"), "meets": status("rendezvous"),
+                "first": status("trainer", tip, None, None),
+                "last": status("trainer", None, None, tip),
+                "joins": status("trainer"),
+                "meets": status("rendezvous"),
             }
 
         def is_out_of_reach(self, peer_id: str) -> bool:

@@ -47,7 +47,13 @@ class Liar(Peer):
 
 def check_answers(peer: Peer, *, seed: int = 0) -> None:
     AnswerChecks(
-        peer.id, peer.chain, peer, peer.router, peer.reputation, numbers=peer.numbers, spawn=asyncio.ensure_future,
+        peer.id,
+        peer.chain,
+        peer,
+        peer.router,
+        peer.reputation,
+        numbers=peer.numbers,
+        spawn=asyncio.ensure_future,
         rng=random.Random(seed),
     )
 
@@ -62,11 +68,18 @@ def requests(world: World, peer: Peer) -> int:
     return sum(method == "microbatch" and sender == peer.id for sender, _, method, _ in world.messages)
 
 
-@pytest.mark.parametrize(("num_fragments", "seed"), [
-    (2, 0), (2, 1), *(slow(2, seed) for seed in range(2, 100)), *(slow(3, seed) for seed in range(20)),
-])
+@pytest.mark.parametrize(
+    ("num_fragments", "seed"),
+    [
+        (2, 0),
+        (2, 1),
+        *(slow(2, seed) for seed in range(2, 100)),
+        *(slow(3, seed) for seed in range(20)),
+    ],
+)
 def test_a_trusted_peer_that_begins_to_invent_gradients_is_caught(num_fragments: int, seed: int) -> None:
     """In a middle stage it takes longer: a check costs more there, and so there are fewer."""
+
     async def story() -> None:
         world = World(num_fragments, seed=seed)
         origin, liar = Peer(world, "origin", 0, 1), Liar(world, "cheat", 1, 2)
@@ -120,6 +133,7 @@ def test_the_gradients_of_checks_do_not_count() -> None:
 
 def test_a_peer_is_not_blamed_for_a_gradient_that_it_was_sent() -> None:
     """One of the last stage invents gradients for a single peer before it, and is honest to those that check it."""
+
     async def story() -> None:
         world = World(3, seed=3)
         origin, misled = Peer(world, "origin", 0, 1), Peer(world, "misZed", 1, 2)

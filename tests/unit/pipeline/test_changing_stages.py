@@ -1,7 +1,7 @@
 """Stages that change under way, and places that dead origins would keep: nothing lost, nothing counted twice.
 
 The simulated peers do what participant/mover.py does: refuse what is let go of, end it, exchange the stage, take on the
-new. """
+new."""
 
 from __future__ import annotations
 
@@ -126,7 +126,12 @@ async def ask(world: World, asker: Peer, peer: Peer, *, number: int) -> None:
     tokens = microbatches(1, seed=number)[0]
     values = asker.compute.forward(("x", number), tokens, start=0, end=1, tokens=tokens.numel(), keep=False)
     asked = MicrobatchRequest(
-        origin=asker.id, number=number, start=1, sequences=tokens.shape[0], length=tokens.shape[1], bits=32,
+        origin=asker.id,
+        number=number,
+        start=1,
+        sequences=tokens.shape[0],
+        length=tokens.shape[1],
+        bits=32,
         back_bits=32,
     )
     body = microbatch_codec.encode_tokens(tokens, vocabulary=VOCABULARY) + microbatch_codec.encode_values(values, 32)
@@ -136,6 +141,7 @@ async def ask(world: World, asker: Peer, peer: Peer, *, number: int) -> None:
 @pytest.mark.parametrize("dead", [True, False])
 def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: bool) -> None:
     """Also one that serves nothing at the moment, as while it moves: its verdicts are still to come."""
+
     async def story() -> None:
         world = World(2, seed=3)
         gone, other, peer = Peer(world, "gone", 0, 1), Peer(world, "other", 0, 1), Peer(world, "peer", 1, 2)
@@ -163,6 +169,7 @@ def test_a_dead_origin_makes_room_and_one_that_is_alive_keeps_its_places(dead: b
 @pytest.mark.parametrize("swept", [True, False])
 def test_what_a_dead_origin_has_under_way_is_given_up_and_asks_nobody_any_more(swept: bool) -> None:
     """Its call has ended with its link, and nobody else asks for the rest: the place is free after a while."""
+
     async def story() -> None:
         world = World(3, seed=4)
         gone, other, peer = Peer(world, "gone", 0, 1), Peer(world, "other", 0, 1), Peer(world, "peer", 1, 2)

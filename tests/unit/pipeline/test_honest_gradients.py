@@ -28,11 +28,24 @@ from tests.seeds import slow
 
 NUM, LENGTH, HIDDEN, VOCABULARY = 3, 16, 32, 257
 RUN = RunConfig(
-    name="test", fragments=NUM, data=DataConfig(stdlib=True), train=TrainConfig(sequence_length=LENGTH),
-    model=ModelConfig(config={
-        "model_type": "gptj", "n_layer": 6, "n_embd": HIDDEN, "n_head": 2, "rotary_dim": 8, "n_positions": 32,
-        "vocab_size": VOCABULARY, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0,
-    }),
+    name="test",
+    fragments=NUM,
+    data=DataConfig(stdlib=True),
+    train=TrainConfig(sequence_length=LENGTH),
+    model=ModelConfig(
+        config={
+            "model_type": "gptj",
+            "n_layer": 6,
+            "n_embd": HIDDEN,
+            "n_head": 2,
+            "rotary_dim": 8,
+            "n_positions": 32,
+            "vocab_size": VOCABULARY,
+            "resid_pdrop": 0.0,
+            "embd_pdrop": 0.0,
+            "attn_pdrop": 0.0,
+        }
+    ),
 )
 STEPS_A_ROUND = 20
 TEXT = torch.tensor(list(Path(__file__).read_bytes()))
@@ -91,9 +104,14 @@ class Holders:
         raise PeerGone("verdicts are told elsewhere")
 
 
-@pytest.mark.parametrize(("dtype", "count"), [
-    (torch.bfloat16, 10), slow(torch.float32, 1000), slow(torch.bfloat16, 1000),
-])
+@pytest.mark.parametrize(
+    ("dtype", "count"),
+    [
+        (torch.bfloat16, 10),
+        slow(torch.float32, 1000),
+        slow(torch.bfloat16, 1000),
+    ],
+)
 def test_nobody_is_blamed(dtype: torch.dtype, count: int) -> None:
     holders, events, cosines = Holders(dtype), list[Event](), list[float]()
     dice = torch.Generator().manual_seed(0)
@@ -102,8 +120,14 @@ def test_nobody_is_blamed(dtype: torch.dtype, count: int) -> None:
         clock = asyncio.get_running_loop().time
         reputation, router = Reputation(events.append, clock=clock), Router(clock=clock, rng=random.Random(0))
         checks = AnswerChecks(
-            holders.origin, holders, holders, router, reputation,  # type: ignore[arg-type]
-            numbers=itertools.count(count), spawn=asyncio.ensure_future, rng=random.Random(0),
+            holders.origin,
+            holders,
+            holders,
+            router,
+            reputation,  # type: ignore[arg-type]
+            numbers=itertools.count(count),
+            spawn=asyncio.ensure_future,
+            rng=random.Random(0),
         )
         measure = checks._cosine
         checks._cosine = lambda *gradients: cosines.append(measure(*gradients)) or cosines[-1]  # type: ignore
@@ -111,9 +135,9 @@ def test_nobody_is_blamed(dtype: torch.dtype, count: int) -> None:
             tokens = rows(2, dice)
             request = MicrobatchRequest(origin=holders.origin, number=number, start=1, sequences=2, length=LENGTH)
             hidden = holders.stage.forward(number, tokens, start=0, end=1, tokens=tokens.numel(), keep=False)
-            body = microbatch_codec.encode_tokens(
-                tokens, vocabulary=VOCABULARY
-            ) + microbatch_codec.encode_values(hidden, request.bits)
+            body = microbatch_codec.encode_tokens(tokens, vocabulary=VOCABULARY) + microbatch_codec.encode_values(
+                hidden, request.bits
+            )
             first = holders.holders()[number % 3]
             await checks._check(request, body, await holders.call_peer(first, request, body, []))
         assert len(cosines) >= count and not events

@@ -24,9 +24,15 @@ def in_one(tokens: torch.Tensor, *, positions: int) -> torch.Tensor:
         return Toy(4)(tokens, start=0, end=4)[:, -positions:]
 
 
-@pytest.mark.parametrize("stages", [
-    [(0, 4)], [(0, 1), (1, 2), (2, 3), (3, 4)], [(0, 3), (1, 4)], [(0, 2), (1, 4), (2, 4)],
-])
+@pytest.mark.parametrize(
+    "stages",
+    [
+        [(0, 4)],
+        [(0, 1), (1, 2), (2, 3), (3, 4)],
+        [(0, 3), (1, 4)],
+        [(0, 2), (1, 4), (2, 4)],
+    ],
+)
 def test_a_guest_hears_what_one_process_would_say(stages: Stages) -> None:
     texts = microbatches(6, seed=1)
     _, losses = in_one_process(4, texts)
@@ -122,7 +128,8 @@ def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() 
             crowd = [Visitor(world, f"guest{i}") for i in range(5)] if crowded else []
             answers = [
                 asyncio.ensure_future(crowd[i % 5].guest.loss(Batch(tokens)))
-                for i, tokens in enumerate(asked) if crowded
+                for i, tokens in enumerate(asked)
+                if crowded
             ]
             await asyncio.sleep(1)
             most = 0
@@ -135,7 +142,7 @@ def test_a_crowd_of_guests_does_not_keep_training_from_its_places_or_its_time() 
             await finish([peers[0].origin(texts, credit=8)])
             took.append(clock() - began)
             assert largest_error(sums(world), wanted) < 1e-5
-            assert await asyncio.gather(*answers) == pytest.approx(losses[:len(answers)], rel=1e-6), "all in the end"
+            assert await asyncio.gather(*answers) == pytest.approx(losses[: len(answers)], rel=1e-6), "all in the end"
 
         play(run())
         return took[0]

@@ -42,16 +42,40 @@ def test_a_guest_may_ask_what_follows_one_token() -> None:
     assert microbatch.tokens == 2 and microbatch.logits == 1
 
 
-@pytest.mark.parametrize("change", [
-    {"origin": "me"}, {"number": -1}, {"number": 1.5}, {"start": 256}, {"sequences": 0}, {"sequences": 4097},
-    {"length": 1}, {"length": 2**20 + 1}, {"bits": 3}, {"bits": 5}, {"back_bits": 16},
-    {"logits": 1}, {"logits": -1}, {"logits": 1025, "train": False}, {"length": 1, "train": False},
-    {"length": 0, "logits": 1, "train": False}, {"logits": True, "train": False},
-    {"segments": 1}, {"segments": 33}, {"segments": -2}, {"segments": 2.0}, {"segments": None}, {"segments": [2]},
-    {"segments": 2**33, "sequences": 4096, "length": 2**20},
-    {"bits": 64}, {"version": -1}, {"train": 1},
-    {"known": [{"peer_id": B, "start": 0}]}, {"known": None},
-])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"origin": "me"},
+        {"number": -1},
+        {"number": 1.5},
+        {"start": 256},
+        {"sequences": 0},
+        {"sequences": 4097},
+        {"length": 1},
+        {"length": 2**20 + 1},
+        {"bits": 3},
+        {"bits": 5},
+        {"back_bits": 16},
+        {"logits": 1},
+        {"logits": -1},
+        {"logits": 1025, "train": False},
+        {"length": 1, "train": False},
+        {"length": 0, "logits": 1, "train": False},
+        {"logits": True, "train": False},
+        {"segments": 1},
+        {"segments": 33},
+        {"segments": -2},
+        {"segments": 2.0},
+        {"segments": None},
+        {"segments": [2]},
+        {"segments": 2**33, "sequences": 4096, "length": 2**20},
+        {"bits": 64},
+        {"version": -1},
+        {"train": 1},
+        {"known": [{"peer_id": B, "start": 0}]},
+        {"known": None},
+    ],
+)
 def test_a_malformed_microbatch_is_refused(change: dict[str, Any]) -> None:
     with pytest.raises(BadMessage, match="malformed MicrobatchRequest"):
         parse(MicrobatchRequest, GOOD | change)
@@ -63,10 +87,19 @@ def test_a_path_begins_with_who_answers_and_leads_to_the_end() -> None:
     MicrobatchAnswer(loss=1.0, path=hops((B, 1, 4))).check(asked, B, 4)
 
 
-@pytest.mark.parametrize("path", [
-    [(C, 1, 2), (B, 2, 4)], [(B, 1, 2)], [(B, 1, 2), (C, 3, 4)], [(B, 0, 4)], [(B, 2, 4)], [(B, 1, 3), (C, 2, 4)],
-    [(B, 1, 2), (C, 2, 2), (C, 2, 4)], [(B, 1, 5)],
-])
+@pytest.mark.parametrize(
+    "path",
+    [
+        [(C, 1, 2), (B, 2, 4)],
+        [(B, 1, 2)],
+        [(B, 1, 2), (C, 3, 4)],
+        [(B, 0, 4)],
+        [(B, 2, 4)],
+        [(B, 1, 3), (C, 2, 4)],
+        [(B, 1, 2), (C, 2, 2), (C, 2, 4)],
+        [(B, 1, 5)],
+    ],
+)
 def test_a_path_with_gaps_or_overlaps_or_of_somebody_else_is_none(path: list[tuple[str, int, int]]) -> None:
     with pytest.raises(BadMessage, match="path"):
         MicrobatchAnswer(loss=1.0, path=hops(*path)).check(parse(MicrobatchRequest, GOOD), B, 4)
@@ -81,10 +114,18 @@ def test_a_path_may_end_where_something_was_not_finite() -> None:
             MicrobatchAnswer(loss=0.0, path=path, finite=False).check(asked, B, 4)
 
 
-@pytest.mark.parametrize("change", [
-    {"loss": float("nan")}, {"loss": float("inf"), "finite": False}, {"finite": 0}, {"loss": -1.0}, {"path": []},
-    {"queue": -1}, {"inside_s": 1e9},
-])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"loss": float("nan")},
+        {"loss": float("inf"), "finite": False},
+        {"finite": 0},
+        {"loss": -1.0},
+        {"path": []},
+        {"queue": -1},
+        {"inside_s": 1e9},
+    ],
+)
 def test_a_malformed_answer_is_refused(change: dict[str, Any]) -> None:
     good = MicrobatchAnswer(loss=1.0, path=hops((B, 1, 4))).model_dump()
     with pytest.raises(BadMessage, match="malformed MicrobatchAnswer"):

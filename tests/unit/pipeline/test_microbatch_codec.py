@@ -77,13 +77,23 @@ def test_token_ids_that_the_model_lacks_are_refused() -> None:
         microbatch_codec.decode_tokens(data, (2, 2), vocabulary=300)
 
 
-@pytest.mark.parametrize(("mode", "chosen", "found"), [
-    ("local", 8, (8, 8)), ("local", 4, (4, 8)), ("local", 32, (32, 32)), ("sync", 8, (32, 32)), ("sync", 32, (32, 32)),
-])
+@pytest.mark.parametrize(
+    ("mode", "chosen", "found"),
+    [
+        ("local", 8, (8, 8)),
+        ("local", 4, (4, 8)),
+        ("local", 32, (32, 32)),
+        ("sync", 8, (32, 32)),
+        ("sync", 32, (32, 32)),
+    ],
+)
 def test_the_run_config_says_with_how_many_bits(mode: str, chosen: int, found: tuple[int, int]) -> None:
     run = RunConfig(
-        name="test", model=ModelConfig(source="x"), data=DataConfig(stdlib=True),
-        averaging=AveragingConfig(mode=mode, bits=32), pipeline=PipelineConfig(activation_bits=chosen),
+        name="test",
+        model=ModelConfig(source="x"),
+        data=DataConfig(stdlib=True),
+        averaging=AveragingConfig(mode=mode, bits=32),
+        pipeline=PipelineConfig(activation_bits=chosen),
     )
     assert run.wire_bits == found
 
@@ -124,8 +134,11 @@ def test_a_request_is_read_as_it_was_sent() -> None:
 
 
 SEGMENTS = [
-    (((0, 6),), ((6, 6),)), (((1, 2), (0, 4)), ((3, 6),)), (((0, 1),) * 6, ((1, 1),) * 6),
-    (((2, 6),), ((0, 5), (1, 1))), (((0, 1), (-3, 5)), ((0, 2), (-1, 2), (-2, 2))),
+    (((0, 6),), ((6, 6),)),
+    (((1, 2), (0, 4)), ((3, 6),)),
+    (((0, 1),) * 6, ((1, 1),) * 6),
+    (((2, 6),), ((0, 5), (1, 1))),
+    (((0, 1), (-3, 5)), ((0, 2), (-1, 2), (-2, 2))),
 ]
 
 
@@ -147,11 +160,26 @@ def test_segments_travel_before_the_ids(segments: tuple[tuple[Segment, ...], ...
     assert found.segments == segments and nothing is None
 
 
-@pytest.mark.parametrize("flat", [
-    [(0, 6)], [(0, 6), (0, 5)], [(0, 6), (0, 7)], [(0, 5), (0, 7)], [(0, 3), (0, 9)], [(7, 6), (0, 6)],
-    [(0, 6), (0, 0), (0, 6)], [(0, 2**32 - 1), (0, 6)], [(0, 12)], [(0, 4), (0, 4), (0, 4)], [(0, 6), (0, 6), (0, 6)],
-    [(0, 6), (0, 6), (0, 0)], [(-1, 6), (0, 6)], [(0, 6), (-1, 6)], [(0, 1), (-6, 5), (0, 6)],
-])
+@pytest.mark.parametrize(
+    "flat",
+    [
+        [(0, 6)],
+        [(0, 6), (0, 5)],
+        [(0, 6), (0, 7)],
+        [(0, 5), (0, 7)],
+        [(0, 3), (0, 9)],
+        [(7, 6), (0, 6)],
+        [(0, 6), (0, 0), (0, 6)],
+        [(0, 2**32 - 1), (0, 6)],
+        [(0, 12)],
+        [(0, 4), (0, 4), (0, 4)],
+        [(0, 6), (0, 6), (0, 6)],
+        [(0, 6), (0, 6), (0, 0)],
+        [(-1, 6), (0, 6)],
+        [(0, 6), (-1, 6)],
+        [(0, 1), (-6, 5), (0, 6)],
+    ],
+)
 def test_segments_that_do_not_make_the_rows_are_refused(flat: list[tuple[int, int]]) -> None:
     data = np.array(flat).astype("<u4").tobytes()
     with pytest.raises(BadMessage, match="segments"):

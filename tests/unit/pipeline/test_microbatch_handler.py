@@ -22,7 +22,8 @@ from tests.unit.pipeline.chains import Peer, World, finish, largest_error, sums
 from tests.unit.pipeline.toy import HIDDEN, LENGTH, VOCABULARY, in_one_process, microbatches
 
 CUTS = [
-    stages for count in (1, 2, 3, 4)
+    stages
+    for count in (1, 2, 3, 4)
     for edges in itertools.combinations(range(1, 4), count - 1)
     for stages in [list(itertools.pairwise([0, *edges, 4]))]
 ]

@@ -50,10 +50,21 @@ def spoil(world: World, what: str, numbers: Collection[int]) -> list[int]:
     return seen
 
 
-@pytest.mark.parametrize(("stages", "what"), [
-    (WHOLE, "loss"), (TWO, "loss"), (TWO, "no loss"), (TWO, "huge loss"), (TWO, "gradient"), (TWO, "forward"),
-    (SPARE, "loss"), (SPARE, "gradient"), (SPARE, "forward"), (SPARE, "backward"),
-])
+@pytest.mark.parametrize(
+    ("stages", "what"),
+    [
+        (WHOLE, "loss"),
+        (TWO, "loss"),
+        (TWO, "no loss"),
+        (TWO, "huge loss"),
+        (TWO, "gradient"),
+        (TWO, "forward"),
+        (SPARE, "loss"),
+        (SPARE, "gradient"),
+        (SPARE, "forward"),
+        (SPARE, "backward"),
+    ],
+)
 def test_it_is_left_out_everywhere_and_the_others_count(stages: Stages, what: str) -> None:
     texts, bad = microbatches(12, seed=1), (0, 5, 6)
     wanted, losses = in_one_process(4, [tokens for number, tokens in enumerate(texts) if number not in bad])

@@ -29,7 +29,10 @@ class Small:
         self.parameters = {name: p for name, p in toy.model.named_parameters() if name in names}
         self.said: list[str] = []
         self.compute = StageCompute(
-            toy, fragments, self.parameters, oom_splitter=OomSplitter(warn=self.said.append)  # type: ignore[arg-type]
+            toy,
+            fragments,
+            self.parameters,
+            oom_splitter=OomSplitter(warn=self.said.append),  # type: ignore[arg-type]
         )
         self.first, self.end = first, end
         self.calls = with_room(toy.model.blocks[first], forward=forward, backward=backward)  # type: ignore[index]
@@ -79,9 +82,19 @@ def gradients_of(parts: list[Small]) -> dict[str, torch.Tensor]:
     return found
 
 
-@pytest.mark.parametrize(("where", "forward", "backward"), [
-    (0, 4, 1000), (0, 1000, 4), (1, 4, 1000), (1, 1000, 4), (2, 4, 1000), (2, 1000, 4), (2, 4, 1), (1, 2, 1),
-])
+@pytest.mark.parametrize(
+    ("where", "forward", "backward"),
+    [
+        (0, 4, 1000),
+        (0, 1000, 4),
+        (1, 4, 1000),
+        (1, 1000, 4),
+        (2, 4, 1000),
+        (2, 1000, 4),
+        (2, 4, 1),
+        (1, 2, 1),
+    ],
+)
 @pytest.mark.parametrize("sequences", [8, 7])
 def test_the_gradients_are_those_of_the_whole(where: int, forward: int, backward: int, sequences: int) -> None:
     texts = microbatches(4, seed=1, sequences=sequences)
@@ -181,9 +194,16 @@ def test_a_chain_with_a_stage_that_runs_out_of_memory_loses_nothing() -> None:
     play(story())
 
 
-@pytest.mark.parametrize(("sequences", "at_once", "edges"), [
-    (4, 4, [0, 4]), (4, 2, [0, 2, 4]), (5, 2, [0, 2, 4, 5]), (1, 1, [0, 1]), (3, 1, [0, 1, 2, 3]),
-])
+@pytest.mark.parametrize(
+    ("sequences", "at_once", "edges"),
+    [
+        (4, 4, [0, 4]),
+        (4, 2, [0, 2, 4]),
+        (5, 2, [0, 2, 4, 5]),
+        (1, 1, [0, 1]),
+        (3, 1, [0, 1, 2, 3]),
+    ],
+)
 def test_pieces_are_all_of_it(sequences: int, at_once: int, edges: list[int]) -> None:
     found = sequence_slices(sequences, at_once)
     assert [(span.start, span.stop) for span in found] == list(zip(edges, edges[1:], strict=False))

@@ -223,7 +223,8 @@ def test_patience_with_one_is_not_impatience_with_another() -> None:
     assert asked(snapshot(ME, boasts[0], *CROWDED[2:], LEAN), ME, memory, LATE_S).act is PlacementAction.CLAIM
     yields = asked(snapshot(ME, *boasts, *CROWDED[3:], LEAN), ME, memory, LATE_S)
     assert yields.act is PlacementAction.STAY and yields.memory.ahead == (
-        ("crowd-1", LATE_S - PATIENCE_S), ("crowd-2", LATE_S)
+        ("crowd-1", LATE_S - PATIENCE_S),
+        ("crowd-2", LATE_S),
     )
 
 
@@ -236,7 +237,10 @@ def test_a_claim_is_withdrawn_when_somebody_else_was_faster() -> None:
 
 def test_rounds_get_longer_in_large_swarms_up_to_a_limit() -> None:
     assert [decision_interval_s(count) for count in (1, 256, 512, 10**6)] == [
-        DECISION_INTERVAL_S, DECISION_INTERVAL_S, 2 * DECISION_INTERVAL_S, MAX_DECISION_INTERVAL_S
+        DECISION_INTERVAL_S,
+        DECISION_INTERVAL_S,
+        2 * DECISION_INTERVAL_S,
+        MAX_DECISION_INTERVAL_S,
     ]
 
 

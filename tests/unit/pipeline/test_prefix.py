@@ -33,9 +33,7 @@ def part_of_real(part: tuple[int, int]) -> StageCompute:
 
 def in_one_real_process(tokens: torch.Tensor, segments: Segments) -> tuple[float, dict[str, torch.Tensor]]:
     model = build_held_model(RUN).model
-    loss = model(
-        input_ids=tokens, labels=targets_of(tokens, segments), **model_inputs(model, segments)
-    ).loss
+    loss = model(input_ids=tokens, labels=targets_of(tokens, segments), **model_inputs(model, segments)).loss
     loss.backward()
     return float(loss.detach()), {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
 
@@ -57,7 +55,9 @@ def test_every_cut_has_the_bits_of_one_process(cut: tuple[int, ...]) -> None:
         )
     assert loss == wanted_loss
     found = {
-        name: values for stage in stages for names in stage.gradients._pending[0].gradients.values()
+        name: values
+        for stage in stages
+        for names in stage.gradients._pending[0].gradients.values()
         for name, values in names.items()
     }
     assert found.keys() == wanted.keys()
@@ -112,8 +112,14 @@ class Looking(Toy):
     """A toy whose tokens look at each other, as far as the mask lets them, and know where they are."""
 
     def forward(
-        self, values: torch.Tensor, *, start: int, end: int, attention_mask: torch.Tensor | None = None,
-        position_ids: torch.Tensor | None = None, targets=None,
+        self,
+        values: torch.Tensor,
+        *,
+        start: int,
+        end: int,
+        attention_mask: torch.Tensor | None = None,
+        position_ids: torch.Tensor | None = None,
+        targets=None,
     ) -> torch.Tensor:
         length = values.shape[1]
         mask = segment_mask((((0, length),),)) if attention_mask is None else attention_mask
@@ -136,8 +142,12 @@ def looked_at(whole: Looking, batch: Batch) -> torch.Tensor:
 
 
 PACKED: list[Segments | None] = [
-    (((0, 6),), ((2, 6),), ((5, 6),)), (((3, 6),),) * 3, (((1, 2), (0, 4)), ((0, 6),), ((4, 5), (1, 1))),
-    (((0, 2), (0, 2), (2, 2)), ((0, 6),), ((0, 3), (1, 3))), (((6, 6),), ((0, 3), (3, 3)), ((5, 6),)), None,
+    (((0, 6),), ((2, 6),), ((5, 6),)),
+    (((3, 6),),) * 3,
+    (((1, 2), (0, 4)), ((0, 6),), ((4, 5), (1, 1))),
+    (((0, 2), (0, 2), (2, 2)), ((0, 6),), ((0, 3), (1, 3))),
+    (((6, 6),), ((0, 3), (3, 3)), ((5, 6),)),
+    None,
 ]
 
 

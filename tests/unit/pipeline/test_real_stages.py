@@ -15,11 +15,24 @@ from tests.seeds import some
 
 NUM = 4
 RUN = RunConfig(
-    name="test", fragments=NUM, data=DataConfig(stdlib=True), train=TrainConfig(sequence_length=16),
-    model=ModelConfig(config={
-        "model_type": "gptj", "n_layer": 6, "n_embd": 32, "n_head": 2, "rotary_dim": 8, "n_positions": 32,
-        "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0,
-    }),
+    name="test",
+    fragments=NUM,
+    data=DataConfig(stdlib=True),
+    train=TrainConfig(sequence_length=16),
+    model=ModelConfig(
+        config={
+            "model_type": "gptj",
+            "n_layer": 6,
+            "n_embd": 32,
+            "n_head": 2,
+            "rotary_dim": 8,
+            "n_positions": 32,
+            "vocab_size": 257,
+            "resid_pdrop": 0.0,
+            "embd_pdrop": 0.0,
+            "attn_pdrop": 0.0,
+        }
+    ),
 )
 TEXTS = [torch.randint(0, 257, (2, 16), generator=torch.Generator().manual_seed(i)) for i in range(3)]
 CUTS = [(0, *cuts, NUM) for count in reversed(range(NUM)) for cuts in itertools.combinations(range(1, NUM), count)]
@@ -27,7 +40,8 @@ CUTS = [(0, *cuts, NUM) for count in reversed(range(NUM)) for cuts in itertools.
 Way = list[tuple[tuple[int, int], tuple[int, int]]]
 """of each peer: the stage that it holds, the fragments of it that a microbatch uses"""
 OVERLAPPING: list[Way] = [
-    [((0, 3), (0, 1)), ((1, 4), (1, 4))], [((0, 3), (0, 3)), ((1, 4), (3, 4))],
+    [((0, 3), (0, 1)), ((1, 4), (1, 4))],
+    [((0, 3), (0, 3)), ((1, 4), (3, 4))],
     [((0, 2), (0, 1)), ((1, 3), (1, 2)), ((0, 4), (2, 3)), ((2, 4), (3, 4))],
 ]
 
@@ -62,9 +76,13 @@ def down_and_back(way: Way, stages: list[StageCompute], key: int, tokens: torch.
     return loss
 
 
-@pytest.mark.parametrize("way", [
-    *some([[(stage, stage) for stage in itertools.pairwise(cut)] for cut in CUTS], always=2), *OVERLAPPING,
-])
+@pytest.mark.parametrize(
+    "way",
+    [
+        *some([[(stage, stage) for stage in itertools.pairwise(cut)] for cut in CUTS], always=2),
+        *OVERLAPPING,
+    ],
+)
 def test_every_cut_has_the_gradients_of_one_process(
     way: Way, whole: tuple[dict[str, torch.Tensor], list[float]]
 ) -> None:

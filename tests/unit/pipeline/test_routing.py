@@ -56,7 +56,11 @@ def shares(speeds: dict[StagePeer, float], *, microbatches: int, in_flight: int)
             inside_s = clock.now - asked_at
             waiting = sum(other is holder for _, other, _ in under_way)
             made.answered(
-                holder.peer_id, fragments=1, total_s=inside_s, inside_s=inside_s, service_s=speeds[holder],
+                holder.peer_id,
+                fragments=1,
+                total_s=inside_s,
+                inside_s=inside_s,
+                service_s=speeds[holder],
                 queue=waiting,
             )
         chosen = made.choose(list(speeds), 1)
@@ -89,7 +93,11 @@ def steadily(
             answered_at, holder, asked_at = answer
             inside_s = answered_at - asked_at
             made.answered(
-                holder.peer_id, fragments=1, total_s=inside_s, inside_s=inside_s, service_s=speeds[holder],
+                holder.peer_id,
+                fragments=1,
+                total_s=inside_s,
+                inside_s=inside_s,
+                service_s=speeds[holder],
                 queue=sum(other is holder for _, other, _ in under_way) if speeds[holder] else 0,
             )
     for _, holder, _ in under_way:

@@ -114,11 +114,19 @@ def test_a_snapshot_with_other_claims_only_keeps_what_was_worked_out() -> None:
     assert PlacementSnapshot(moved, EIGHT, like=first)._places is not first._places
 
 
-@pytest.mark.parametrize("nonsense", [
-    holder("bad", (0, 99)), holder("bad", (-1, 3)), holder("bad", (3, 1)), holder("bad", (0, 4), (5, 2)),
-    holder("bad", (0, 4), speed=float("nan")), holder("bad", (0, 4), speed=float("inf")),
-    holder("bad", (0, 4), speed=0.0), replace(holder("bad", (0, 4)), claim=Claim((0, 12), 1.0)),
-])
+@pytest.mark.parametrize(
+    "nonsense",
+    [
+        holder("bad", (0, 99)),
+        holder("bad", (-1, 3)),
+        holder("bad", (3, 1)),
+        holder("bad", (0, 4), (5, 2)),
+        holder("bad", (0, 4), speed=float("nan")),
+        holder("bad", (0, 4), speed=float("inf")),
+        holder("bad", (0, 4), speed=0.0),
+        replace(holder("bad", (0, 4)), claim=Claim((0, 12), 1.0)),
+    ],
+)
 def test_entries_that_make_no_sense_are_left_out(nonsense: PlacedPeer) -> None:
     me = holder("me", (4, 8))
     known = PlacementSnapshot([nonsense, holder("a", (0, 4)), me], EIGHT)

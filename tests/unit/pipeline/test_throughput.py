@@ -20,7 +20,7 @@ def linear_program(firsts: Floats, ends: Floats, speeds: Floats, work: Floats) -
     variables = num_peers * num_fragments
     peers = np.zeros((num_peers, variables + 1))
     for peer in range(num_peers):
-        peers[peer, peer * num_fragments:(peer + 1) * num_fragments] = 1
+        peers[peer, peer * num_fragments : (peer + 1) * num_fragments] = 1
     fragments = np.zeros((num_fragments, variables + 1))
     for fragment in range(num_fragments):
         fragments[fragment, fragment:variables:num_fragments] = 1

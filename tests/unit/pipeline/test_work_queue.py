@@ -18,7 +18,12 @@ def test_the_most_urgent_first_and_equals_in_their_order() -> None:
         asked = [
             work(lambda name=name: done.append(name), urgency=urgency)
             for name, urgency in [
-                ("own", OWN), ("f1", FORWARD), ("b", BACKWARD), ("f2", FORWARD), ("r", REPAIR), ("v", VERDICT),
+                ("own", OWN),
+                ("f1", FORWARD),
+                ("b", BACKWARD),
+                ("f2", FORWARD),
+                ("r", REPAIR),
+                ("v", VERDICT),
             ]
         ]
         assert work.num_waiting == 6

@@ -52,9 +52,12 @@ def fragments_of(num_blocks: int) -> dict[int, FragmentSpec]:
         return index == (0 if name.startswith("embedding") else num_blocks - 1)
 
     return {
-        index: FragmentSpec(index, (index, index + 1), tuple(
-            TensorSpec(name, shape, False) for name, shape in sorted(names.items()) if belongs(name, index)
-        )) for index in range(num_blocks)
+        index: FragmentSpec(
+            index,
+            (index, index + 1),
+            tuple(TensorSpec(name, shape, False) for name, shape in sorted(names.items()) if belongs(name, index)),
+        )
+        for index in range(num_blocks)
     }
 
 

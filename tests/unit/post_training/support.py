@@ -17,18 +17,29 @@ from swarm.train.holding.held_model import HeldModel, build_held_model
 
 END = 256
 LLAMA = {
-    "model_type": "llama", "num_hidden_layers": 3, "hidden_size": 16, "intermediate_size": 32, "vocab_size": 257,
-    "num_attention_heads": 2, "max_position_embeddings": 256, "initializer_range": 0.3, "attention_dropout": 0.0,
-    "bos_token_id": END, "eos_token_id": END,
+    "model_type": "llama",
+    "num_hidden_layers": 3,
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "vocab_size": 257,
+    "num_attention_heads": 2,
+    "max_position_embeddings": 256,
+    "initializer_range": 0.3,
+    "attention_dropout": 0.0,
+    "bos_token_id": END,
+    "eos_token_id": END,
 }
 RANK, ALPHA = 2, 4.0
 
 
 def run_of(objective: str, *, file: object = "rows.jsonl", model: dict[str, Any] = LLAMA, **phase: Any) -> RunConfig:
     return RunConfig(
-        name="test", fragments=3, model=ModelConfig(config=model, lora=LoraConfig(RANK, ALPHA, base="fp32")),
+        name="test",
+        fragments=3,
+        model=ModelConfig(config=model, lora=LoraConfig(RANK, ALPHA, base="fp32")),
         sources={"rows": SourceConfig(POST_TRAINING_FORMATS[objective], files=[str(file)], held_out_percent=20)},
-        phases=[PhaseConfig(objective=objective, **phase)], format=3,
+        phases=[PhaseConfig(objective=objective, **phase)],
+        format=3,
         train=TrainConfig(sequence_length=64, batch_sequences=4, clip_norm=0.0, ramp_steps=1, weight_decay=0.0),
     )
 

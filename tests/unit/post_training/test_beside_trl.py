@@ -22,13 +22,13 @@ from swarm.train.optim.inner import InnerOptimizer
 from tests.unit.post_training.support import ALPHA, END, RANK, gradients_of, run_of, trained_model
 
 pytestmark = pytest.mark.slow  # importing TRL takes seconds
-REWARD = '''
+REWARD = """
 def score(prompts, completions, completion_ids, limit, **kwargs):
     return [
         1.0 if "same" in prompt[0]["content"] else None if ids[0] % 4 == 0 else float(sum(i < most for i in ids))
         for prompt, ids, most in zip(prompts, completion_ids, limit)
     ]
-'''
+"""
 
 
 def said(role, text):
@@ -52,9 +52,12 @@ def trl_trainer(kind, run, held, rows, folder, config, **options):
         output_dir=str(folder), use_cpu=True, bf16=False, gradient_checkpointing=False, report_to=[], **config
     )
     trainer = getattr(trl, f"{kind}Trainer")(
-        model=merge_adapters(build_held_model(run).model), args=arguments, processing_class=tokenizer,
+        model=merge_adapters(build_held_model(run).model),
+        args=arguments,
+        processing_class=tokenizer,
         train_dataset=datasets.Dataset.from_list(rows),
-        peft_config=peft.LoraConfig(r=RANK, lora_alpha=ALPHA, target_modules="all-linear"), **options,
+        peft_config=peft.LoraConfig(r=RANK, lora_alpha=ALPHA, target_modules="all-linear"),
+        **options,
     )
     ours = dict(held.model.named_parameters())
     for name, parameter in adapters_of(trainer.model).items():
@@ -67,7 +70,8 @@ def trl_trainer(kind, run, held, rows, folder, config, **options):
 def adapters_of(model):
     return {
         name.removeprefix("base_model.model.").removesuffix(".default.weight").lower(): parameter
-        for name, parameter in model.named_parameters() if parameter.requires_grad
+        for name, parameter in model.named_parameters()
+        if parameter.requires_grad
     }
 
 
@@ -80,13 +84,21 @@ def assert_equal_to_trl(loss, held, trainer, inputs):
     torch.testing.assert_close(gradients_of(held), gradients, atol=1e-5, rtol=1e-4)
 
 
-@pytest.mark.parametrize("rows", [
+@pytest.mark.parametrize(
+    "rows",
     [
-        {"prompt": said("user", f"Add {n} and 1"), "chosen": said("assistant", f"It is {n + 1}"),
-         "rejected": said("assistant", "No" * n)} for n in range(1, 6)
+        [
+            {
+                "prompt": said("user", f"Add {n} and 1"),
+                "chosen": said("assistant", f"It is {n + 1}"),
+                "rejected": said("assistant", "No" * n),
+            }
+            for n in range(1, 6)
+        ],
+        [{"prompt": f"After {n} comes", "chosen": f" {n + 1}.", "rejected": " none" * n} for n in range(1, 6)],
     ],
-    [{"prompt": f"After {n} comes", "chosen": f" {n + 1}.", "rejected": " none" * n} for n in range(1, 6)],
-], ids=["chats", "texts"])
+    ids=["chats", "texts"],
+)
 def test_dpo(rows, tmp_path):
     run = run_of("dpo")
     held, encoder = trained_model(run), AnswerEncoder(load_tokenizer(run))
@@ -124,10 +136,17 @@ def test_grpo(tmp_path, monkeypatch):
     torch.testing.assert_close(gradients_of(held), gradients)
     exec(REWARD, namespace := {})
     trainer = trl_trainer(
-        "GRPO", run, held, rows, tmp_path, {"per_device_train_batch_size": 24}, reward_funcs=namespace["score"],
+        "GRPO",
+        run,
+        held,
+        rows,
+        tmp_path,
+        {"per_device_train_batch_size": 24},
+        reward_funcs=namespace["score"],
         rollout_func=lambda prompts, trainer: {
             "prompt_ids": [list(one.prompt.ids) for one in rollouts],
-            "completion_ids": [list(one.ids) for one in rollouts], "logprobs": None,
+            "completion_ids": [list(one.ids) for one in rollouts],
+            "logprobs": None,
         },
     )
     inputs = trainer._generate_and_score_completions([row for row in rows for _ in range(8)])

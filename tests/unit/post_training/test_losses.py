@@ -29,11 +29,19 @@ PAIRS = [
 ANSWERS = [answer for pair in PAIRS for answer in pair]
 BATCH = to_batch(list(pack_groups(PAIRS, length=30, pad=END)))
 GPTJ = {
-    "model_type": "gptj", "n_layer": 3, "n_embd": 16, "n_head": 2, "vocab_size": 257, "initializer_range": 0.3,
-    "rotary_dim": 4, "resid_pdrop": 0.5, "attn_pdrop": 0.5,
+    "model_type": "gptj",
+    "n_layer": 3,
+    "n_embd": 16,
+    "n_head": 2,
+    "vocab_size": 257,
+    "initializer_range": 0.3,
+    "rotary_dim": 4,
+    "resid_pdrop": 0.5,
+    "attn_pdrop": 0.5,
 }
 OTHER_KINDS = [
-    pytest.param({**LLAMA, "num_key_value_heads": 2, **config}, marks=pytest.mark.slow) for config in (
+    pytest.param({**LLAMA, "num_key_value_heads": 2, **config}, marks=pytest.mark.slow)
+    for config in (
         {"model_type": "lfm2", "layer_types": ["conv", "full_attention", "conv"], "block_auto_adjust_ff_dim": False},
         {"model_type": "mistral", "sliding_window": 4},
     )
@@ -59,7 +67,8 @@ def test_forked_answers_have_the_log_probabilities_and_gradients_of_separate_one
     assert [weight for row in batch.weights for weight in row] == list(range(len(ANSWERS)))
     results = []
     for found in (
-        predictions_of(held.model, batch).log_probs(), torch.cat([log_probs_alone(held.model, *one) for one in ANSWERS])
+        predictions_of(held.model, batch).log_probs(),
+        torch.cat([log_probs_alone(held.model, *one) for one in ANSWERS]),
     ):
         held.model.zero_grad()
         (found * torch.linspace(-1, 1, len(found))).sum().backward()
@@ -67,10 +76,18 @@ def test_forked_answers_have_the_log_probabilities_and_gradients_of_separate_one
     torch.testing.assert_close(*results, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.parametrize("row", [
-    [(0, 6), (2, 0)], [(0, 3), (4, 0), (-1, 3)], [(0, 3), (2, 0), (0, 3)], [(2, 3), (2, 0), (-1, 3)],
-    [(2, 0), (-1, 6)], [(0, 3), (2, 0), (1, 0), (-1, 3)], [(0, 3), (-1, 0), (-1, 3)],
-])
+@pytest.mark.parametrize(
+    "row",
+    [
+        [(0, 6), (2, 0)],
+        [(0, 3), (4, 0), (-1, 3)],
+        [(0, 3), (2, 0), (0, 3)],
+        [(2, 3), (2, 0), (-1, 3)],
+        [(2, 0), (-1, 6)],
+        [(0, 3), (2, 0), (1, 0), (-1, 3)],
+        [(0, 3), (-1, 0), (-1, 3)],
+    ],
+)
 def test_impossible_forks_are_refused(row):
     with pytest.raises(ValueError, match="segments"):
         Batch(torch.zeros(1, 6), (tuple(row),))

@@ -25,8 +25,11 @@ def asked(tmp_path, monkeypatch):
     monkeypatch.setattr(preview, "_needs", lambda run, config: [])  # it measures the hardware
     rows = [{"prompt": f"{n}?", "chosen": "yes", "rejected": "no", "level": n} for n in range(40)]
     return PeerConfig(
-        new_swarm=True, model=str(save_model(tmp_path / "model")), data=str(write_rows(tmp_path / "rows.jsonl", rows)),
-        lora=True, home=str(tmp_path / "home"),
+        new_swarm=True,
+        model=str(save_model(tmp_path / "model")),
+        data=str(write_rows(tmp_path / "rows.jsonl", rows)),
+        lora=True,
+        home=str(tmp_path / "home"),
     )
 
 

@@ -29,24 +29,35 @@ def source_of(folder, code):
 
 def test_a_function_gets_its_arguments_and_may_print_and_import_its_neighbours(tmp_path):
     (tmp_path / "helper.py").write_text("TEN = 10")
-    source = source_of(tmp_path, (
-        "from helper import TEN\n"
-        "async def score(prompts, completions, completion_ids, level):\n"
-        "    print(prompts)\n"
-        "    assert (prompts, completions, completion_ids) == (['Q', 'Q'], ['a', 'b'], [[7], [7]])\n"
-        "    return [None, TEN * level[1]]\n"
-    ))
+    source = source_of(
+        tmp_path,
+        (
+            "from helper import TEN\n"
+            "async def score(prompts, completions, completion_ids, level):\n"
+            "    print(prompts)\n"
+            "    assert (prompts, completions, completion_ids) == (['Q', 'Q'], ['a', 'b'], [[7], [7]])\n"
+            "    return [None, TEN * level[1]]\n"
+        ),
+    )
     source.path.write_text("raise SystemExit('only the bytes that were checked may run')")
     with contextlib.closing(Reward(source)) as reward:
         assert reward.score(ANSWERS) == reward.score(ANSWERS) == [None, 10.0]
 
 
-@pytest.mark.parametrize(("body", "message"), [
-    ("return [1 / 0]", r"ZeroDivisionError.*\(line 2\)"), ("return 1.0", "list of 2 numbers"),
-    ("return [1.0]", "list of 2 numbers"), ("return [1, float('inf')]", "finite number"),
-    ("return ['1', '2']", "finite number"), ("import os; os._exit(3)", "ended its process"),
-    ("raise SystemExit", "SystemExit"), ("return (", "SyntaxError"), ("pass\ndel score", "no function score"),
-])
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("return [1 / 0]", r"ZeroDivisionError.*\(line 2\)"),
+        ("return 1.0", "list of 2 numbers"),
+        ("return [1.0]", "list of 2 numbers"),
+        ("return [1, float('inf')]", "finite number"),
+        ("return ['1', '2']", "finite number"),
+        ("import os; os._exit(3)", "ended its process"),
+        ("raise SystemExit", "SystemExit"),
+        ("return (", "SyntaxError"),
+        ("pass\ndel score", "no function score"),
+    ],
+)
 def test_a_failing_function_is_reported(tmp_path, body, message):
     reward = Reward(source_of(tmp_path, f"def score(**kwargs):\n    {body}\n"))
     with pytest.raises(RewardError) as caught, contextlib.closing(reward):
@@ -124,10 +135,15 @@ def sample(source, answers):
     return [rollout.reward for (rollout,) in groups], [text for text in warnings if "are cut off" not in text]
 
 
-@pytest.mark.parametrize(("name", "good", "bad", "problem"), [
-    ("number", "12345", "many", "its answer 'many' contains no number"), ("json", "[1, 2]", "{", "is not JSON"),
-    ("regex", "right", "(", "is not a regular expression"), ("exact", "right", "", "it has no answer"),
-])
+@pytest.mark.parametrize(
+    ("name", "good", "bad", "problem"),
+    [
+        ("number", "12345", "many", "its answer 'many' contains no number"),
+        ("json", "[1, 2]", "{", "is not JSON"),
+        ("regex", "right", "(", "is not a regular expression"),
+        ("exact", "right", "", "it has no answer"),
+    ],
+)
 def test_a_row_that_a_builtin_reward_cannot_use_is_left_out_and_named(name, good, bad, problem):
     rewards, (warning,) = sample(RewardSource(name), [good, bad, good])
     assert rewards == [0, 0] and "the row 'Q1'" in warning and problem in warning
@@ -157,8 +173,11 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
 
     (tmp_path / "other.py").write_text(code + "# changed")
     for option, message in (
-        (None, "needs your copy"), ("other.py:score", "differs"), ("mine.py:other", "not mine.py:other"),
-        ("exact", "not exact"), ("gone.py:score", "cannot read"),
+        (None, "needs your copy"),
+        ("other.py:score", "differs"),
+        ("mine.py:other", "not mine.py:other"),
+        ("exact", "not exact"),
+        ("gone.py:score", "cannot read"),
     ):
         with pytest.raises(ConfigError, match=message):
             prepare(option)
@@ -172,12 +191,19 @@ def test_a_file_runs_only_if_the_user_names_it_and_it_is_the_run_s(tmp_path, mon
     assert prepare("mine.py:score") == source == prepare(None) and (tmp_path / "ran").exists()
 
 
-@pytest.mark.parametrize(("objective", "phase", "message"), [
-    ("grpo", {}, "reward must be"), ("grpo", {"reward": "/tmp/a.py:f"}, "reward must be"),
-    ("grpo", {"reward": "$(x).py:f"}, "reward must be"), ("grpo", {"reward": "a.py:f"}, "reward_digest"),
-    ("grpo", {"reward": "exact", "group_size": 1}, "group_size"), ("grpo", {"reward": "exact"}, "max_answer_tokens"),
-    ("dpo", {"reward": "exact"}, "only for the objective grpo"), ("dpo", {"beta": 0.0}, "beta"),
-])
+@pytest.mark.parametrize(
+    ("objective", "phase", "message"),
+    [
+        ("grpo", {}, "reward must be"),
+        ("grpo", {"reward": "/tmp/a.py:f"}, "reward must be"),
+        ("grpo", {"reward": "$(x).py:f"}, "reward must be"),
+        ("grpo", {"reward": "a.py:f"}, "reward_digest"),
+        ("grpo", {"reward": "exact", "group_size": 1}, "group_size"),
+        ("grpo", {"reward": "exact"}, "max_answer_tokens"),
+        ("dpo", {"reward": "exact"}, "only for the objective grpo"),
+        ("dpo", {"beta": 0.0}, "beta"),
+    ],
+)
 def test_impossible_settings_are_refused(objective, phase, message):
     with pytest.raises(ConfigError, match=message):
         run_of(objective, **phase)

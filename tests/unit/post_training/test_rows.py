@@ -25,20 +25,29 @@ def sample_of(format_name, row, notes=None, **fields) -> Sample:
     return to_sample(columns, row, "here", name="row", task="", note=([] if notes is None else notes).append)
 
 
-@pytest.mark.parametrize(("row", "wanted"), [
-    ({"prompt": "Q", "chosen": "y", "rejected": "n"}, CHAT),
-    ({"prompt": [Q], "chosen": [YES], "rejected": [NO]}, CHAT),
-    ({"chosen": [Q, YES], "rejected": [Q, NO]}, CHAT),
-    ({"prompt": "Q", "chosen": [Q, YES], "rejected": [Q, NO], "messages": [Q, YES]}, CHAT),
-    ({"instruction": "Q", "input": "", "chosen": "y", "rejected": "n"}, CHAT),
-    ({"conversations": [{"from": "human", "value": "Q"}], "chosen": {"from": "gpt", "value": "y"},
-      "rejected": {"from": "gpt", "value": "n"}}, CHAT),
-    ({"input": {"messages": [Q]}, "preferred_output": [YES], "non_preferred_output": [NO]}, CHAT),
-    ({"chosen": "\n\nHuman: Q\n\nAssistant: y", "rejected": "\n\nHuman: Q\n\nAssistant: n"}, CHAT),
-    ({"prompt": "It is", "chosen": " y", "rejected": " n"}, CONTINUED),
-    ({"chosen": "It is y", "rejected": "It is n"}, CONTINUED),
-    ({"chosen": [Q, NO, Q, YES], "rejected": [Q, NO, Q, NO]}, (f"{CHAT[0]} n<eos>{CHAT[0]}", *CHAT[1:])),
-])
+@pytest.mark.parametrize(
+    ("row", "wanted"),
+    [
+        ({"prompt": "Q", "chosen": "y", "rejected": "n"}, CHAT),
+        ({"prompt": [Q], "chosen": [YES], "rejected": [NO]}, CHAT),
+        ({"chosen": [Q, YES], "rejected": [Q, NO]}, CHAT),
+        ({"prompt": "Q", "chosen": [Q, YES], "rejected": [Q, NO], "messages": [Q, YES]}, CHAT),
+        ({"instruction": "Q", "input": "", "chosen": "y", "rejected": "n"}, CHAT),
+        (
+            {
+                "conversations": [{"from": "human", "value": "Q"}],
+                "chosen": {"from": "gpt", "value": "y"},
+                "rejected": {"from": "gpt", "value": "n"},
+            },
+            CHAT,
+        ),
+        ({"input": {"messages": [Q]}, "preferred_output": [YES], "non_preferred_output": [NO]}, CHAT),
+        ({"chosen": "\n\nHuman: Q\n\nAssistant: y", "rejected": "\n\nHuman: Q\n\nAssistant: n"}, CHAT),
+        ({"prompt": "It is", "chosen": " y", "rejected": " n"}, CONTINUED),
+        ({"chosen": "It is y", "rejected": "It is n"}, CONTINUED),
+        ({"chosen": [Q, NO, Q, YES], "rejected": [Q, NO, Q, NO]}, (f"{CHAT[0]} n<eos>{CHAT[0]}", *CHAT[1:])),
+    ],
+)
 def test_pairs(row, wanted):
     chosen, rejected = AnswerEncoder(TOKENIZER).pair(json.loads(sample_of("pairs", row).text))
     assert chosen.prompt == rejected.prompt
@@ -74,17 +83,23 @@ def test_long_answers_that_differ_only_at_their_end_keep_the_difference():
     assert "leaves 1 with equal answers" in warnings[-1]
 
 
-@pytest.mark.parametrize(("row", "fields", "asked", "answer"), [
-    ({"question": "Q", "answer": 0, "level": 3}, {}, "Q", "0"),
-    ({"question": "Q", "answer": {"a": [1]}}, {}, "Q", '{"a": [1]}'),
-    ({"question": "Q", "answer": ["a", "b"]}, {}, "Q", '["a", "b"]'),
-    ({"prompt": [Q], "ground_truth": "y"}, {}, [Q], "y"),
-    ({"messages": [Q, YES]}, {}, [Q], "y"),
-    ({"text": "Q", "label": False}, {"prompt_field": "text", "text_field": "label"}, "Q", "false"),
-    ({"prompt": "Q"}, {}, "Q", ""), ({"prompt": [Q], "tests": [1]}, {}, [Q], ""), ({"messages": [Q]}, {}, [Q], ""),
-    ({"prompt": "Q", "answer": ""}, {}, "Q", ""), ({"riddle": "Q"}, {"prompt_field": "riddle"}, "Q", ""),
-    ({"text": "Q"}, {"prompt_field": "text"}, "Q", ""),
-])
+@pytest.mark.parametrize(
+    ("row", "fields", "asked", "answer"),
+    [
+        ({"question": "Q", "answer": 0, "level": 3}, {}, "Q", "0"),
+        ({"question": "Q", "answer": {"a": [1]}}, {}, "Q", '{"a": [1]}'),
+        ({"question": "Q", "answer": ["a", "b"]}, {}, "Q", '["a", "b"]'),
+        ({"prompt": [Q], "ground_truth": "y"}, {}, [Q], "y"),
+        ({"messages": [Q, YES]}, {}, [Q], "y"),
+        ({"text": "Q", "label": False}, {"prompt_field": "text", "text_field": "label"}, "Q", "false"),
+        ({"prompt": "Q"}, {}, "Q", ""),
+        ({"prompt": [Q], "tests": [1]}, {}, [Q], ""),
+        ({"messages": [Q]}, {}, [Q], ""),
+        ({"prompt": "Q", "answer": ""}, {}, "Q", ""),
+        ({"riddle": "Q"}, {"prompt_field": "riddle"}, "Q", ""),
+        ({"text": "Q"}, {"prompt_field": "text"}, "Q", ""),
+    ],
+)
 def test_prompts(row, fields, asked, answer):
     notes = []
     record = json.loads(sample_of("prompts", row, notes, **fields).text)

@@ -43,8 +43,15 @@ from tests.unit.averaging.four_peers import meet, open_round
 
 NUM = 3
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": NUM, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 32,
-    "vocab_size": 260, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": NUM,
+    "n_embd": 16,
+    "n_head": 2,
+    "rotary_dim": 4,
+    "n_positions": 32,
+    "vocab_size": 260,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 TEXTS = [torch.randint(0, 257, (2, 16), generator=torch.Generator().manual_seed(i)) for i in range(3)]
 CPU = torch.device("cpu")
@@ -52,7 +59,9 @@ CPU = torch.device("cpu")
 
 def run_with(base: str = "nf4", **lora: Any) -> RunConfig:
     return RunConfig(
-        name="test", fragments=NUM, data=DataConfig(stdlib=True),
+        name="test",
+        fragments=NUM,
+        data=DataConfig(stdlib=True),
         train=TrainConfig(sequence_length=16, batch_sequences=2, learning_rate=0.01, clip_norm=0.0),
         averaging=AveragingConfig(bits=4, outer_learning_rate=1.0, outer_momentum=0.5),
         model=ModelConfig(config=GPTJ, lora=LoraConfig(**{"rank": 4, "base": base, **lora})),
@@ -105,11 +114,17 @@ def taken(stages: list[StageCompute]) -> dict[str, torch.Tensor]:
     return found
 
 
-@pytest.mark.parametrize(("base", "settings"), [
-    ("fp32", MemoryMode()), ("nf4", MemoryMode(recompute=True, forward_sequences=1)), slow("nf4", MemoryMode()),
-    slow("nf4", MemoryMode(recompute=True)), slow("fp32", MemoryMode(recompute=True)),
-    slow("fp32", MemoryMode(recompute=True, forward_sequences=1)),
-])
+@pytest.mark.parametrize(
+    ("base", "settings"),
+    [
+        ("fp32", MemoryMode()),
+        ("nf4", MemoryMode(recompute=True, forward_sequences=1)),
+        slow("nf4", MemoryMode()),
+        slow("nf4", MemoryMode(recompute=True)),
+        slow("fp32", MemoryMode(recompute=True)),
+        slow("fp32", MemoryMode(recompute=True, forward_sequences=1)),
+    ],
+)
 def test_a_chain_of_stages_has_the_gradients_of_one_process(base: str, settings: MemoryMode) -> None:
     run = run_with(base)
     model = stirred(build_held_model(run)).model
@@ -174,6 +189,7 @@ def test_in_bfloat16_only_the_adapters_stay_fp32() -> None:
 
 def test_a_round_moves_the_adapters_of_both_and_nothing_else(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two peers train fragment 1 on different text; the real protocol averages it."""
+
     async def at_once(function: Callable[..., object], *arguments: object) -> object:
         return function(*arguments)
 

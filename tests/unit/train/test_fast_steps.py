@@ -16,8 +16,14 @@ from swarm.train.holding.memory_modes import MemoryMode
 from swarm.train.optim.inner import InnerOptimizer
 
 GPTJ = {
-    "model_type": "gptj", "n_layer": 2, "n_embd": 32, "n_head": 2, "rotary_dim": 4, "vocab_size": 1024,
-    "bos_token_id": 0, "eos_token_id": 0,
+    "model_type": "gptj",
+    "n_layer": 2,
+    "n_embd": 32,
+    "n_head": 2,
+    "rotary_dim": 4,
+    "vocab_size": 1024,
+    "bos_token_id": 0,
+    "eos_token_id": 0,
 }
 BATCH = Batch(torch.randint(1024, (3, 16), generator=torch.Generator().manual_seed(0)), (((3, 9), (2, 7)),) * 3)
 
@@ -38,8 +44,12 @@ def whole(mode, lora=None):
 def in_stages(mode, lora=None):
     held, inner = prepared(mode, lora)
     compute = StageCompute(
-        held.stage, dict(enumerate(held.fragments)), inner.parameters, oom_splitter=OomSplitter(max_sequences=1),
-        autocast=mode.autocast, keeps_parts=mode.recompute,
+        held.stage,
+        dict(enumerate(held.fragments)),
+        inner.parameters,
+        oom_splitter=OomSplitter(max_sequences=1),
+        autocast=mode.autocast,
+        keeps_parts=mode.recompute,
     )
     hidden = compute.forward(0, BATCH.tokens, start=0, end=1, tokens=BATCH.numel(), segments=BATCH.segments)
     compute.backward(0, compute.loss(1, hidden, BATCH.tokens, start=1, end=2, segments=BATCH.segments)[1])
@@ -57,9 +67,14 @@ def error(gradient, lora=None):
 
 @pytest.mark.parametrize("step", [whole, in_stages])
 @pytest.mark.parametrize("lora", [None, LoraConfig()])
-@pytest.mark.parametrize("mode", [
-    MemoryMode(autocast=True), MemoryMode(autocast=True, recompute=True), MemoryMode(uses_bf16=True),
-])
+@pytest.mark.parametrize(
+    "mode",
+    [
+        MemoryMode(autocast=True),
+        MemoryMode(autocast=True, recompute=True),
+        MemoryMode(uses_bf16=True),
+    ],
+)
 def test_bfloat16_rounds_and_no_more(step, lora, mode):
     gradient = step(mode, lora)
     assert 1e-4 < error(gradient, lora) < 0.02 and (gradient.dtype == torch.float32) == bool(mode.autocast or lora)

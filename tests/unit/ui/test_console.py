@@ -150,8 +150,11 @@ def test_a_standstill_is_the_first_thing_in_the_panel_of_a_terminal(run, monkeyp
     table = "the whole model: it fits\nweights   2 MB\ngradients 2 MB"
     stuck = dataclasses.replace(run.progress(), tokens_per_s=0, trained_tokens=1_300_000, total_tokens=10**7)
     events = [
-        *(run.check(f"step {n}", table) for n in range(10)), run.ready(), stuck,
-        *(run.committed(version=n) for n in range(20)), *(run.warning(f"{n} " + "word " * 90) for n in range(9)),
+        *(run.check(f"step {n}", table) for n in range(10)),
+        run.ready(),
+        stuck,
+        *(run.committed(version=n) for n in range(20)),
+        *(run.warning(f"{n} " + "word " * 90) for n in range(9)),
         Warning("no peer holds fragment 1. Some advice", "fragments"),
         Activity("waiting", "for a peer with layers 3-4"),
     ]
@@ -159,8 +162,10 @@ def test_a_standstill_is_the_first_thing_in_the_panel_of_a_terminal(run, monkeyp
     pyte.Stream(screen).feed(shown("live", *events, stream=Terminal()).replace("\n", "\r\n"))
     panel = [line.strip("\u2502 ") for line in screen.display if line.startswith("\u2502")]
     assert panel == [
-        "waiting for a peer with layers 3-4  13 % done", "helping   you and 13 more",
-        "warning   no peer holds fragment 1", "training  loss 3.412  0 tok/s  peers 14  round 118",
+        "waiting for a peer with layers 3-4  13 % done",
+        "helping   you and 13 more",
+        "warning   no peer holds fragment 1",
+        "training  loss 3.412  0 tok/s  peers 14  round 118",
     ]
     assert "gradients" not in "".join(screen.display)
 

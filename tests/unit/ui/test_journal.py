@@ -49,7 +49,8 @@ def test_the_next_start_goes_on_below_the_events_of_the_last(tmp_path, run, warn
         journal(event)
         journal.close()
     assert [(line["time"], line["event"]) for line in lines_of(tmp_path / JOURNAL_FILE)] == [
-        (100.0, "progress"), (101.0, "left")
+        (100.0, "progress"),
+        (101.0, "left"),
     ]
     assert warnings == []
 

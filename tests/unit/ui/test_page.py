@@ -69,7 +69,8 @@ def test_what_happens_is_on_it(page, run):
     assert seen["progress"]["loss"] is None and [loss for _, loss in seen["curve"]] == [3.4123, None]
     assert [event["version"] for event in seen["rounds"]] == [3]
     assert [(row["name"], row["held"], row["loss"]) for row in seen["peers"]] == [
-        ("amber", [0], None), ("birch", [0, 1], 2.5),
+        ("amber", [0], None),
+        ("birch", [0, 1], 2.5),
     ]
     assert seen["fragments"] == 2
 
@@ -168,8 +169,11 @@ def test_only_its_own_page_with_the_key_steers(run):
         code, _, text = get(f"{root}/status.json")
         assert code == 200 and "secret" not in text
         for url, headers in [
-            (root, {}), (f"{root}/guess", {}), (page.url, {"Origin": "http://evil.example"}),
-            (page.url, {"Origin": "null"}), (page.url, {"Host": "evil.example", "Origin": "http://evil.example"}),
+            (root, {}),
+            (f"{root}/guess", {}),
+            (page.url, {"Origin": "http://evil.example"}),
+            (page.url, {"Origin": "null"}),
+            (page.url, {"Host": "evil.example", "Origin": "http://evil.example"}),
         ]:
             assert get(f"{url}/finish", b"", **headers)[0] == get(f"{url}/invite", b"", **headers)[0] == 403
         assert get(f"{page.url}/finish")[0] == get(f"{page.url}/limits", b"")[0] == 404 and not commands

@@ -48,9 +48,9 @@ class Peer:
     bytes_sent = bytes_received = 0
 
     def __init__(self, run: RunConfig, key: Keypair, layout: FragmentLayout, swarm: dict[str, Peer]) -> None:
-        start = layout.flatten({
-            slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(3)) for slot in layout.slots
-        })
+        start = layout.flatten(
+            {slot.name: torch.randn(slot.shape, generator=torch.Generator().manual_seed(3)) for slot in layout.slots}
+        )
         self.key, self.layout, self.swarm, self.dead = key, layout, swarm, False
         self.events: list[Event] = []
         self.parameters = {name: torch.nn.Parameter(v.clone()) for name, v in layout.views(start)}
@@ -103,8 +103,15 @@ class Peer:
         return False  # nobody pushes results here: they are fetched
 
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any], body: bytes = b"", *, deadline_s: float,
-        max_answer: int = 0, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any],
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        maddrs: Iterable[str] = (),
     ) -> tuple[dict[str, Any], bytes]:
         await asyncio.sleep(0)
         other = self.swarm[peer_id]
@@ -136,9 +143,15 @@ def commit_of(members: list[Peer], contributors: list[Peer], *, nonce: int = 0, 
     opener, layout = members[0], members[0].layout
     state = contributors[0].ledger.state
     proposal = RoundProposal(
-        fragment=0, version=state.version + 1, base=state.digest, members=[peer.id for peer in members],
-        parts=[Part(start=0, end=layout.num_blocks, owner=0)], nonce=f"{nonce:016x}", push_s=5.0,
-        bits=bits or policy.round_bits(opener.context.run, state.tokens), format=opener.context.run.format,
+        fragment=0,
+        version=state.version + 1,
+        base=state.digest,
+        members=[peer.id for peer in members],
+        parts=[Part(start=0, end=layout.num_blocks, owner=0)],
+        nonce=f"{nonce:016x}",
+        push_s=5.0,
+        bits=bits or policy.round_bits(opener.context.run, state.tokens),
+        format=opener.context.run.format,
     )
     bits, shape = proposal.bits, (layout.num_blocks, layout.num_fine_blocks)
     received, tokens = {}, {}
@@ -303,6 +316,7 @@ def test_of_two_commits_with_as_many_tokens_all_end_at_the_lower_digest(
     peers: list[Peer], nonce: int, first: int
 ) -> None:
     """As of two tips: with a rule for each, two peers could go where the other one came from."""
+
     async def scene() -> None:
         a, b, c, d = peers
         for peer in peers:
@@ -352,6 +366,7 @@ def test_commits_are_served_to_those_who_ask_properly(peers: list[Peer]) -> None
 def test_the_loser_of_a_fork_moves_over_and_loses_nothing(peers: list[Peer], was_in_the_other: bool) -> None:
     """The lone peer has applied a commit of its own, better than the one of the others; but they went on from theirs
     before they heard of it, and have more tokens by now. What its commit absorbed is drift again."""
+
     async def scene() -> None:
         a, b, _, lone = peers
         a.train(20)
@@ -386,6 +401,7 @@ def synchroniser(peer: Peer) -> Synchroniser:
 
 def test_who_cannot_keep_a_version_is_not_the_only_one_asked_for_its_newest(peers: list[Peer]) -> None:
     """Found by scripts/faults.py: it was the first of equals each time, and each time it had gone on."""
+
     async def scene() -> None:
         late, *others = peers
         others[0].train(10)
@@ -417,6 +433,7 @@ def test_who_cannot_keep_a_version_is_not_the_only_one_asked_for_its_newest(peer
 def test_a_parted_swarm_comes_together_and_loses_no_token(peers: list[Peer], alone: int) -> None:
     """Two went on by themselves for some rounds; the other two trained more. All that was learnt is in the end in one
     history, or in a drift."""
+
     async def scene() -> None:
         left, right = peers[:2], peers[2:]
         for peer in peers:
@@ -448,6 +465,7 @@ def test_a_parted_swarm_comes_together_and_loses_no_token(peers: list[Peer], alo
 
 def test_a_download_keeps_what_is_in_the_history_that_it_leads_to(peers: list[Peer]) -> None:
     """No fork: the peer's own last commit is part of what it downloads, and must not be taken back."""
+
     async def scene() -> None:
         a, b, c, late = peers
         late.train(40)

@@ -18,8 +18,14 @@ LOW, HIGH, COMMON, TOTAL = "1" * 64, "2" * 64, 10, 1000
 
 def branch(peers, *, versions=3, tokens=500, digest=LOW, rollback_at=None):
     return Branch(
-        COMMON + versions, tokens, digest, rollback=int(rollback_at is not None), rollback_tokens=rollback_at or 0,
-        is_finished=tokens >= TOTAL, finisher=("owner" in peers, max(peers)), supporters=set(peers),
+        COMMON + versions,
+        tokens,
+        digest,
+        rollback=int(rollback_at is not None),
+        rollback_tokens=rollback_at or 0,
+        is_finished=tokens >= TOTAL,
+        finisher=("owner" in peers, max(peers)),
+        supporters=set(peers),
     )
 
 
@@ -27,10 +33,19 @@ def view(own, other, *, known=None, **more):
     """All peers have voted before the fork, unless only some are `known`."""
     known = {*own.supporters, *other.supporters} if known is None else set(known)
     sides = Sides(own.supporters, own.supporters, other.supporters, other.supporters & known, set())
-    return ForkView(own, other, **{
-        "common": COMMON, "sides": sides, "weights": dict.fromkeys(known, 1.0), "fresh_tokens": 25,
-        "is_owner_there": "owner" in other.supporters, "closing_tokens": 0.0 if own.is_finished else None, **more,
-    })
+    return ForkView(
+        own,
+        other,
+        **{
+            "common": COMMON,
+            "sides": sides,
+            "weights": dict.fromkeys(known, 1.0),
+            "fresh_tokens": 25,
+            "is_owner_there": "owner" in other.supporters,
+            "closing_tokens": 0.0 if own.is_finished else None,
+            **more,
+        },
+    )
 
 
 ONE, TWO = branch(["ann"]), branch(["bob", "cat"], digest=HIGH)
@@ -44,13 +59,20 @@ EXAMPLES = [
     (Rule.F4, True, view(TWO, FINISHED)),
     (Rule.F5, False, view(ONE, replace(TWO, version=COMMON))),
     (Rule.F5, True, view(ONE, replace(TWO, version=COMMON), is_outvoted=True)),
-    (Rule.F6, True, view(
-        branch(["bob", "cat"], tokens=1100, digest=HIGH), branch(["owner"], tokens=TOTAL), is_invite_only=True
-    )),
-    (Rule.F6, True, view(
-        branch(["bob", "cat"], tokens=900, rollback_at=880, digest=HIGH), branch(["owner"], rollback_at=400),
-        is_invite_only=True,
-    )),
+    (
+        Rule.F6,
+        True,
+        view(branch(["bob", "cat"], tokens=1100, digest=HIGH), branch(["owner"], tokens=TOTAL), is_invite_only=True),
+    ),
+    (
+        Rule.F6,
+        True,
+        view(
+            branch(["bob", "cat"], tokens=900, rollback_at=880, digest=HIGH),
+            branch(["owner"], rollback_at=400),
+            is_invite_only=True,
+        ),
+    ),
     (Rule.F7, True, view(TWO, replace(ONE, tokens=501), has_votes=False)),
     (Rule.F8, True, view(TWO, replace(ONE, tokens=501), is_confirmed=True)),
     (Rule.F9, True, view(Branch(0, 0, LOW), TWO, common=None)),
@@ -80,7 +102,9 @@ def forks(count):
     """Every division of the peers into two sides, with short and long, finished and rolled-back histories."""
     shapes = [
         {"versions": versions, "tokens": tokens, "rollback_at": rollback_at}
-        for versions in (1, 3, 9) for tokens in (500, 510, TOTAL, TOTAL + 10) for rollback_at in (None, 300, 490)
+        for versions in (1, 3, 9)
+        for tokens in (500, 510, TOTAL, TOTAL + 10)
+        for rollback_at in (None, 300, 490)
     ]
     peers = ["owner", "ann", "bob", "cat", "zed"][:count]
     for size, one, other in itertools.product(range(1, count), shapes, shapes):
@@ -88,10 +112,17 @@ def forks(count):
 
 
 @pytest.mark.parametrize("count", COUNTS)
-@pytest.mark.parametrize("settings", [
-    {}, {"is_invite_only": True}, {"is_invite_only": True, "has_older_peers": True}, {"has_votes": False},
-    {"common": None},
-], ids=str)
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"is_invite_only": True},
+        {"is_invite_only": True, "has_older_peers": True},
+        {"has_votes": False},
+        {"common": None},
+    ],
+    ids=str,
+)
 def test_sides_never_swap_and_never_give_up_a_rollback_or_a_finished_model(settings, count):
     for one, other in forks(count):
         moves = [choose(view(*pair, **settings)).switches for pair in ((one, other), (other, one))]
@@ -116,10 +147,14 @@ def test_strangers_move_nobody_whatever_they_claim(count):
 @pytest.mark.parametrize("sides", [(["ann"], ["bob"]), (["owner"], ["zed"]), (["ann", "zed"], ["bob"])])
 def test_all_fragments_of_two_finished_models_are_taken_from_the_same_side(sides):
     choices = {
-        choose(view(
-            branch(sides[0], tokens=TOTAL + ours, versions=9), branch(sides[1], tokens=TOTAL + theirs, digest=HIGH),
-            is_invite_only=is_invite_only,
-        )).switches
-        for ours, theirs in ((0, 30), (30, 0)) for is_invite_only in (False, True)
+        choose(
+            view(
+                branch(sides[0], tokens=TOTAL + ours, versions=9),
+                branch(sides[1], tokens=TOTAL + theirs, digest=HIGH),
+                is_invite_only=is_invite_only,
+            )
+        ).switches
+        for ours, theirs in ((0, 30), (30, 0))
+        for is_invite_only in (False, True)
     }
     assert len(choices) == 1

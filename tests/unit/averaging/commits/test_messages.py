@@ -65,10 +65,17 @@ def test_a_round_of_format_1_has_the_hash_that_the_first_release_gives_it(signed
     assert newer.document == {**proposal.document, "format": 2} and newer.id != proposal.id
 
 
-@pytest.mark.parametrize(("edges", "reducers"), [
-    ((0, 2, 4), (0, 1)), ((0, 2, 6), (0, 1)), ((1, 2, 5), (0, 1)), ((0, 0, 5), (0, 1)), ((0, 5, 5), (0, 1)),
-    ((0, 4, 2, 5), (0, 1, 2)),
-])
+@pytest.mark.parametrize(
+    ("edges", "reducers"),
+    [
+        ((0, 2, 4), (0, 1)),
+        ((0, 2, 6), (0, 1)),
+        ((1, 2, 5), (0, 1)),
+        ((0, 0, 5), (0, 1)),
+        ((0, 5, 5), (0, 1)),
+        ((0, 4, 2, 5), (0, 1, 2)),
+    ],
+)
 def test_parts_must_tile_the_fragment(
     signed_commit: MakeCommit, edges: tuple[int, ...], reducers: tuple[int, ...]
 ) -> None:
@@ -98,18 +105,39 @@ def test_members_are_named_once_and_reducers_are_members(signed_commit: MakeComm
         proposal_with(signed_commit(), parts=[part]).check(NUM_BLOCKS)
 
 
-@pytest.mark.parametrize("changes", [
-    {"version": 0}, {"version": 2**40 + 1}, {"version": 4.0}, {"version": "4"}, {"version": True}, {"fragment": -1},
-    {"fragment": 256}, {"base": "B" * 64}, {"base": "b" * 63}, {"base": "b" * 64 + "\n"}, {"members": []},
-    {"members": ["x"]}, {"members": ["1" * 40] * (MAX_MEMBERS + 1)}, {"parts": []}, {"nonce": "0" * 15},
-    {"nonce": "G" * 16}, {"push_s": 0.0}, {"push_s": -1.0}, {"push_s": 601.0}, {"push_s": float("nan")},
-    {"push_s": float("inf")}, {"format": 0}, {"parts": [{"start": -1, "end": 5, "owner": 0}]},
-    {"parts": [{"start": 0, "end": 5, "owner": MAX_MEMBERS}]}, {"parts": [{"start": 0, "end": 5}]},
-    {"members": None}, {"parts": "none"},
-])
-def test_a_proposal_that_does_not_fit_its_schema_is_refused(
-    signed_commit: MakeCommit, changes: dict[str, Any]
-) -> None:
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"version": 0},
+        {"version": 2**40 + 1},
+        {"version": 4.0},
+        {"version": "4"},
+        {"version": True},
+        {"fragment": -1},
+        {"fragment": 256},
+        {"base": "B" * 64},
+        {"base": "b" * 63},
+        {"base": "b" * 64 + "\n"},
+        {"members": []},
+        {"members": ["x"]},
+        {"members": ["1" * 40] * (MAX_MEMBERS + 1)},
+        {"parts": []},
+        {"nonce": "0" * 15},
+        {"nonce": "G" * 16},
+        {"push_s": 0.0},
+        {"push_s": -1.0},
+        {"push_s": 601.0},
+        {"push_s": float("nan")},
+        {"push_s": float("inf")},
+        {"format": 0},
+        {"parts": [{"start": -1, "end": 5, "owner": 0}]},
+        {"parts": [{"start": 0, "end": 5, "owner": MAX_MEMBERS}]},
+        {"parts": [{"start": 0, "end": 5}]},
+        {"members": None},
+        {"parts": "none"},
+    ],
+)
+def test_a_proposal_that_does_not_fit_its_schema_is_refused(signed_commit: MakeCommit, changes: dict[str, Any]) -> None:
     with pytest.raises(BadMessage, match="malformed RoundProposal"):
         proposal_with(signed_commit(), **changes)
 
@@ -166,8 +194,13 @@ def test_signatures_of_another_round_cannot_be_used_again(signed_commit: MakeCom
     """Neither results nor the opener's word: both name the proposal, and it names version, base and nonce."""
     commit = signed_commit()
     others = [
-        signed_commit(nonce=1), signed_commit(version=5), signed_commit(base="c" * 64), signed_commit(fragment=2),
-        signed_commit(tokens={0: 101, 2: 50}), signed_commit(tokens={0: 100}), signed_commit(push_s=7.5),
+        signed_commit(nonce=1),
+        signed_commit(version=5),
+        signed_commit(base="c" * 64),
+        signed_commit(fragment=2),
+        signed_commit(tokens={0: 101, 2: 50}),
+        signed_commit(tokens={0: 100}),
+        signed_commit(push_s=7.5),
     ]
     for other in others:
         for field in ("opening", "contributors", "results", "signature"):
@@ -180,8 +213,11 @@ def test_signatures_of_another_round_cannot_be_used_again(signed_commit: MakeCom
 def test_a_reducer_signs_who_contributed(signed_commit: MakeCommit) -> None:
     """The opener cannot leave one out, or give one more tokens, after the reducers have reduced."""
     commit = signed_commit()
-    for contributors in (commit.contributors[:1], [Contributor(member=0, tokens=101), commit.contributors[1]],
-                         commit.contributors[::-1]):
+    for contributors in (
+        commit.contributors[:1],
+        [Contributor(member=0, tokens=101), commit.contributors[1]],
+        commit.contributors[::-1],
+    ):
         with pytest.raises(BadMessage, match="reducer did not sign"):
             check(commit.model_copy(update={"contributors": contributors}))
 
@@ -221,9 +257,15 @@ def test_bytes_of_a_stranger_are_no_commit(data: bytes) -> None:
 def test_a_proposal_id_names_everything_in_it(signed_commit: MakeCommit) -> None:
     proposal = signed_commit().opening
     others = [
-        proposal_with(signed_commit(), **change) for change in (
-            {"fragment": 2}, {"version": 5}, {"base": "c" * 64}, {"members": proposal.members[::-1]},
-            {"parts": [{"start": 0, "end": 5, "owner": 0}]}, {"nonce": "1" * 16}, {"push_s": 7.5},
+        proposal_with(signed_commit(), **change)
+        for change in (
+            {"fragment": 2},
+            {"version": 5},
+            {"base": "c" * 64},
+            {"members": proposal.members[::-1]},
+            {"parts": [{"start": 0, "end": 5, "owner": 0}]},
+            {"nonce": "1" * 16},
+            {"push_s": 7.5},
         )
     ]
     assert len({proposal.id, *(other.id for other in others)}) == 1 + len(others)
@@ -249,11 +291,15 @@ def test_what_a_party_has_learnt_is_no_round(signed_commit: MakeCommit) -> None:
         check(commit.model_copy(update={"opening": proposal}))
 
 
-@pytest.mark.parametrize(("parties", "crowded", "why"), [
-    ({2: party(k2=20, k5=30)}, False, "a place for every peer"), ({2: party(k2=20, k5=31)}, True, "do not add up"),
-    ({2: party(k0=20, k5=30)}, True, "contributor twice"),
-    ({0: party(k5=100), 2: party(k5=50)}, True, "contributor twice"),
-])
+@pytest.mark.parametrize(
+    ("parties", "crowded", "why"),
+    [
+        ({2: party(k2=20, k5=30)}, False, "a place for every peer"),
+        ({2: party(k2=20, k5=31)}, True, "do not add up"),
+        ({2: party(k0=20, k5=30)}, True, "contributor twice"),
+        ({0: party(k5=100), 2: party(k5=50)}, True, "contributor twice"),
+    ],
+)
 def test_parties_that_cannot_be_are_refused(
     signed_commit: MakeCommit, parties: dict[int, Subgroup], crowded: bool, why: str
 ) -> None:
@@ -268,9 +314,16 @@ def test_the_largest_commit_fits_a_message(signed_commit: MakeCommit, keys: list
     many = commit.model_dump()
     many["opening"]["members"] = ["1" * 52] * MAX_MEMBERS
     many["opening"]["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
-    many["contributors"] = [{"member": 63, "tokens": 2**40, "party": {"opening": "f" * 64, "tokens": {
-        f"{number}" + "1" * 51: 10**9 for number in range(MAX_SUBGROUP_PEERS)
-    }}}] * MAX_MEMBERS
+    many["contributors"] = [
+        {
+            "member": 63,
+            "tokens": 2**40,
+            "party": {
+                "opening": "f" * 64,
+                "tokens": {f"{number}" + "1" * 51: 10**9 for number in range(MAX_SUBGROUP_PEERS)},
+            },
+        }
+    ] * MAX_MEMBERS
     many["results"] = [many["results"][0]] * MAX_MEMBERS
     assert len(frames.pack_json({"m": "commit", "h": {"commit": many}, "n": 0})) < 64 * 1024
     many["signatures"] = ["a" * 128] * MAX_MEMBERS

@@ -36,14 +36,20 @@ def state(**tokens: int) -> GlobalState:
 def status(digest: str = HERE, *, tokens: int = 1000, formats: Any = (1, 3), abstains: Any = ()) -> Status:
     tip = Tip(version=5, digest=digest, tokens=tokens)
     return Status(
-        run_id="run-0123456789ab", name="x", role="trainer", heads=[tip], formats=list(formats),
+        run_id="run-0123456789ab",
+        name="x",
+        role="trainer",
+        heads=[tip],
+        formats=list(formats),
         abstains=list(abstains),
     )
 
 
 def run_of(lowest_format: int) -> RunConfig:
     return RunConfig(
-        name="test", format=lowest_format, model=ModelConfig(config={"model_type": "gptj"}),
+        name="test",
+        format=lowest_format,
+        model=ModelConfig(config={"model_type": "gptj"}),
         data=DataConfig(stdlib=True),
     )
 
@@ -56,8 +62,12 @@ def voters(
     alive: dict[str, Status], *, trusted: Any = (), is_new_run: bool = True, lowest_format: int = 3, caught: Any = ()
 ) -> Voters:
     context: Any = SimpleNamespace(
-        keypair=SimpleNamespace(peer_id=ME), directory=SimpleNamespace(alive=lambda: alive), trusted=trusted,
-        run=run_of(lowest_format), colleagues=(), reputation=SimpleNamespace(is_caught=caught.__contains__),
+        keypair=SimpleNamespace(peer_id=ME),
+        directory=SimpleNamespace(alive=lambda: alive),
+        trusted=trusted,
+        run=run_of(lowest_format),
+        colleagues=(),
+        reputation=SimpleNamespace(is_caught=caught.__contains__),
         amendments=KnownAmendments(run_of(lowest_format)),
     )
     made = Voters(context, 0, is_new_run=is_new_run)
@@ -72,10 +82,18 @@ def test_nobody_weighs_more_than_the_median() -> None:
     assert vote_weights(run_of(2), {}) == {}
 
 
-@pytest.mark.parametrize(("signers", "accepted"), [
-    ([ME, ANN, BOB], True), ([ANN, BOB], True), ([ME, BOB], True), ([ANN], False), ([ME], False),
-    ([STRANGER], False), ([STRANGER, "another", "third", "fourth"], False),
-])
+@pytest.mark.parametrize(
+    ("signers", "accepted"),
+    [
+        ([ME, ANN, BOB], True),
+        ([ANN, BOB], True),
+        ([ME, BOB], True),
+        ([ANN], False),
+        ([ME], False),
+        ([STRANGER], False),
+        ([STRANGER, "another", "third", "fourth"], False),
+    ],
+)
 def test_more_than_half_of_those_who_have_trained_must_have_signed(signers: list[str], accepted: bool) -> None:
     here = voters({ANN: status(), BOB: status(), STRANGER: status()})
     assert here.accept(state(me=100, ann=100, bob=100), signers) is accepted
@@ -161,7 +179,9 @@ def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
 
 def commit_of(peers: list[str], *, version: int) -> Any:
     return SimpleNamespace(
-        opening=SimpleNamespace(version=version), signers=frozenset(peers), used=frozenset(peers),
+        opening=SimpleNamespace(version=version),
+        signers=frozenset(peers),
+        used=frozenset(peers),
         contributions=dict.fromkeys(peers, SimpleNamespace(tokens=100)),
     )
 
@@ -180,25 +200,33 @@ def long_fork(*, here: list[str], there: list[str], tokens: int, common: int | N
 
 
 @pytest.mark.parametrize("common", [None, 2])
-@pytest.mark.parametrize(("here", "there", "tokens", "moves"), [
-    ([], [ANN, BOB, "cat"], 1001, True),
-    ([BOB], [ANN], 1001, True),
-    ([BOB, "cat"], [ANN], 10**12, False),
-    ([BOB, "cat"], [ANN, *(f"key {number}" for number in range(50))], 10**12, False),
-    ([], [f"key {number}" for number in range(50)], 10**12, False),
-    ([], [ANN, BOB], 999, False),
-    ([], [ANN, BOB, "cat"], 999, True),
-    ([BOB, "cat"], [ANN], 999, False),
-])
+@pytest.mark.parametrize(
+    ("here", "there", "tokens", "moves"),
+    [
+        ([], [ANN, BOB, "cat"], 1001, True),
+        ([BOB], [ANN], 1001, True),
+        ([BOB, "cat"], [ANN], 10**12, False),
+        ([BOB, "cat"], [ANN, *(f"key {number}" for number in range(50))], 10**12, False),
+        ([], [f"key {number}" for number in range(50)], 10**12, False),
+        ([], [ANN, BOB], 999, False),
+        ([], [ANN, BOB, "cat"], 999, True),
+        ([BOB, "cat"], [ANN], 999, False),
+    ],
+)
 def test_after_a_long_fork_more_tokens_win_unless_the_peers_are_few_or_unknown(
     common: int | None, here: list[str], there: list[str], tokens: int, moves: bool
 ) -> None:
     assert long_fork(here=here, there=there, tokens=tokens, common=common) is moves
 
 
-@pytest.mark.parametrize(("company", "unattested", "moves"), [
-    ([], [], True), (["cat"], [], False), ([], [ANN, BOB], False),
-])
+@pytest.mark.parametrize(
+    ("company", "unattested", "moves"),
+    [
+        ([], [], True),
+        (["cat"], [], False),
+        ([], [ANN, BOB], False),
+    ],
+)
 def test_signers_that_have_passed_a_tip_count_only_for_a_lone_peer(company, unattested, moves) -> None:
     mine, own = state(me=100, ann=100, bob=100, cat=100), CommitHistory()
     own.saw(mine.version, HERE)
@@ -233,10 +261,15 @@ def test_peers_that_lag_behind_do_not_take_this_one_back() -> None:
     assert prefers_history(here, own, state(me=100, ann=100, bob=100), before, Reconciliation(common=3))
 
 
-@pytest.mark.parametrize(("signers", "said", "goes_back"), [
-    ({ME}, {"leaving": True}, True), ({ME}, {}, False), ({ME}, {"leaving": True, "abstains": [0]}, False),
-    ({ME, ANN}, {"leaving": True}, False),
-])
+@pytest.mark.parametrize(
+    ("signers", "said", "goes_back"),
+    [
+        ({ME}, {"leaving": True}, True),
+        ({ME}, {}, False),
+        ({ME}, {"leaving": True, "abstains": [0]}, False),
+        ({ME, ANN}, {"leaving": True}, False),
+    ],
+)
 def test_a_peer_goes_back_only_if_half_have_ended_their_training_without_its_commit(signers, said, goes_back) -> None:
     behind = Tip(version=4, digest=THERE, tokens=900)
     here = voters(dict.fromkeys((ANN, BOB), status().model_copy(update={"heads": [behind], **said})))

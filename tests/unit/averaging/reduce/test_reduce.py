@@ -62,12 +62,16 @@ def test_a_verdict_is_what_counts_and_the_centre_makes_up_for_what_is_cut_off() 
     mean = combine(values, tokens, verdict)
     assert torch.allclose(mean, 0.5 * values["a"] + 0.25 * values["b"] + 0.125 * centre, atol=1e-6)
     data, left = reduce_part(
-        values, tokens, vector(4), num_fine=0, bits=32,
+        values,
+        tokens,
+        vector(4),
+        num_fine=0,
+        bits=32,
         weighting=RobustWeighting({"a": 0.0, "b": 0.0, "c": 0.0}, {"a": 0.0, "b": 0.0, "c": 0.0}),
     )
-    assert torch.equal(
-        compress.decompress_values(data, 2, 0, 32), vector(4)
-    ), "what earlier results have lost is said all the same"
+    assert torch.equal(compress.decompress_values(data, 2, 0, 32), vector(4)), (
+        "what earlier results have lost is said all the same"
+    )
     assert torch.count_nonzero(left) == 0
 
 

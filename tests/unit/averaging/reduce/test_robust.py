@@ -33,7 +33,7 @@ def vector(seed: int, scale: float = 1.0) -> torch.Tensor:
 
 def drift(seed: int, *, agreement: float = 0.5, scale: float = 1.0) -> torch.Tensor:
     """As honest peers have: a direction that all share, and noise of their own. `agreement`: the cosine of two."""
-    return (vector(-1) * agreement ** 0.5 + vector(seed) * (1 - agreement) ** 0.5) * scale
+    return (vector(-1) * agreement**0.5 + vector(seed) * (1 - agreement) ** 0.5) * scale
 
 
 def swarm(count: int, **options: float) -> dict[str, torch.Tensor]:
@@ -65,7 +65,7 @@ def error(one: torch.Tensor, other: torch.Tensor) -> float:
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_one_and_two_are_averaged_exactly(count: int) -> None:
-    values = {name: vector(seed, 10.0 ** seed) for seed, name in enumerate("ab"[:count])}
+    values = {name: vector(seed, 10.0**seed) for seed, name in enumerate("ab"[:count])}
     tokens = dict(zip(values, (10, 30), strict=False))
     assert torch.allclose(robust_mean(values, tokens), mean(values, tokens), rtol=1e-6, atol=1e-6)
     assert verdict_of(values, tokens).kept == dict.fromkeys(values, 1.0)

@@ -69,9 +69,9 @@ def test_a_peer_whose_microbatch_takes_longer_than_ten_rounds_is_in_each(tell: T
         assert len(tips) == 1 and peers[0].tip[0] == 12
         await asyncio.sleep(200)
         books = peers[3].averager._fragments[0]
-        assert float(
-            books.work.pseudo_gradient(books.ledger.state.weights).abs().max()
-        ) == pytest.approx(0.01, abs=0.005)
+        assert float(books.work.pseudo_gradient(books.ledger.state.weights).abs().max()) == pytest.approx(
+            0.01, abs=0.005
+        )
 
     tell(story)
 

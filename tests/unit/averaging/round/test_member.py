@@ -49,7 +49,9 @@ class World:
         self.proposals: list[str] = []
         self.results: list[tuple[int, ContributorTokens, PartResult]] = []
         self.member = Member(
-            self.context, self.applier, on_joined=self.proposals.append,
+            self.context,
+            self.applier,
+            on_joined=self.proposals.append,
             on_result=lambda proposal, index, contributors, result: self.results.append((index, contributors, result)),
             usual_push_s=lambda: 10.0,
         )
@@ -67,7 +69,13 @@ class World:
         return self.linked
 
     async def notify(
-        self, peer_id: str, method: str, header: dict[str, Any], body: bytes, *, deadline_s: float,
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any],
+        body: bytes,
+        *,
+        deadline_s: float,
         maddrs: Iterable[str],
     ) -> None:
         await asyncio.sleep(0)
@@ -92,9 +100,15 @@ class World:
             Part(start=edges[i], end=edges[i + 1], owner=order.index(reducer)) for i, reducer in enumerate(reducers)
         ]
         fields: dict[str, Any] = {
-            "fragment": 0, "version": 1, "base": self.ledger.state.digest, "push_s": 0.5, "nonce": f"{nonce:016x}",
-            "bits": BITS, "format": self.context.run.format,
-            "members": [self.ids[number] for number in order], "parts": parts,
+            "fragment": 0,
+            "version": 1,
+            "base": self.ledger.state.digest,
+            "push_s": 0.5,
+            "nonce": f"{nonce:016x}",
+            "bits": BITS,
+            "format": self.context.run.format,
+            "members": [self.ids[number] for number in order],
+            "parts": parts,
         }
         return RoundProposal(**fields | more)
 
@@ -122,8 +136,11 @@ class World:
         digest = hashlib.sha256(data).hexdigest()
         signature = self.keys[reducer].sign(result_message(proposal.id, index, named, digest)).hex()
         header = {
-            "id": proposal.id, "part": index, "contributors": [one.model_dump() for one in named],
-            "hash": digest, "signature": signature,
+            "id": proposal.id,
+            "part": index,
+            "contributors": [one.model_dump() for one in named],
+            "hash": digest,
+            "signature": signature,
         }
         return header, data
 
@@ -150,7 +167,8 @@ def test_what_it_has_learnt_goes_to_the_reducers_in_parts(play: Callable[[Story]
         assert (await world.member.take_part(proposal))["tokens"] == 100
         await world.all_sent(2)
         assert [(peer_id, index, tokens) for peer_id, index, tokens, _ in world.sent] == [
-            (world.ids[1], 0, 100), (world.ids[2], 1, 100)
+            (world.ids[1], 0, 100),
+            (world.ids[2], 1, 100),
         ]
         flat = torch.cat([world.decoded(proposal, index, data) for _, index, _, data in world.sent])
         offered = world.layout.flatten({name: torch.full_like(p, 0.25) for name, p in world.parameters.items()})
@@ -307,6 +325,7 @@ def test_the_better_ranked_of_two_openers_gets_it(play: Callable[[Story], None])
 
 def test_a_round_with_other_bits_than_the_run_has_is_refused(play: Callable[[Story], None]) -> None:
     """Or one opener could have everybody send eight times as much."""
+
     async def story(world: World) -> None:
         for bits in (1, 2, 3, 8, 32):
             assert "bit width" in str(world.member.refuse_reason(world.proposal(bits=bits)))
@@ -327,6 +346,7 @@ def test_a_round_on_another_version_is_refused(play: Callable[[Story], None], ch
 def test_a_proposal_that_comes_twice_is_contributed_to_once(play: Callable[[Story], None], at_once: bool) -> None:
     """Found by scripts/faults.py: a second contribution took the place of the first one, whose bytes the reducers had.
     The commit then took more off the drift than was in it."""
+
     async def story(world: World) -> None:
         proposal = world.proposal()
         world.learn(0.1, 100)
@@ -376,6 +396,7 @@ def test_who_asked_may_give_up_and_the_contribution_is_still_whole(play: Callabl
 
 def test_the_end_of_a_proposal_may_come_before_its_beginning(play: Callable[[Story], None]) -> None:
     """Found by scripts/faults.py: a peer sat in a round that was over until its time was, and refused others."""
+
     async def story(world: World) -> None:
         proposal = world.proposal()
         world.learn(0.1, 100)
@@ -450,6 +471,7 @@ def test_a_result_is_kept_decoded_and_told(play: Callable[[Story], None]) -> Non
 
 def test_a_newer_result_of_a_part_takes_the_place_of_the_older(play: Callable[[Story], None]) -> None:
     """The reducer makes a second one without somebody who has died; there is never more than one a part in memory."""
+
     async def story(world: World) -> None:
         proposal = world.proposal()
         await world.member.take_part(proposal)
@@ -483,8 +505,16 @@ def test_a_result_that_is_none_changes_nothing(play: Callable[[Story], None]) ->
         header, data = world.result(proposal, 0)
         many = header["contributors"] * 4
         changes = [
-            {"part": None}, {"part": 2}, {"part": -1}, {"part": True}, {"contributors": None}, {"contributors": many},
-            {"contributors": [{"member": 0}]}, {"hash": "0" * 64}, {"hash": None}, {"signature": "x"},
+            {"part": None},
+            {"part": 2},
+            {"part": -1},
+            {"part": True},
+            {"contributors": None},
+            {"contributors": many},
+            {"contributors": [{"member": 0}]},
+            {"hash": "0" * 64},
+            {"hash": None},
+            {"signature": "x"},
         ]
         for change in changes:
             with pytest.raises(BadMessage):

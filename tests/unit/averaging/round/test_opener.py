@@ -99,6 +99,7 @@ def test_a_reducer_that_dies_is_given_nothing_in_the_next_attempt(tell: Tell) ->
 
 def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: Tell) -> None:
     """It has answered the proposal, so the reducers wait for it; the opener asks them for a result without it."""
+
     async def story(peers: list[Peer]) -> None:
         victim = peers[3]
         take_part = victim.averager._fragments[0].rounds.member.take_part
@@ -125,8 +126,10 @@ def test_who_dies_before_it_has_sent_its_part_is_left_out_of_the_results(tell: T
 
 def test_half_of_the_living_are_not_enough(tell: Tell) -> None:
     """They do not answer, though they are heard: perhaps it is this peer that is cut off."""
+
     async def story(peers: list[Peer]) -> None:
         for silent in peers[2:]:
+
             async def never(*_: object) -> Any:
                 await asyncio.sleep(10_000)
 
@@ -207,6 +210,7 @@ def test_an_answer_that_is_none_counts_as_a_refusal(tell: Tell, answer: dict[str
 @pytest.mark.parametrize("asked", [False, True])
 def test_a_reducer_that_signs_nothing_valid_is_given_nothing(tell: Tell, asked: bool) -> None:
     """Its result would make a commit that everybody refuses, round after round."""
+
     async def story(peers: list[Peer]) -> None:
         bad = peers[1].averager._fragments[0].rounds.member.reducer
         made = bad._reduce
@@ -267,6 +271,7 @@ def test_two_openers_at_the_same_moment_make_one_history(tell: Tell) -> None:
 
 def test_a_round_for_which_too_little_was_learnt_comes_to_nothing(tell: Tell) -> None:
     """A step of a `sync` run is all of it: what was said before the last commit is not there any more."""
+
     async def story(peers: list[Peer]) -> None:
         names = [peer.id for peer in peers]
         assert await opener_of(peers[0]).open(names[1:], names, at_least=1001) is None

@@ -16,9 +16,16 @@ from swarm.model.fragments import FragmentSpec, TensorSpec
 from swarm.testing.simulated_swarm import Peer, World, play
 from tests.seeds import seeds
 
-LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (
-    TensorSpec("bias", (10,), needs_more_bits=True), TensorSpec("matrix", (64, 400), needs_more_bits=False),
-)))
+LAYOUT = fragment_layout(
+    FragmentSpec(
+        0,
+        (0, 1),
+        (
+            TensorSpec("bias", (10,), needs_more_bits=True),
+            TensorSpec("matrix", (64, 400), needs_more_bits=False),
+        ),
+    )
+)
 
 
 class Always(random.Random):
@@ -38,6 +45,7 @@ class Never(random.Random):
 @pytest.fixture
 def make_world(make_run, keys):
     """Call it inside a story: four peers that check all that they may; the last one may lie."""
+
     def make(bits=4):
         run = make_run({"total_tokens": 10**9}, bits=bits, tokens_per_round=2000, max_round_s=20.0)
         world = World(dataclasses.replace(run, format=2), LAYOUT, seed=1)
@@ -148,7 +156,8 @@ def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, 
         peer = next(iter(world.peers.values()))
         commit, archive, answers = history(peer).commit(1), reducer_of(peer).archive, 0
         [wanted, *_] = [
-            result.worksheet for result, part in zip(commit.results, commit.opening.parts, strict=True)
+            result.worksheet
+            for result, part in zip(commit.results, commit.opening.parts, strict=True)
             if commit.opening.reducer_of(part) == peer.id
         ]
         for other in world.peers.values():

@@ -54,13 +54,21 @@ class World:
         applier = Applier(self.context, fragment=0, layout=layout, ledger=ledger)
         self.ledger = ledger
         self.reducer = PartReducer(
-            self.context, applier, is_current=lambda proposal_id: self.current,
+            self.context,
+            applier,
+            is_current=lambda proposal_id: self.current,
             on_result=lambda proposal, index, contributors, result: self.results.append((contributors, result)),
             send=self._send,
         )
         self.proposal = RoundProposal(
-            fragment=0, version=1, base=ledger.state.digest, members=self.ids, nonce="0" * 16, push_s=push_s,
-            bits=run.averaging.bits, format=run.format,
+            fragment=0,
+            version=1,
+            base=ledger.state.digest,
+            members=self.ids,
+            nonce="0" * 16,
+            push_s=push_s,
+            bits=run.averaging.bits,
+            format=run.format,
             parts=[Part(start=0, end=layout.num_blocks, owner=0)],
         )
 
@@ -149,17 +157,22 @@ def test_who_has_nothing_speaks_too_and_is_no_contributor(play: Callable[[Story]
 
 
 def test_the_result_of_a_party_goes_to_its_guide_alone_and_owes_nothing_to_rounds(
-    play: Callable[[Story], None]
+    play: Callable[[Story], None],
 ) -> None:
     """Feedback is of rounds: added to a party's sum it would count twice."""
+
     async def story(world: World) -> None:
         def open_as(**change: Any) -> None:
             world.proposal = RoundProposal(**{**world.proposal.model_dump(), "parts": world.proposal.parts, **change})
 
         left = QuantisedVector.of(torch.full((world.layout.numel,), 50.0))
         world.reducer._feedback[0, world.layout.num_blocks] = Feedback(left, 0, None)
-        open_as(crowded=True, party_of=world.ids[2], members=[world.ids[1], world.ids[0], world.ids[2]],
-                parts=[Part(start=0, end=world.layout.num_blocks, owner=1)])
+        open_as(
+            crowded=True,
+            party_of=world.ids[2],
+            members=[world.ids[1], world.ids[0], world.ids[2]],
+            parts=[Part(start=0, end=world.layout.num_blocks, owner=1)],
+        )
         await world.reducer.expect(world.proposal)
         for number in range(3):
             await world.push(number)
@@ -173,6 +186,7 @@ def test_the_result_of_a_party_goes_to_its_guide_alone_and_owes_nothing_to_round
 
 def test_a_newcomer_weighs_less_until_it_has_contributed_as_much(play: Callable[[Story], None]) -> None:
     """The third one holds 3 where the others hold 1 and 2, with as many tokens, and is new."""
+
     async def story(world: World) -> None:
         start, run = world.ledger.state, world.run
         warm_tokens = 40 * run.train.batch_sequences * run.train.sequence_length
@@ -229,11 +243,14 @@ def test_who_waits_may_be_cancelled_twice_and_nobody_else_waits_for_ever(
 ) -> None:
     """Found by scripts/faults.py: cancelled again while it was taking the lock back, the lock was never given back, and
     the peer was in no round any more."""
+
     async def story(world: World) -> None:
         await world.push(0)
         header = {"id": "f" * 64, "part": 0, "tokens": 1}
-        waits = world.reduce({0: 100, 1: 100}) if method == "reduce" else world.reducer.receive_contribution(
-            header, b"", sender="x"
+        waits = (
+            world.reduce({0: 100, 1: 100})
+            if method == "reduce"
+            else world.reducer.receive_contribution(header, b"", sender="x")
         )
         waiting = asyncio.create_task(waits)
         await asyncio.sleep(0.01)
@@ -336,7 +353,7 @@ def test_a_part_is_done_while_the_next_one_still_arrives(
             span = parts[index]
             fine = layout.fine_in(span.start, span.end)
             data = compress.compress_and_dequantise(
-                values[span.start * BLOCK_VALUES:span.end * BLOCK_VALUES], fine, 4
+                values[span.start * BLOCK_VALUES : span.end * BLOCK_VALUES], fine, 4
             )[0]
             header = {"id": proposal.id, "part": index, "tokens": 100}
             await world.push_bytes(number, header, data)

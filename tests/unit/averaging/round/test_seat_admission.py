@@ -12,7 +12,10 @@ from swarm.network.wire.keys import Keypair
 from swarm.network.wire.records import Status, Tip
 
 RUN = RunConfig(
-    name="seats", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), format=3,
+    name="seats",
+    model=ModelConfig(config={"model_type": "gptj"}),
+    data=DataConfig(stdlib=True),
+    format=3,
     averaging=AveragingConfig(seats=4),
 )
 IDS = [Keypair(f"{number:32}".encode()).peer_id for number in range(112)]
@@ -28,7 +31,9 @@ def roster_of(trainers, *, rounds=0):
 
 def ranking(hosts, *, trainers=SEATED, version=0):
     context = SimpleNamespace(
-        run=RUN, rosters={}, directory=SimpleNamespace(alive=lambda: dict.fromkeys(hosts, APPLYING)),
+        run=RUN,
+        rosters={},
+        directory=SimpleNamespace(alive=lambda: dict.fromkeys(hosts, APPLYING)),
         endpoint=SimpleNamespace(observed_maddr=lambda peer_id: f"/ip4/{hosts[peer_id]}/tcp/1"),
         reputation=SimpleNamespace(is_caught=lambda peer_id: False),
     )
@@ -39,10 +44,10 @@ def ranking(hosts, *, trainers=SEATED, version=0):
 def test_a_hundred_keys_of_one_network_have_the_chance_of_one_applicant():
     hosts = {p: f"10.1.{n}.1" for n, p in enumerate(HONEST)} | {p: f"10.2.0.{n}" for n, p in enumerate(MADE)}
     rankings = [ranking(hosts, version=version) for version in range(90)]
-    assert all(set(ranked[:len(HONEST) + 1]) > set(HONEST) for ranked in rankings)
+    assert all(set(ranked[: len(HONEST) + 1]) > set(HONEST) for ranked in rankings)
     firsts = Counter(ranked[0] for ranked in rankings)
     assert firsts.keys() >= set(HONEST) and sum(firsts[p] for p in MADE) < 20
-    assert set(ranking(hosts, trainers=[*SEATED[1:], MADE[0]])[:len(HONEST)]) == set(HONEST), "it has a seat already"
+    assert set(ranking(hosts, trainers=[*SEATED[1:], MADE[0]])[: len(HONEST)]) == set(HONEST), "it has a seat already"
 
 
 def test_peers_behind_one_address_are_admitted_in_the_order_of_their_tickets():

@@ -50,9 +50,8 @@ def test_everybody_without_a_place_falls_to_one_member(places: int, others: int,
 def test_others_have_their_turn_with_others_next_time() -> None:
     members, rest = [f"member {i}" for i in range(4)], [f"peer {i}" for i in range(200)]
     rounds = [
-        {
-            p for m in members for p in policy.select_subgroup(rest, members, m, fragment=0, version=v)
-        } for v in range(1, 60)
+        {p for m in members for p in policy.select_subgroup(rest, members, m, fragment=0, version=v)}
+        for v in range(1, 60)
     ]
     assert all(len(found) == 4 * (policy.MAX_SUBGROUP_PEERS - 1) for found in rounds)
     assert set().union(*rounds) == set(rest)
@@ -68,10 +67,17 @@ async def level(peers: list[Peer]) -> None:
 
 
 def crowd(
-    make_run: MakeRun, layout: FragmentLayout, story: Any, *, count: int = 9, places: int = 3,
-    format: int = 3, **averaging: Any
+    make_run: MakeRun,
+    layout: FragmentLayout,
+    story: Any,
+    *,
+    count: int = 9,
+    places: int = 3,
+    format: int = 3,
+    **averaging: Any,
 ) -> None:
     """`story(peers, open_round)`: each has learnt 0.1 and 100 tokens more than the one before."""
+
     async def told() -> None:
         run = make_run({"learning_rate": 10.0, "warmup_tokens": 0}, format=format, tokens_per_round=10_000, **averaging)
         world = World(run, layout, seed=5)
@@ -155,6 +161,7 @@ def test_where_nothing_comes_of_a_party_its_guide_goes_alone(
 ) -> None:
     async def story(peers: list[Peer], open_round: Any) -> None:
         for peer in peers[3:]:
+
             async def no(*_: object) -> Any:
                 raise PeerRefused("not today")
 
@@ -195,16 +202,27 @@ def test_who_has_memory_for_one_round_only_brings_nobody(make_run: MakeRun, layo
     crowd(make_run, layout, story)
 
 
-@pytest.mark.parametrize("change", [
-    {"tokens": {}}, {"tokens": {"x": 5}}, {"opening": "no"}, "nonsense", {"tokens": 3},
-])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"tokens": {}},
+        {"tokens": {"x": 5}},
+        {"opening": "no"},
+        "nonsense",
+        {"tokens": 3},
+    ],
+)
 def test_a_member_that_talks_nonsense_about_its_party_is_left_out(
     make_run: MakeRun, layout: FragmentLayout, change: Any
 ) -> None:
     async def story(peers: list[Peer], open_round: Any) -> None:
-        liar = next(peer for peer in peers[1:3] if policy.select_subgroup(
-            [other.id for other in peers[3:]], [other.id for other in peers[:3]], peer.id, fragment=0, version=1
-        ))
+        liar = next(
+            peer
+            for peer in peers[1:3]
+            if policy.select_subgroup(
+                [other.id for other in peers[3:]], [other.id for other in peers[:3]], peer.id, fragment=0, version=1
+            )
+        )
         take_part = liar.methods["open"]
 
         async def lies(link: Any, header: dict[str, Any], body: bytes) -> Any:

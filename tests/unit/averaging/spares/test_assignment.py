@@ -111,7 +111,8 @@ def test_whole_peers_keep_none_and_are_no_spare() -> None:
 
 def test_a_disk_that_holds_one_takes_the_fragment_with_fewest_holders() -> None:
     keepers = {
-        "a": SpareCandidate(frozenset({0, 1}), 0), "b": SpareCandidate(frozenset({0, 2}), 0),
+        "a": SpareCandidate(frozenset({0, 1}), 0),
+        "b": SpareCandidate(frozenset({0, 2}), 0),
         "c": SpareCandidate(frozenset({1}), 0),
         "keeper": SpareCandidate(frozenset(), 10),
     }

@@ -53,8 +53,12 @@ def make_peer(world: World, key: Keypair, holds: Collection[int], folder: Path, 
 
 
 def make_spared(
-    make_run: MakeRun, keys: list[Keypair], folder: Path, stages: Collection[Collection[int]] = STAGES,
-    rooms: Collection[int] | None = None, **more: float,
+    make_run: MakeRun,
+    keys: list[Keypair],
+    folder: Path,
+    stages: Collection[Collection[int]] = STAGES,
+    rooms: Collection[int] | None = None,
+    **more: float,
 ) -> tuple[World, list[Peer]]:
     """A swarm in which everybody has a disk for spares, `rooms` bytes each."""
     world = make_world(make_run, keys, (), **more)
@@ -141,6 +145,7 @@ def test_a_copy_is_downloaded_once_and_then_follows_the_rounds(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
     """And a keeper's rounds are those of the fragments that it holds."""
+
     async def story() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=2)
         await until(lambda: everything_is_spared(world))
@@ -228,6 +233,7 @@ def test_a_holder_that_has_less_than_a_copy_moves_over_to_it_and_keeps_what_it_h
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
     """The old state comes back later, with more tokens: its history wins."""
+
     async def story() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, seed=5)
         await until(lambda: everything_is_spared(world))
@@ -334,11 +340,10 @@ def test_a_full_disk_for_one_makes_room_for_what_has_fewer_copies(
     make_run: MakeRun, keys: list[Keypair], tmp_path: Path
 ) -> None:
     """The keeper has a copy of fragment 0 from an earlier time; meanwhile that has many copies, and fragment 1 none."""
+
     async def story() -> None:
         size = max(make_disk(tmp_path).size_bytes(index) for index in range(3))
-        world, peers = make_spared(
-            make_run, keys, tmp_path, ((0,), (0,), (0,), (1,)), rooms=[0, 0, 0, 0], seed=10
-        )
+        world, peers = make_spared(make_run, keys, tmp_path, ((0,), (0,), (0,), (1,)), rooms=[0, 0, 0, 0], seed=10)
         await asyncio.sleep(30)
         keeper = make_peer(world, keys[5], (2,), tmp_path, size)
         assert copies(keeper)._store.write(peers[0].averager.states()[0])
@@ -371,10 +376,9 @@ def test_a_damaged_copy_is_neither_served_nor_kept_and_is_made_anew(
 
 
 @pytest.mark.slow
-def test_a_copy_of_a_history_that_has_lost_is_replaced(
-    make_run: MakeRun, keys: list[Keypair], tmp_path: Path
-) -> None:
+def test_a_copy_of_a_history_that_has_lost_is_replaced(make_run: MakeRun, keys: list[Keypair], tmp_path: Path) -> None:
     """Its keeper was with the half of a parted swarm that trained less."""
+
     async def story() -> None:
         world, peers = make_spared(make_run, keys, tmp_path, ((0,), (0,), (0,), (1,), (1,)), seed=12)
         await until(lambda: len(spared(world, 0)) == spare_keeper.SPARES)

@@ -55,7 +55,8 @@ def small_pieces(no_threads: None, monkeypatch: pytest.MonkeyPatch) -> None:
 def tensors(*numbers: int, fill: float | None = None) -> dict[str, torch.Tensor]:
     return {
         f"h.{n}.{name}": torch.full(shape, float(n) if fill is None else fill)
-        for n in numbers for name, shape in (("bias", (3,)), ("matrix", (2, 3)))
+        for n in numbers
+        for name, shape in (("bias", (3,)), ("matrix", (2, 3)))
     }
 
 
@@ -112,10 +113,16 @@ def test_every_value_lies_between_its_neighbours(first: int, length: int, gap: i
 def make_peer(world: World, key: Keypair, holds: Collection[int]) -> Peer:
     peer = Peer(world, key, holds)
     averager = peer.averager
-    averager.synchroniser.rebuild_with(Rebuilder(
-        averager.context, averager.synchroniser, SPECS, dict(enumerate(LAYOUTS)),
-        own=lambda: {state.fragment: state for state in averager.states()}, blocks_at=lambda: "h",
-    ).rebuild)
+    averager.synchroniser.rebuild_with(
+        Rebuilder(
+            averager.context,
+            averager.synchroniser,
+            SPECS,
+            dict(enumerate(LAYOUTS)),
+            own=lambda: {state.fragment: state for state in averager.states()},
+            blocks_at=lambda: "h",
+        ).rebuild
+    )
     return peer
 
 
@@ -320,6 +327,7 @@ def test_weights_that_the_run_began_with_are_nearer_than_any_neighbour(
     key: str, value: object, make_run: MakeRun, keys: list[Keypair], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A fine-tuning run: its start is in no checkpoint of ours, but on the hub; or its adapters begin as nothing."""
+
     async def story() -> None:
         world, peers = make_swarm(make_run, keys, ((0,), (1,), (2,)), seed=9)
         object.__setattr__(world.run.model, key, value)

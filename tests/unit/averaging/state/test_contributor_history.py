@@ -134,13 +134,30 @@ def test_the_longest_fits_into_a_tip_and_a_files_header() -> None:
 GOOD = {"peer_id": NAMES[0], "version": 3, "tokens": 5, "trained": 9}
 
 
-@pytest.mark.parametrize("said", [
-    None, {}, "[]", 7, [None], [[]], [{}], [{**GOOD, "version": 0}], [{**GOOD, "tokens": 0}],
-    [{**GOOD, "tokens": 2**41}], [{**GOOD, "trained": 10**16}], [{**GOOD, "trained": True}], [{**GOOD, "tokens": 1.0}],
-    [{**GOOD, "peer_id": "x"}], [{**GOOD, "peer_id": "../" * 9}], [GOOD, GOOD], [GOOD] * (MAX_ENTRIES + 1),
-    [{**GOOD, "version": float("nan")}],
-    [{**GOOD, "peer_id": name} for name in sorted(NAMES, reverse=True)],
-])
+@pytest.mark.parametrize(
+    "said",
+    [
+        None,
+        {},
+        "[]",
+        7,
+        [None],
+        [[]],
+        [{}],
+        [{**GOOD, "version": 0}],
+        [{**GOOD, "tokens": 0}],
+        [{**GOOD, "tokens": 2**41}],
+        [{**GOOD, "trained": 10**16}],
+        [{**GOOD, "trained": True}],
+        [{**GOOD, "tokens": 1.0}],
+        [{**GOOD, "peer_id": "x"}],
+        [{**GOOD, "peer_id": "../" * 9}],
+        [GOOD, GOOD],
+        [GOOD] * (MAX_ENTRIES + 1),
+        [{**GOOD, "version": float("nan")}],
+        [{**GOOD, "peer_id": name} for name in sorted(NAMES, reverse=True)],
+    ],
+)
 def test_what_is_no_roll_is_refused(said: object) -> None:
     with pytest.raises(BadMessage):
         contributor_history.from_json(said)
@@ -209,9 +226,9 @@ def test_a_newcomer_weighs_little_and_grows(make_run: MakeRun) -> None:
 
 def test_where_all_are_cold_all_weigh_by_their_tokens(make_run: MakeRun) -> None:
     tokens = {"a": 3000, "b": 1000, "c": 2000}
-    assert policy.contribution_shares(
-        tokens, warmth((), tokens, make_run())
-    ) == pytest.approx(policy.contribution_shares(tokens))
+    assert policy.contribution_shares(tokens, warmth((), tokens, make_run())) == pytest.approx(
+        policy.contribution_shares(tokens)
+    )
 
 
 def test_it_can_be_switched_off_and_is_nothing_in_sync_runs(make_run: MakeRun) -> None:
@@ -234,8 +251,11 @@ def test_warmth_is_bounded_and_what_a_peer_claims_now_hardly_warms_it(
 
 
 @fixed
-@given(st.dictionaries(st.text("abcdef", min_size=1, max_size=5), st.integers(1, 2**40), min_size=1, max_size=20),
-       st.floats(0.1, 1.0), st.integers(0, 19))
+@given(
+    st.dictionaries(st.text("abcdef", min_size=1, max_size=5), st.integers(1, 2**40), min_size=1, max_size=20),
+    st.floats(0.1, 1.0),
+    st.integers(0, 19),
+)
 def test_a_colder_contribution_weighs_less_and_never_nothing(tokens: dict[str, int], warm: float, which: int) -> None:
     name = sorted(tokens)[which % len(tokens)]
     cold, full = policy.contribution_shares(tokens, {name: warm}), policy.contribution_shares(tokens)

@@ -78,10 +78,22 @@ def test_credit_of_the_whole_model_is_the_mean_over_its_fragments() -> None:
     assert credit.mean_credit([]) == {}
 
 
-@pytest.mark.parametrize("document", [
-    None, [], {"x": 1}, {ADA: 0}, {ADA: -1}, {ADA: 1.0}, {ADA: True}, {ADA: 10**16}, {ADA: "1"}, {"0" * 52: 1},
-    {f"{'a' * 40}{i:03d}".replace("0", "z"): 1 for i in range(MAX_LISTED + 200)},
-])
+@pytest.mark.parametrize(
+    "document",
+    [
+        None,
+        [],
+        {"x": 1},
+        {ADA: 0},
+        {ADA: -1},
+        {ADA: 1.0},
+        {ADA: True},
+        {ADA: 10**16},
+        {ADA: "1"},
+        {"0" * 52: 1},
+        {f"{'a' * 40}{i:03d}".replace("0", "z"): 1 for i in range(MAX_LISTED + 200)},
+    ],
+)
 def test_other_peers_tables_are_checked(document: object) -> None:
     with pytest.raises(BadMessage):
         credit.parse_credit(document)

@@ -24,18 +24,21 @@ def amendment(**changes):
     return Amendment(changes=Changes(**{"number": 2, **changes}), signature="0" * 128)
 
 
-@pytest.mark.parametrize(("at", "newest", "final"), [
-    (state(TOTAL - 1), None, False),
-    (state(TOTAL), None, True),
-    (state(5, is_stopped=True), None, True),
-    (state(5), amendment(is_stopped=True), False),
-    (state(TOTAL, total_tokens=2 * TOTAL), None, False),
-    (state(TOTAL), amendment(total_tokens=2 * TOTAL), False),
-    (state(TOTAL), amendment(learning_rate=0.1), True),
-    (state(TOTAL), amendment(rollback_number=2), False),
-    (state(5, is_stopped=True), amendment(), False),
-    (state(5, is_stopped=True), amendment(number=1), True),
-])
+@pytest.mark.parametrize(
+    ("at", "newest", "final"),
+    [
+        (state(TOTAL - 1), None, False),
+        (state(TOTAL), None, True),
+        (state(5, is_stopped=True), None, True),
+        (state(5), amendment(is_stopped=True), False),
+        (state(TOTAL, total_tokens=2 * TOTAL), None, False),
+        (state(TOTAL), amendment(total_tokens=2 * TOTAL), False),
+        (state(TOTAL), amendment(learning_rate=0.1), True),
+        (state(TOTAL), amendment(rollback_number=2), False),
+        (state(5, is_stopped=True), amendment(), False),
+        (state(5, is_stopped=True), amendment(number=1), True),
+    ],
+)
 def test_a_version_is_final_until_the_owner_continues_or_rolls_back(make_run, at, newest, final):
     assert is_final(make_run({"total_tokens": TOTAL, "warmup_tokens": 0}), at, newest) is final
 
@@ -46,9 +49,16 @@ def test_only_formats_of_earlier_releases_allow_a_small_round_after_the_end(make
     assert max_closing_tokens(run, state(TOTAL)) == tokens
 
 
-@pytest.mark.parametrize(("versions", "tokens", "peers", "stale"), [
-    (2, 2000, 1, False), (1, 5000, 1, True), (1, 5000, 8, False), (2, 10_000, 8, True), (65, 65, 1, True),
-])
+@pytest.mark.parametrize(
+    ("versions", "tokens", "peers", "stale"),
+    [
+        (2, 2000, 1, False),
+        (1, 5000, 1, True),
+        (1, 5000, 8, False),
+        (2, 10_000, 8, True),
+        (65, 65, 1, True),
+    ],
+)
 def test_staleness_is_measured_in_rounds_and_as_a_share_of_the_run(make_run, versions, tokens, peers, stale):
     run = make_run({"total_tokens": TOTAL, "warmup_tokens": 0}, tokens_per_round=1000)
     run = replace(run, averaging=replace(run.averaging, adaptive=True))

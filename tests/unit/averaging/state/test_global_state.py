@@ -47,8 +47,10 @@ def test_any_single_bit_changes_the_digest(tensor: int, index: int, bit: int) ->
 def test_version_tokens_and_fragment_change_the_digest() -> None:
     state = state_of(300)
     others = [
-        dataclasses.replace(state, fragment=3), dataclasses.replace(state, version=8),
-        dataclasses.replace(state, tokens=901), dataclasses.replace(state, weights=state.buffers[0]),
+        dataclasses.replace(state, fragment=3),
+        dataclasses.replace(state, version=8),
+        dataclasses.replace(state, tokens=901),
+        dataclasses.replace(state, weights=state.buffers[0]),
         dataclasses.replace(state, weights=state.buffers[0], buffers=(state.weights,)),
         dataclasses.replace(state, buffers=()),
     ]
@@ -81,7 +83,7 @@ def test_the_digest_is_what_the_docstring_says() -> None:
     for values in (state.weights, *state.buffers):
         raw = values.numpy().tobytes()
         hashes += b"".join(
-            hashlib.sha256(raw[at:at + STATE_CHUNK_BYTES]).digest() for at in range(0, len(raw), STATE_CHUNK_BYTES)
+            hashlib.sha256(raw[at : at + STATE_CHUNK_BYTES]).digest() for at in range(0, len(raw), STATE_CHUNK_BYTES)
         )
     tip = b"swarm state\0" + struct.pack("<IQQ", 3, 2**40, 10**15)
     assert state.digest == hashlib.sha256(tip + hashes).hexdigest()

@@ -14,9 +14,9 @@ fixed = settings(max_examples=60, derandomize=True, deadline=None)
 
 shapes = st.lists(st.integers(1, 30), min_size=1, max_size=3).map(tuple)
 fragments = st.lists(st.tuples(shapes, st.booleans()), min_size=1, max_size=8).map(
-    lambda tensors: FragmentSpec(0, (0, 1), tuple(
-        TensorSpec(f"t{i}", shape, fine) for i, (shape, fine) in enumerate(tensors)
-    ))
+    lambda tensors: FragmentSpec(
+        0, (0, 1), tuple(TensorSpec(f"t{i}", shape, fine) for i, (shape, fine) in enumerate(tensors))
+    )
 )
 
 
@@ -54,8 +54,8 @@ def test_flatten_and_views_are_each_other_backwards(fragment: FragmentSpec) -> N
     assert all(torch.equal(seen[name], tensors[name]) for name in tensors)
     used = torch.zeros(layout.numel, dtype=torch.bool)
     for slot in layout.slots:
-        assert not used[slot.start:slot.start + slot.numel].any(), "no value lies in two slots"
-        used[slot.start:slot.start + slot.numel] = True
+        assert not used[slot.start : slot.start + slot.numel].any(), "no value lies in two slots"
+        used[slot.start : slot.start + slot.numel] = True
     assert torch.count_nonzero(flat[~used]) == 0, "padding is zero"
     assert int(used.sum()) == layout.num_parameters
 
@@ -103,7 +103,9 @@ def test_decay_applies_to_matrices_only(layout: FragmentLayout) -> None:
 
 def test_the_layout_by_hand(layout: FragmentLayout) -> None:
     assert [(slot.name, slot.start, slot.numel) for slot in layout.slots] == [
-        ("bias", 0, 10), ("norm", 10, 7), ("matrix", 256, 300),
+        ("bias", 0, 10),
+        ("norm", 10, 7),
+        ("matrix", 256, 300),
     ]
     assert (layout.num_fine_blocks, layout.num_blocks, layout.numel) == (1, 3, 768)
     assert [layout.fine_in(0, 1), layout.fine_in(0, 3), layout.fine_in(1, 3), layout.fine_in(2, 2)] == [1, 1, 0, 0]

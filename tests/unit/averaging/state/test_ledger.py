@@ -25,10 +25,17 @@ from swarm.codec.quantise import QuantisedVector
 from swarm.host.retention import MAX_OWN_CONTRIBUTIONS, MINIMAL_RETENTION
 from swarm.model.fragments import FragmentSpec, TensorSpec
 
-LAYOUT = fragment_layout(FragmentSpec(0, (0, 1), (
-    TensorSpec("bias", (10,), needs_more_bits=True), TensorSpec("matrix", (20, 15), needs_more_bits=False),
-    TensorSpec("norm", (7,), needs_more_bits=True),
-)))
+LAYOUT = fragment_layout(
+    FragmentSpec(
+        0,
+        (0, 1),
+        (
+            TensorSpec("bias", (10,), needs_more_bits=True),
+            TensorSpec("matrix", (20, 15), needs_more_bits=False),
+            TensorSpec("norm", (7,), needs_more_bits=True),
+        ),
+    )
+)
 TOLERANCE = 2e-5
 """fp32 weights of about 1 that are moved a hundred times; what is learnt in one step is 50 times as much"""
 
@@ -193,7 +200,7 @@ class OnePeer(RuleBasedStateMachine):
         """Openings that were passed over, and may be in a history that has parted from this one when they were made."""
         keys = self.keys()
         passed_over = [self.offers[sent.proposal_id] for sent in self.ledger._passed_over]
-        return [offer.key for offer in passed_over if keys[:len(offer.before)] == offer.before]
+        return [offer.key for offer in passed_over if keys[: len(offer.before)] == offer.before]
 
     def keys(self) -> list[str]:
         return [offer.key if offer is not None else "" for offer in self.history]
@@ -203,7 +210,7 @@ class OnePeer(RuleBasedStateMachine):
     def come_back_to_a_history_that_was_left(self, data: st.DataObject) -> None:
         """It has a contribution that this one passed over, and nothing of what came here since."""
         offer = self.offers[data.draw(st.sampled_from(self.left_behind()))]
-        gone = [other for other in self.history[len(offer.before):] if other is not None]
+        gone = [other for other in self.history[len(offer.before) :] if other is not None]
         newest = self.newest[0] if self.newest is not None else None
         self.ledger.adopt(
             self.next_state(self.ledger.state, versions=5), absorbed=[offer.key], lost=[other.key for other in gone]
@@ -212,7 +219,7 @@ class OnePeer(RuleBasedStateMachine):
             if other is not newest:
                 self.rounding += other.contribution.absorbed_values().double() - other.said
         self.rounding -= offer.contribution.absorbed_values().double() - offer.said
-        self.history[len(offer.before):] = [offer]
+        self.history[len(offer.before) :] = [offer]
         self.jumped()
 
     @precondition(lambda self: self.newest is not None)
@@ -330,7 +337,7 @@ def peer(layout: FragmentLayout) -> tuple[Ledger, dict[str, torch.nn.Parameter]]
 
 
 def test_weights_after_a_commit_keep_what_was_learnt_meanwhile(
-    peer: tuple[Ledger, dict[str, torch.nn.Parameter]]
+    peer: tuple[Ledger, dict[str, torch.nn.Parameter]],
 ) -> None:
     """w += (G' - G) + (d if included else 0)."""
     for included in (True, False):
@@ -354,7 +361,7 @@ def test_weights_after_a_commit_keep_what_was_learnt_meanwhile(
 
 
 def test_books_change_at_once_and_working_weights_at_the_next_boundary(
-    peer: tuple[Ledger, dict[str, torch.nn.Parameter]]
+    peer: tuple[Ledger, dict[str, torch.nn.Parameter]],
 ) -> None:
     """A microbatch may take longer than several rounds."""
     ledger, parameters = peer
@@ -389,7 +396,7 @@ def test_contributing_changes_nothing(peer: tuple[Ledger, dict[str, torch.nn.Par
 
 
 def test_of_proposals_that_came_to_nothing_only_what_was_sent_is_kept(
-    peer: tuple[Ledger, dict[str, torch.nn.Parameter]]
+    peer: tuple[Ledger, dict[str, torch.nn.Parameter]],
 ) -> None:
     ledger, parameters = peer
     before = LAYOUT.flatten(parameters)

@@ -168,18 +168,26 @@ def test_who_sees_only_the_newest_version_takes_the_same_step(make_run: MakeRun)
     run = make_run({"total_tokens": 10**9}, outer_momentum=0.9)
     few, many = {"a": 100}, dict.fromkeys("abcd", 100)
     states = advanced(run, few, few, many, many)
-    for before, after, contributions, number in zip(states, states[1:], [few, few, many, many], range(1, 5),
-                                                    strict=False):
-        copy = GlobalState(2, before.version, before.tokens, before.weights.clone(),
-                           tuple(buffer.clone() for buffer in before.buffers), tuple(before.contributor_history))
+    for before, after, contributions, number in zip(
+        states, states[1:], [few, few, many, many], range(1, 5), strict=False
+    ):
+        copy = GlobalState(
+            2,
+            before.version,
+            before.tokens,
+            before.weights.clone(),
+            tuple(buffer.clone() for buffer in before.buffers),
+            tuple(before.contributor_history),
+        )
         again = outer_step.advance(
             run, copy, dict(reversed(contributions.items())), vector(number, 0.01), torch.zeros(N)
         )
         assert again.digest == after.digest
     assert torch.equal(states[3].buffers[0], vector(3, 0.01)), "three of four were new"
     assert not torch.equal(states[4].buffers[0], vector(4, 0.01)), "and then they were not"
-    never = advanced(dataclasses.replace(run, averaging=dataclasses.replace(run.averaging, momentum_restart=1.0)),
-                     few, few, many)
+    never = advanced(
+        dataclasses.replace(run, averaging=dataclasses.replace(run.averaging, momentum_restart=1.0)), few, few, many
+    )
     assert not torch.equal(never[3].buffers[0], vector(3, 0.01))
 
 
@@ -193,8 +201,15 @@ def test_sync_equals_torch_adamw(make_run: MakeRun, warmup: int) -> None:
     """60 steps with warm-up, cosine and decay of matrices only, as one process with torch.optim.AdamW would do."""
     tokens = 10
     run = make_run(
-        {"learning_rate": 1e-2, "warmup_tokens": warmup, "total_tokens": 500, "weight_decay": 0.3,
-         "betas": (0.9, 0.95)}, mode="sync", bits=32,
+        {
+            "learning_rate": 1e-2,
+            "warmup_tokens": warmup,
+            "total_tokens": 500,
+            "weight_decay": 0.3,
+            "betas": (0.9, 0.95),
+        },
+        mode="sync",
+        bits=32,
     )
     decay = torch.zeros(N)
     decay[:400] = 1
@@ -227,7 +242,10 @@ def test_the_same_bits_with_any_number_of_threads(make_run: MakeRun, sync: bool)
         for threads in (1, 2):
             torch.set_num_threads(threads)
             new, buffers = outer_step.apply(
-                step_of(run, 5, 50, 60), inputs[0], [i.abs() for i in inputs[1:3 if sync else 2]], inputs[3],
+                step_of(run, 5, 50, 60),
+                inputs[0],
+                [i.abs() for i in inputs[1 : 3 if sync else 2]],
+                inputs[3],
                 torch.ones(200_000),
             )
             results.append([new, *buffers])
@@ -238,14 +256,18 @@ def test_the_same_bits_with_any_number_of_threads(make_run: MakeRun, sync: bool)
 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(
-    warmup=st.integers(0, 10_000), total=st.integers(1, 100_000), floor=st.floats(0, 1),
+    warmup=st.integers(0, 10_000),
+    total=st.integers(1, 100_000),
+    floor=st.floats(0, 1),
     tokens=st.lists(st.integers(0, 200_000), min_size=2, max_size=8),
 )
 def test_the_schedule_rises_then_falls(warmup: int, total: int, floor: float, tokens: list[int]) -> None:
     from swarm.config import DataConfig, ModelConfig, TrainConfig
 
     run = RunConfig(
-        name="test", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True),
+        name="test",
+        model=ModelConfig(config={"model_type": "gptj"}),
+        data=DataConfig(stdlib=True),
         train=TrainConfig(learning_rate=0.01, warmup_tokens=warmup, total_tokens=total, final_learning_rate=floor),
     )
     rates = [(t, learning_rate(run, t)) for t in sorted(tokens)]
@@ -272,8 +294,16 @@ def test_the_schedule_at_its_corners(make_run: MakeRun) -> None:
 
 @pytest.mark.parametrize(
     ("rounds", "rate", "momentum"),
-    [(0.2, 1.0, 0.0), (1, 1.0, 0.0), (7, 1.0, 0.0), (18, 1.0, 0.61), (35, 1.0, 0.8), (49, 0.98, 0.86), (70, 0.7, 0.9),
-     (10_000, 0.7, 0.9)],
+    [
+        (0.2, 1.0, 0.0),
+        (1, 1.0, 0.0),
+        (7, 1.0, 0.0),
+        (18, 1.0, 0.61),
+        (35, 1.0, 0.8),
+        (49, 0.98, 0.86),
+        (70, 0.7, 0.9),
+        (10_000, 0.7, 0.9),
+    ],
 )
 def test_the_longer_the_run_the_longer_the_memory(
     make_run: MakeRun, rounds: float, rate: float, momentum: float
@@ -299,8 +329,15 @@ def test_what_is_said_holds_and_the_rest_follows(make_run: MakeRun) -> None:
 
 @pytest.mark.parametrize(
     ("tokens", "rate", "momentum"),
-    [(1_000, 1.0, 0.0), (7_000, 1.0, 0.0), (14_000, 1.0, 0.5), (28_000, 1.0, 0.75), (34_999, 1.0, 0.8),
-     (35_000, 1.0, 0.8), (99_000, 1.0, 0.8)],
+    [
+        (1_000, 1.0, 0.0),
+        (7_000, 1.0, 0.0),
+        (14_000, 1.0, 0.5),
+        (28_000, 1.0, 0.75),
+        (34_999, 1.0, 0.8),
+        (35_000, 1.0, 0.8),
+        (99_000, 1.0, 0.8),
+    ],
 )
 def test_from_drawn_weights_the_memory_grows_with_what_is_trained(
     make_run: MakeRun, tokens: int, rate: float, momentum: float
@@ -332,9 +369,7 @@ def test_no_average_moves_the_weights_more_than_seven_times_as_far(rounds: float
 
 @pytest.mark.parametrize(("first", "ramp"), [(1000, 10_000), (250, 10_000), (250, 40_000), (500, 10**6), (999, 1)])
 def test_rounds_that_grow_are_counted_as_they_are_opened(make_run: MakeRun, first: int, ramp: int) -> None:
-    run = make_run(
-        {"total_tokens": 40_000}, tokens_per_round=1000, first_round_tokens=first, ramp_tokens=ramp
-    )
+    run = make_run({"total_tokens": 40_000}, tokens_per_round=1000, first_round_tokens=first, ramp_tokens=ramp)
     tokens = rounds = 0
     while tokens < run.train.total_tokens:
         tokens += round_tokens(run.averaging, tokens)

@@ -47,9 +47,9 @@ def test_every_peer_opens_about_as_often() -> None:
     assert all(140 < first[name] < 260 for name in names)
     orders = {tuple(policy.rendezvous_order(names, fragment=0, version=version)) for version in range(1, 60)}
     assert len(orders) > 30, "each round has another order"
-    assert policy.rendezvous_order(
-        names, fragment=0, version=11
-    ) != policy.rendezvous_order(names, fragment=1, version=11)
+    assert policy.rendezvous_order(names, fragment=0, version=11) != policy.rendezvous_order(
+        names, fragment=1, version=11
+    )
 
 
 def due_at(run: RunConfig, fragment: int, *, step: int = 0) -> list[int]:
@@ -71,12 +71,15 @@ def lengths(commits: list[int]) -> list[int]:
 def test_fragments_take_turns_from_the_first_round_on(make_run: MakeRun) -> None:
     run = make_run({"total_tokens": 10_000}, tokens_per_round=1000)
     assert [due_at(run, fragment)[:3] for fragment in range(4)] == [
-        [250, 1250, 2250], [500, 1500, 2500], [750, 1750, 2750], [1000, 2000, 3000]
+        [250, 1250, 2250],
+        [500, 1500, 2500],
+        [750, 1750, 2750],
+        [1000, 2000, 3000],
     ]
     assert {
-        policy.target_tokens(
-            run, fragment=f, version=v, tokens=9_900, staggered=False
-        ) for f in range(4) for v in (0, 3)
+        policy.target_tokens(run, fragment=f, version=v, tokens=9_900, staggered=False)
+        for f in range(4)
+        for v in (0, 3)
     } == {1000}, "sync runs: a step is a step"
     many = dataclasses.replace(make_run(tokens_per_round=1), fragments=256)
     assert policy.target_tokens(many, fragment=0, version=0, tokens=0, staggered=True) == 1, "never zero"
@@ -99,7 +102,8 @@ def test_every_fragment_has_one_last_round_in_which_nothing_is_cut_short(
     """Whatever a step is: the plain average comes once, or once more for what was only estimated."""
     total = length * rounds
     run = dataclasses.replace(
-        RUN, train=dataclasses.replace(RUN.train, total_tokens=total),
+        RUN,
+        train=dataclasses.replace(RUN.train, total_tokens=total),
         averaging=dataclasses.replace(RUN.averaging, tokens_per_round=length),
     )
     commits = [0, *due_at(run, fragment, step=step)]
@@ -116,7 +120,7 @@ def test_rounds_grow_from_a_fresh_start_and_then_stay(make_run: MakeRun) -> None
         found = lengths(due_at(run, fragment))
         growing = [length for length in found[1:-1] if length < 8_000]
         assert growing == sorted(growing) and 1_000 <= growing[0] < 1_200 and 10 < len(growing) < 20
-        assert set(found[1 + len(growing):-1]) == {8_000}, "from the end of the ramp on"
+        assert set(found[1 + len(growing) : -1]) == {8_000}, "from the end of the ramp on"
     assert policy.round_tokens(run.averaging, 25_000) == 4_500
     assert [policy.round_tokens(run.averaging, tokens) for tokens in (0, 50_000, 10**9)] == [1_000, 8_000, 8_000]
 
@@ -186,8 +190,10 @@ def test_every_reducer_gets_its_first_part_before_anybody_its_second(num_blocks:
     waves = policy.waves(of_parts)
     assert sorted(part for wave in waves for part in wave) == list(range(len(of_parts)))
     for wave in waves:
-        assert sorted({of_parts[part] for part in wave}) == sorted(of_parts[part] for part in wave) == sorted(
-            set(of_parts)
+        assert (
+            sorted({of_parts[part] for part in wave})
+            == sorted(of_parts[part] for part in wave)
+            == sorted(set(of_parts))
         )
     for reducer in set(of_parts):
         order = [part for wave in waves for part in wave if of_parts[part] == reducer]
@@ -250,14 +256,17 @@ def test_the_deadline_grows_with_the_spread_up_to_twice_the_longest() -> None:
     assert policy.deadline_s([20.0, 1.0, 10.0], bytes_each=0) == pytest.approx(40.0), "three say little of their spread"
 
 
-@pytest.mark.parametrize(("reaches", "leading"), [
-    ({"a": "public", "b": "", "c": "punched"}, "abc"),
-    ({"a": "public", "b": "", "c": "punched", "d": "outbound"}, "ab"),
-    ({"a": "public", "d": "outbound"}, "a"),
-    ({"c": "punched", "e": "punched"}, "ce"),
-    ({"c": "punched", "d": "outbound"}, "cd"),  # nobody whom all can dial: better anybody than nobody
-    ({"d": "outbound"}, "d"),
-])
+@pytest.mark.parametrize(
+    ("reaches", "leading"),
+    [
+        ({"a": "public", "b": "", "c": "punched"}, "abc"),
+        ({"a": "public", "b": "", "c": "punched", "d": "outbound"}, "ab"),
+        ({"a": "public", "d": "outbound"}, "a"),
+        ({"c": "punched", "e": "punched"}, "ce"),
+        ({"c": "punched", "d": "outbound"}, "cd"),  # nobody whom all can dial: better anybody than nobody
+        ({"d": "outbound"}, "d"),
+    ],
+)
 def test_who_leads_can_be_dialled_by_all(reaches: dict[str, str], leading: str) -> None:
     assert policy.reachable_by_all(reaches) == list(leading)
 
@@ -290,9 +299,9 @@ def test_of_many_others_have_their_turn_each_time_and_nobody_is_left_out_for_lon
     peers = [f"peer {number}" for number in range(150)]
     turns = [policy.select_members(peers, fragment=0, version=version, most=50) for version in range(1, 31)]
     assert all(len(set(turn)) == 50 and set(turn) <= set(peers) for turn in turns)
-    assert turns[0] == policy.select_members(
-        peers[::-1], fragment=0, version=1, most=50
-    ), "every opener would invite the same"
+    assert turns[0] == policy.select_members(peers[::-1], fragment=0, version=1, most=50), (
+        "every opener would invite the same"
+    )
     times = [sum(peer in turn for turn in turns) for peer in peers]
     assert min(times) >= 3 and max(times) <= 18 and sum(times) == 30 * 50
 
@@ -338,10 +347,16 @@ def test_it_is_the_round_that_takes_all_that_is_left(make_run: MakeRun) -> None:
 # ---- formats ----
 
 
-@pytest.mark.parametrize(("floor", "holders", "format_"), [
-    (1, [], 2), (1, [[1, 2], [1, 2]], 2), (1, [[1, 2], [1, 1]], 1), (1, [[1, 9], [2, 7]], 2),
-    (2, [[1, 2], [1, 1]], 2),
-])
+@pytest.mark.parametrize(
+    ("floor", "holders", "format_"),
+    [
+        (1, [], 2),
+        (1, [[1, 2], [1, 2]], 2),
+        (1, [[1, 2], [1, 1]], 1),
+        (1, [[1, 9], [2, 7]], 2),
+        (2, [[1, 2], [1, 1]], 2),
+    ],
+)
 def test_a_round_has_the_newest_format_that_all_holders_speak(
     make_run: MakeRun, floor: int, holders: list[list[int]], format_: int
 ) -> None:

@@ -27,7 +27,8 @@ STEPPED = {
     "sync": "5ff7401a29e2f756",
 }
 MODES = {
-    "plain": {"outer_momentum": 0.0, "outer_learning_rate": 0.7}, "momentum": {"outer_momentum": 0.9},
+    "plain": {"outer_momentum": 0.0, "outer_learning_rate": 0.7},
+    "momentum": {"outer_momentum": 0.9},
     "sync": {"mode": "sync", "bits": 32},
 }
 

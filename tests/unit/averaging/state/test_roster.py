@@ -20,10 +20,17 @@ BASE = "1" * 64
 
 
 def run_with(seats: int = 8, **more: object) -> RunConfig:
-    return RunConfig(**{
-        "name": "seats", "model": ModelConfig(config={"model_type": "gptj"}), "data": DataConfig(stdlib=True),
-        "format": 3, "access": AccessConfig(IDS[0], "open"), "averaging": AveragingConfig(seats=seats), **more,
-    })
+    return RunConfig(
+        **{
+            "name": "seats",
+            "model": ModelConfig(config={"model_type": "gptj"}),
+            "data": DataConfig(stdlib=True),
+            "format": 3,
+            "access": AccessConfig(IDS[0], "open"),
+            "averaging": AveragingConfig(seats=seats),
+            **more,
+        }
+    )
 
 
 RUN = run_with()
@@ -68,14 +75,14 @@ def test_a_place_in_the_reserve_ends_if_its_peer_never_arrives() -> None:
 
 @pytest.mark.parametrize("seats", [8, 48])
 def test_all_take_turns_and_the_roster_stays_within_one_round(seats: int) -> None:
-    run, waiting, trained = run_with(seats), IDS[seats:seats + 30], set()
+    run, waiting, trained = run_with(seats), IDS[seats : seats + 30], set()
     roster = after(None, workers=IDS[:seats], signers=IDS, endorsed=IDS[:seats], run=run)
     for number in range(100):
         roster = after(roster, endorsed=waiting, run=run, base=f"{number:064}")
-        waiting = [p for p in dict.fromkeys([*waiting, *IDS[:seats + 30]]) if p not in roster.peers]
+        waiting = [p for p in dict.fromkeys([*waiting, *IDS[: seats + 30]]) if p not in roster.peers]
         assert len(roster.seats) <= 62 and len(roster.committee) == seats and IDS[0] in roster.committee
         trained.update(roster.committee)
-    assert trained == set(IDS[:seats + 30])
+    assert trained == set(IDS[: seats + 30])
     stored = ControlState(roster=roster).canonical()
     assert records.parse(ControlState, json.loads(stored)).roster.hash == roster.hash and len(stored) < 8000
 
@@ -113,18 +120,22 @@ def test_each_seat_is_the_first_opener_equally_often_whatever_its_key() -> None:
 
 
 def test_seats_do_not_change_the_id_of_a_run_that_does_not_set_them(tmp_path) -> None:
-    assert b"seats\":" not in canonical_json(run_with(48)) and b"min_round_s" not in canonical_json(RUN)
+    assert b'seats":' not in canonical_json(run_with(48)) and b"min_round_s" not in canonical_json(RUN)
     path = tmp_path / "run.yaml"
     path.write_text("name: x\nmodel: {config: {model_type: gptj}}\ndata: {stdlib: true}\naveraging: {seats: 4}\n")
     assert load_run(path).format == 3
 
 
-@pytest.mark.parametrize(("changes", "words"), [
-    ({"format": 2}, "need format 3"), ({"averaging": AveragingConfig(seats=49)}, "2 to 48"),
-    ({"averaging": AveragingConfig(seats=1)}, "2 to 48"),
-    ({"averaging": AveragingConfig(min_round_s=-1)}, "0 to 86400"),
-    ({"averaging": AveragingConfig(seats=4, mode="sync", bits=32)}, "mode local"),
-])
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        ({"format": 2}, "need format 3"),
+        ({"averaging": AveragingConfig(seats=49)}, "2 to 48"),
+        ({"averaging": AveragingConfig(seats=1)}, "2 to 48"),
+        ({"averaging": AveragingConfig(min_round_s=-1)}, "0 to 86400"),
+        ({"averaging": AveragingConfig(seats=4, mode="sync", bits=32)}, "mode local"),
+    ],
+)
 def test_impossible_seats_are_refused(changes: dict, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         dataclasses.replace(RUN, **changes)

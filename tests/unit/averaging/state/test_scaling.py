@@ -79,10 +79,18 @@ def test_a_peer_expects_the_others_to_keep_its_pace():
     assert scaling.progress_per_token(history, "newcomer") == 1
 
 
-@pytest.mark.parametrize("pending, tokens, is_due", [
-    ([999, 999, 999], 0, False), ([1000, 1], 0, True), ([9999, 0], 0, False), ([10_000, 0], 0, True),
-    ([300, 300], 199_500, True), ([200, 200], 199_500, False), ([300, 300], 200_000, False),
-])
+@pytest.mark.parametrize(
+    "pending, tokens, is_due",
+    [
+        ([999, 999, 999], 0, False),
+        ([1000, 1], 0, True),
+        ([9999, 0], 0, False),
+        ([10_000, 0], 0, True),
+        ([300, 300], 199_500, True),
+        ([200, 200], 199_500, False),
+        ([300, 300], 200_000, False),
+    ],
+)
 def test_a_round_is_due_by_the_fastest_peer_or_at_the_end(run, pending, tokens, is_due):
     assert scaling.is_round_due(run, pending, fragment=0, version=3, tokens=tokens) == is_due
 

@@ -7,12 +7,15 @@ from swarm.averaging.state.unlinked import UNLINKED_S, UnlinkedReducers
 APART = {"a": {"b"}, "b": {"a"}, "c": set()}
 
 
-@pytest.mark.parametrize(("missing", "reducers"), [
-    (APART, "c"),
-    pytest.param({"a": {"b", "c"}, "b": set(), "c": set()}, "abc", id="one accuses all"),
-    pytest.param({"a": {"b", "c"}, "b": {"a", "c"}, "c": {"a", "b"}}, "abc", id="all are late"),
-    pytest.param({"a": {"b"}, "c": set()}, "abc", id="one is gone"),
-])
+@pytest.mark.parametrize(
+    ("missing", "reducers"),
+    [
+        (APART, "c"),
+        pytest.param({"a": {"b", "c"}, "b": set(), "c": set()}, "abc", id="one accuses all"),
+        pytest.param({"a": {"b", "c"}, "b": {"a", "c"}, "c": {"a", "b"}}, "abc", id="all are late"),
+        pytest.param({"a": {"b"}, "c": set()}, "abc", id="one is gone"),
+    ],
+)
 def test_only_two_that_miss_each_other_lose_their_parts(missing, reducers):
     unlinked = UnlinkedReducers()
     unlinked.note(missing, 0)

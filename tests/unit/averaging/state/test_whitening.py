@@ -52,10 +52,16 @@ def in_fp64(tall):
     return (left * (even * singular.norm() / even.norm()) @ right).float()
 
 
-@pytest.mark.parametrize("matrix", [
-    drawn(300, 200) * torch.logspace(0, -3, 200), drawn(300, 3) @ drawn(3, 200),
-    drawn(2500, 100) * (torch.arange(2500) % 9 == 1)[:, None], drawn(2500, 100) * (torch.arange(2500) < 20)[:, None],
-], ids=["steep spectrum", "low rank", "sparse rows", "fewer changed rows than columns"])
+@pytest.mark.parametrize(
+    "matrix",
+    [
+        drawn(300, 200) * torch.logspace(0, -3, 200),
+        drawn(300, 3) @ drawn(3, 200),
+        drawn(2500, 100) * (torch.arange(2500) % 9 == 1)[:, None],
+        drawn(2500, 100) * (torch.arange(2500) < 20)[:, None],
+    ],
+    ids=["steep spectrum", "low rank", "sparse rows", "fewer changed rows than columns"],
+)
 @pytest.mark.parametrize("converges", [True, False])
 def test_the_result_is_that_of_an_exact_decomposition(matrix, converges, monkeypatch):
     eigh = torch.linalg.eigh
@@ -77,10 +83,20 @@ def test_tokens_that_were_not_seen_stay_zero():
     assert not whitened(embedding)[20:].any()
 
 
-@pytest.mark.parametrize("tensor", [
-    drawn(9), drawn(2, 3, 4), torch.zeros(9, 4), drawn(90, 1) @ drawn(1, 40), 1e-30 * drawn(9, 4), 1e30 * drawn(9, 4),
-    torch.full((9, 4), math.nan), torch.full((9, 4), math.inf),
-], ids=["vector", "no matrix", "zero", "rank 1", "tiny", "huge", "nan", "inf"])
+@pytest.mark.parametrize(
+    "tensor",
+    [
+        drawn(9),
+        drawn(2, 3, 4),
+        torch.zeros(9, 4),
+        drawn(90, 1) @ drawn(1, 40),
+        1e-30 * drawn(9, 4),
+        1e30 * drawn(9, 4),
+        torch.full((9, 4), math.nan),
+        torch.full((9, 4), math.inf),
+    ],
+    ids=["vector", "no matrix", "zero", "rank 1", "tiny", "huge", "nan", "inf"],
+)
 def test_what_cannot_be_whitened_stays(tensor):
     torch.testing.assert_close(whitened(tensor), tensor, equal_nan=True, atol=1e-3, rtol=1e-3)
 

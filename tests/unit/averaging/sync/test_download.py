@@ -50,8 +50,15 @@ class Wire:
         self.most_in_flight = 0
 
     async def call(
-        self, peer_id: str, method: str, header: dict[str, Any] | None = None, body: bytes = b"", *,
-        deadline_s: float, max_answer: int = 0, maddrs: Iterable[str] = (),
+        self,
+        peer_id: str,
+        method: str,
+        header: dict[str, Any] | None = None,
+        body: bytes = b"",
+        *,
+        deadline_s: float,
+        max_answer: int = 0,
+        maddrs: Iterable[str] = (),
     ) -> tuple[dict[str, Any], bytes]:
         assert header is not None and deadline_s > 0
         self.in_flight[peer_id] += method == "chunk"
@@ -185,9 +192,7 @@ def test_a_donor_without_that_version_is_passed_over() -> None:
 
 def test_when_all_donors_die_it_says_how_much_is_missing() -> None:
     state = state_of()
-    wire = Wire(
-        {"a": donor_of(state), "b": donor_of(state)}, {"a": dying_after(1), "b": dying_after(2)}
-    )
+    wire = Wire({"a": donor_of(state), "b": donor_of(state)}, {"a": dying_after(1), "b": dying_after(2)})
     with pytest.raises(StateError, match=f"{state.num_chunks - 3} of {state.num_chunks} chunks are missing"):
         fetch(wire, wanted_of(state), ["a", "b"])
 
@@ -206,19 +211,22 @@ def manifest_fault(change: Callable[[dict[str, Any], bytes], Answer]) -> Fault:
     return fault
 
 
-@pytest.mark.parametrize("change", [
-    lambda header, hashes: ({**header, "version": 8}, hashes),
-    lambda header, hashes: ({**header, "tokens": 701}, hashes),
-    lambda header, hashes: ({"version": 7}, hashes),
-    lambda header, hashes: ({**header, "version": -7}, hashes),
-    lambda header, hashes: ({**header, "version": "7"}, hashes),
-    lambda header, hashes: ({**header, "version": 2**64}, hashes),
-    lambda header, hashes: ({**header, "tokens": 10**400}, hashes),
-    lambda header, hashes: (header, hashes[:-32]),
-    lambda header, hashes: (header, hashes[:-1] + b"x"),
-    lambda header, hashes: (header, hashes[32:64] + hashes[:32] + hashes[64:]),
-    lambda header, hashes: (header, b""),
-])
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda header, hashes: ({**header, "version": 8}, hashes),
+        lambda header, hashes: ({**header, "tokens": 701}, hashes),
+        lambda header, hashes: ({"version": 7}, hashes),
+        lambda header, hashes: ({**header, "version": -7}, hashes),
+        lambda header, hashes: ({**header, "version": "7"}, hashes),
+        lambda header, hashes: ({**header, "version": 2**64}, hashes),
+        lambda header, hashes: ({**header, "tokens": 10**400}, hashes),
+        lambda header, hashes: (header, hashes[:-32]),
+        lambda header, hashes: (header, hashes[:-1] + b"x"),
+        lambda header, hashes: (header, hashes[32:64] + hashes[:32] + hashes[64:]),
+        lambda header, hashes: (header, b""),
+    ],
+)
 def test_a_manifest_that_does_not_match_the_digest_is_refused(change: Any) -> None:
     """Before any chunk is asked for; and the next donor's is taken."""
     state = state_of()
@@ -263,10 +271,18 @@ def test_who_has_contributed_comes_along() -> None:
     assert tip.digest == state.digest
 
 
-@pytest.mark.parametrize("lie", [
-    [], contributor_history.to_json(ROLL[:-1]), [{**vars(ROLL[0]), "trained": 1}],
-    contributor_history.to_json(ROLL) * 3, "x", None, [[[]]],
-])
+@pytest.mark.parametrize(
+    "lie",
+    [
+        [],
+        contributor_history.to_json(ROLL[:-1]),
+        [{**vars(ROLL[0]), "trained": 1}],
+        contributor_history.to_json(ROLL) * 3,
+        "x",
+        None,
+        [[[]]],
+    ],
+)
 def test_a_donor_that_lies_about_it_is_passed_over(lie: object) -> None:
     state = dataclasses.replace(state_of(), contributor_history=ROLL)
 
@@ -282,7 +298,11 @@ def test_a_donor_that_lies_about_it_is_passed_over(lie: object) -> None:
 def test_chunks_written_one_by_one_make_the_state() -> None:
     state = state_of()
     transfer = module._Transfer(
-        wanted_of(state), 7, 700, state.chunk_hashes, [torch.full((NUMEL,), float("nan")) for _ in range(2)],
+        wanted_of(state),
+        7,
+        700,
+        state.chunk_hashes,
+        [torch.full((NUMEL,), float("nan")) for _ in range(2)],
         list(range(state.num_chunks)),
     )
     for index in reversed(range(state.num_chunks)):
@@ -302,7 +322,7 @@ def test_a_donor_keeps_an_old_version_while_somebody_downloads_it() -> None:
     for index in range(old.num_chunks):
         now[0] += LEASE_S * 0.9  # slow, but never silent for long
         data = donor.chunk(old.digest, index)
-        assert hashlib.sha256(data).digest() == old.chunk_hashes[index * 32:index * 32 + 32]
+        assert hashlib.sha256(data).digest() == old.chunk_hashes[index * 32 : index * 32 + 32]
     now[0] += LEASE_S * 1.1
     with pytest.raises(PeerRefused, match="no longer has that version"):
         donor.chunk(old.digest, 0)

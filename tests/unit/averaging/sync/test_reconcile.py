@@ -33,9 +33,7 @@ def tip_of(peer: Peer) -> Tip:
 
 
 async def fates(of: Peer, to: Peer, donors: list[Peer]) -> Reconciliation:
-    return await reconcile_with(
-        of.averager.context, held(of).applier, tip_of(to), donors=[peer.id for peer in donors]
-    )
+    return await reconcile_with(of.averager.context, held(of).applier, tip_of(to), donors=[peer.id for peer in donors])
 
 
 def only_downloaded(peer: Peer) -> None:
@@ -94,6 +92,7 @@ def test_what_came_after_the_fork_is_lost_and_no_more(tell: Tell, together: int,
 
 def test_one_question_is_enough_where_the_other_remembers_only_what_is_new(tell: Tell) -> None:
     """Found by scripts/faults.py: it was asked for one version after the other, and then the state was gone."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=2, apart=5)
         for peer in many:
@@ -126,6 +125,7 @@ def test_nothing_of_a_newcomer_can_be_lost_and_nobody_is_asked(tell: Tell) -> No
 
 def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell) -> None:
     """Found by scripts/faults.py: what it could not tell was taken to be common, and so lost."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=3)
         only_downloaded(many[0])
@@ -138,6 +138,7 @@ def test_a_donor_that_has_only_downloaded_cannot_tell_but_another_can(tell: Tell
 
 def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> None:
     """Found by scripts/faults.py: while it was downloaded they moved on, and what it had of this peer was lost."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         gone = tip_of(many[0]).model_copy(update={"digest": "ab" * 32})
@@ -151,6 +152,7 @@ def test_nobody_moves_to_a_version_that_its_donors_have_given_up(tell: Tell) -> 
 
 def test_what_nobody_can_tell_any_more_counts_as_common(tell: Tell) -> None:
     """Better not counted than counted twice."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         for peer in many:
@@ -163,6 +165,7 @@ def test_what_nobody_can_tell_any_more_counts_as_common(tell: Tell) -> None:
 
 def test_versions_beyond_the_new_tip_are_lost_also_where_nobody_can_tell(tell: Tell) -> None:
     """Ours may be ahead in rounds and yet behind in tokens."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = peers[:2], peers[2:]
         for _ in range(3):
@@ -250,6 +253,7 @@ def test_a_round_that_the_others_have_just_forgotten_is_not_offered_again(tell: 
 
 def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
     """The choice between two histories can change while the peer waits for a commit to be applied."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=1, apart=2)
         applier, before = held(few[0]).applier, few[0].tip
@@ -263,6 +267,7 @@ def test_a_history_is_only_left_after_it_was_saved(tell: Tell) -> None:
 @pytest.mark.parametrize("silent", [0, 1])
 def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> None:
     """Found by scripts/faults.py: one lost message, and a peer's progress of a partition was lost."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         only_downloaded(many[1 - silent])
@@ -288,6 +293,7 @@ def test_who_does_not_answer_is_asked_again_later(tell: Tell, silent: int) -> No
 
 def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -> None:
     """Alive, and never a word of what it knows."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         only_downloaded(many[0])
@@ -314,6 +320,7 @@ def test_who_never_answers_keeps_nobody_in_a_history_that_has_lost(tell: Tell) -
 def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: bool) -> None:
     """Found in the lab: a line was mended, TCP took longer for one peer than for another that had just begun, and the
     work of half a minute was gone."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         newcomer, witness = many
@@ -345,6 +352,7 @@ def test_a_newcomer_is_heard_before_those_who_can_tell(tell: Tell, comes_back: b
 
 def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
     """Two partitions within a minute: patience begins anew with the second, or what was done since would be lost."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=2)
         newcomer, witness = many
@@ -362,9 +370,15 @@ def test_waiting_of_another_time_does_not_count(tell: Tell) -> None:
     tell(story)
 
 
-@pytest.mark.parametrize(("last_word", "may_know"), [
-    ({}, True), ({"leaving": True}, False), ({"heads": [None, TIP]}, False), ({"heads": [TIP, None]}, True),
-])
+@pytest.mark.parametrize(
+    ("last_word", "may_know"),
+    [
+        ({}, True),
+        ({"leaving": True}, False),
+        ({"heads": [None, TIP]}, False),
+        ({"heads": [TIP, None]}, True),
+    ],
+)
 def test_of_the_silent_those_count_who_may_hold_it(last_word: dict[str, Any], may_know: bool) -> None:
     assert _may_hold(Status(**{**JOINING, **last_word}), 0) == may_know
 
@@ -380,6 +394,7 @@ def test_who_refuses_does_not_know(tell: Tell) -> None:
 
 def test_the_commits_of_a_third_history_tell_nothing(tell: Tell) -> None:
     """It has a commit of that version, but not the one that led to that tip."""
+
     async def story(peers: list[Peer]) -> None:
         one, two, three = peers[:1], peers[1:2], peers[2:]
         for group in (one, two, three):
@@ -412,6 +427,7 @@ def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: T
 
 def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
     """So it can tell others, and itself the next time."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=2, apart=2)
         await few[0].averager._follower.follow_or_exclude(held(few[0]), many[0].id)
@@ -428,6 +444,7 @@ def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
 
 def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
     """Its contribution would have been neither in the new history nor in the drift."""
+
     async def story(peers: list[Peer]) -> None:
         few, many = await part_ways(peers, together=0, apart=1)
         before = await fates(few[0], many[0], many)
@@ -448,6 +465,7 @@ def test_a_round_that_ends_meanwhile_has_a_fate_of_its_own(tell: Tell) -> None:
 @pytest.mark.parametrize("is_forged", [False, True])
 def test_signatures_count_only_for_a_state_that_their_signers_confirm(tell: Tell, is_forged: bool) -> None:
     """One of three signers presents their real commits with a state of its own."""
+
     async def story(peers: list[Peer]) -> None:
         away, donor, others = peers[0], peers[1], peers[1:]
         for group in (peers, others):

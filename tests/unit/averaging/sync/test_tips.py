@@ -56,10 +56,18 @@ def ask(answers: dict[str, Any], *, keep: bool = False) -> tuple[list[str], list
 
 
 def test_who_says_so_knows_it_and_nobody_else() -> None:
-    found, asked = ask({
-        "yes": {"known": True}, "no": {"known": False}, "gone": PeerGone("no answer"), "joins": PeerRefused("joining"),
-        "mumbles": {}, "nearly": {"known": 1}, "text": {"known": "True"}, "too": {"known": True},
-    })
+    found, asked = ask(
+        {
+            "yes": {"known": True},
+            "no": {"known": False},
+            "gone": PeerGone("no answer"),
+            "joins": PeerRefused("joining"),
+            "mumbles": {},
+            "nearly": {"known": 1},
+            "text": {"known": "True"},
+            "too": {"known": True},
+        }
+    )
     assert found == ["yes", "too"] and len(asked) == 8
 
 
@@ -81,6 +89,7 @@ OTHER = Tip(version=2, digest="b" * 64, tokens=600)
 
 def choose(holders: dict[str, Tip | None], answers: dict[str, Any]) -> AttestedTip | None:
     """`answers`: of the peers that are asked whether they know TIP."""
+
     async def ask_holders() -> dict[str, Tip | None]:
         return holders
 

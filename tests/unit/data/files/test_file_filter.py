@@ -37,10 +37,19 @@ def below(folder, pattern, **options):
 
 
 def test_a_project_is_read_without_what_is_private_and_says_so():
-    write({
-        "p/src/app.py": "a", "p/deploy/id_rsa": "a", "p/prod.env": "a", "p/todo.md": "a", "p/.gitignore": "todo.md\n",
-        "p/node_modules/pad/index.js": "a", "p/py311/pyvenv.cfg": "a", "p/yarn.lock": "a", "diary.txt": "a",
-    })
+    write(
+        {
+            "p/src/app.py": "a",
+            "p/deploy/id_rsa": "a",
+            "p/prod.env": "a",
+            "p/todo.md": "a",
+            "p/.gitignore": "todo.md\n",
+            "p/node_modules/pad/index.js": "a",
+            "p/py311/pyvenv.cfg": "a",
+            "p/yarn.lock": "a",
+            "diary.txt": "a",
+        }
+    )
     Path("p/link.txt").symlink_to("../diary.txt")
     told = []
     assert [shard.name for shard in find_shards(SourceConfig(files=["p"]), warn=told.append)] == ["src/app.py"]
@@ -54,20 +63,39 @@ def test_a_project_is_read_without_what_is_private_and_says_so():
     assert names("p/prod.env") == ["prod.env"], "a file that is named is read"
 
 
-@pytest.mark.parametrize(("name", "content"), [
-    ("server.PEM", "a"), ("secrets.yaml", "a"), ("aws_credentials", "a"), ("Chrome Passwords.csv", "a"),
-    ("secrets/db.txt", "a"), ("backup.txt", KEY), ("windows.txt", KEY.encode("utf-16")),
-    ("train.py", f"login('hf_{'aB' * 17}')"), ("notes.md", f"key: sk-proj-{'a1' * 40}"), ("a.cfg", "AKIA" + "Q7" * 8),
-])
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("server.PEM", "a"),
+        ("secrets.yaml", "a"),
+        ("aws_credentials", "a"),
+        ("Chrome Passwords.csv", "a"),
+        ("secrets/db.txt", "a"),
+        ("backup.txt", KEY),
+        ("windows.txt", KEY.encode("utf-16")),
+        ("train.py", f"login('hf_{'aB' * 17}')"),
+        ("notes.md", f"key: sk-proj-{'a1' * 40}"),
+        ("a.cfg", "AKIA" + "Q7" * 8),
+    ],
+)
 def test_credentials_are_found_by_name_or_content(name, content):
     write({f"p/{name}": content, "p/story.txt": "a"})
     assert names("p") == ["story.txt"]
 
 
-@pytest.mark.parametrize(("name", "content"), [
-    ("the-secret.txt", "a"), ("secrets.py", "a"), ("tokenizer.json", "a"), ("keys.md", "a"), ("user.json", "a"),
-    ("vendor/list.txt", "a"), ("aws.md", "AKIAIOSFODNN7EXAMPLE"), ("hub.md", "hf_" + "x" * 34),
-])
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("the-secret.txt", "a"),
+        ("secrets.py", "a"),
+        ("tokenizer.json", "a"),
+        ("keys.md", "a"),
+        ("user.json", "a"),
+        ("vendor/list.txt", "a"),
+        ("aws.md", "AKIAIOSFODNN7EXAMPLE"),
+        ("hub.md", "hf_" + "x" * 34),
+    ],
+)
 def test_ordinary_files_with_similar_names_or_placeholders_are_read(name, content):
     write({f"p/{name}": content})
     assert names("p") == [name]

@@ -50,7 +50,9 @@ class Readers:
 
     def join(self, name, rows_per_s, state=None):
         self.streams[name] = SharedStream(
-            self.rows, reader=name, clock=lambda: self.now,
+            self.rows,
+            reader=name,
+            clock=lambda: self.now,
             others=lambda: {other: reports for other, reports in self.heard.items() if other != name},
         )
         if state is not None:

@@ -28,6 +28,7 @@ TOKENIZER = letter_tokenizer()
 
 def draw_chat(rng, has_tools):
     """(system, [(question, arguments of a call or None, its result, answer)])"""
+
     def text():
         return " ".join(["The", *rng.choices(WORDS, k=rng.randint(1, 3))])
 
@@ -76,8 +77,11 @@ def sharegpt(chat):
         return {"from": role, "value": text}
 
     said = messages(
-        chat, say, lambda arguments: say("function_call", json.dumps({"name": "find", "arguments": arguments})),
-        lambda text: say("observation", text), ("human", "gpt"),
+        chat,
+        say,
+        lambda arguments: say("function_call", json.dumps({"name": "find", "arguments": arguments})),
+        lambda text: say("observation", text),
+        ("human", "gpt"),
     )
     return {"conversations": said, "system": chat[0], **with_tools(chat, "tools", json.dumps(TOOLS))}
 

@@ -24,6 +24,7 @@ ASKED = Q["content"]
 @pytest.fixture
 def read(tmp_path):
     """`read(rows)` returns the records; `read.source` and `read.warnings` are those of the last call."""
+
     def read(rows, format_name="text", *, name="a.jsonl", run_format=4, **keys):
         path = tmp_path / name
         if isinstance(rows, str):
@@ -58,31 +59,65 @@ TREE = reply(ASKED, None, reply("B", 1), reply("A", 0, FOLLOW_UP), role="prompte
 SPANS = {"text": ["A", "An A"], "answer_start": [0, 3]}
 
 
-@pytest.mark.parametrize(("row", "wanted"), [
-    ({"systemInstruction": gemini("system", "S"), "contents": [gemini("user", ASKED), gemini("model", "A")]},
-     ["S", ASKED, "A"]),
-    ({"contents": [gemini("user", ASKED), gemini("model", "A")]}, [ASKED, "A"]),
-    ({"input_text": ASKED, "output_text": "A"}, [ASKED, "A"]),
-    ({"schemaVersion": "1", "system": [{"text": "S"}], "messages": [
-        {"role": "user", "content": [{"text": ASKED}]},
-        {"role": "assistant", "content": [{"reasoningContent": {"reasoningText": {"text": "Hm."}}}, {"text": "A"}]},
-    ]}, ["S", ASKED, "A"]),
-    ({"messages": [{"role": "User", "content": ASKED}, {"role": "Chatbot", "content": "A"}]}, [ASKED, "A"]),
-    ({"question": ASKED, "answer": "A", "prompt": [SYSTEM, Q]}, ["S", ASKED, "A"]),
-    ({"instruction": ASKED, "output": "A", "prompt": f"Task: {ASKED}"}, [f"Task: {ASKED}", "A"]),
-    ({"prompt": "Be brief.", "question": ASKED, "response": "A"}, [f"Be brief.\n{ASKED}", "A"]),
-    ({"question": ASKED, "context": "C", "answers": SPANS}, [f"{ASKED}\nC", "A"]),
-    ({"question": ASKED, "answer": {"value": "A", "aliases": ["a"]}}, [ASKED, "A"]),
-    ({"version": "2", "data": [{"title": "T", "paragraphs": [{"context": "C", "qas": [
-        {"question": ASKED, "answers": [{"text": "A", "answer_start": 0}]}, {"question": "What?", "answers": []},
-    ]}]}]}, [f"{ASKED}\nC", "A"]),
-    ({"story": "C", "questions": [ASKED, "Why?"], "answers": {"input_text": ["A", "So."]}},
-     [f"C\n\n{ASKED}", "A", "Why?", "So."]),
-    (TREE, [ASKED, "A", "Why?", "So."]),
-    ({"message_tree_id": "1", "prompt": TREE}, [ASKED, "A", "Why?", "So."]),
-    ({"question": ASKED, "answers": [{"text": "B", "score": 1}, {"text": "A", "score": 7}]}, [ASKED, "A"]),
-    ({"prompt": ASKED, "response_a": "B", "response_b": "A", "winner": "model_b"}, [ASKED, "A"]),
-])
+@pytest.mark.parametrize(
+    ("row", "wanted"),
+    [
+        (
+            {"systemInstruction": gemini("system", "S"), "contents": [gemini("user", ASKED), gemini("model", "A")]},
+            ["S", ASKED, "A"],
+        ),
+        ({"contents": [gemini("user", ASKED), gemini("model", "A")]}, [ASKED, "A"]),
+        ({"input_text": ASKED, "output_text": "A"}, [ASKED, "A"]),
+        (
+            {
+                "schemaVersion": "1",
+                "system": [{"text": "S"}],
+                "messages": [
+                    {"role": "user", "content": [{"text": ASKED}]},
+                    {
+                        "role": "assistant",
+                        "content": [{"reasoningContent": {"reasoningText": {"text": "Hm."}}}, {"text": "A"}],
+                    },
+                ],
+            },
+            ["S", ASKED, "A"],
+        ),
+        ({"messages": [{"role": "User", "content": ASKED}, {"role": "Chatbot", "content": "A"}]}, [ASKED, "A"]),
+        ({"question": ASKED, "answer": "A", "prompt": [SYSTEM, Q]}, ["S", ASKED, "A"]),
+        ({"instruction": ASKED, "output": "A", "prompt": f"Task: {ASKED}"}, [f"Task: {ASKED}", "A"]),
+        ({"prompt": "Be brief.", "question": ASKED, "response": "A"}, [f"Be brief.\n{ASKED}", "A"]),
+        ({"question": ASKED, "context": "C", "answers": SPANS}, [f"{ASKED}\nC", "A"]),
+        ({"question": ASKED, "answer": {"value": "A", "aliases": ["a"]}}, [ASKED, "A"]),
+        (
+            {
+                "version": "2",
+                "data": [
+                    {
+                        "title": "T",
+                        "paragraphs": [
+                            {
+                                "context": "C",
+                                "qas": [
+                                    {"question": ASKED, "answers": [{"text": "A", "answer_start": 0}]},
+                                    {"question": "What?", "answers": []},
+                                ],
+                            }
+                        ],
+                    }
+                ],
+            },
+            [f"{ASKED}\nC", "A"],
+        ),
+        (
+            {"story": "C", "questions": [ASKED, "Why?"], "answers": {"input_text": ["A", "So."]}},
+            [f"C\n\n{ASKED}", "A", "Why?", "So."],
+        ),
+        (TREE, [ASKED, "A", "Why?", "So."]),
+        ({"message_tree_id": "1", "prompt": TREE}, [ASKED, "A", "Why?", "So."]),
+        ({"question": ASKED, "answers": [{"text": "B", "score": 1}, {"text": "A", "score": 7}]}, [ASKED, "A"]),
+        ({"prompt": ASKED, "response_a": "B", "response_b": "A", "winner": "model_b"}, [ASKED, "A"]),
+    ],
+)
 def test_chats(read, row, wanted):
     assert [*map(said, read([row]))] == [wanted]
 
@@ -91,8 +126,11 @@ def test_a_table_of_messages_is_joined_into_trees_in_any_order(read):
     rows = [
         {"message_id": own, "parent_id": parent, "text": text, "role": role, "rank": rank}
         for own, parent, text, role, rank in (
-            ("1", None, ASKED, "prompter", None), ("2", "1", "B", "assistant", 1), ("3", "1", "A", "assistant", 0),
-            ("4", None, "Why?", "prompter", None), ("5", "4", "So.", "assistant", None),
+            ("1", None, ASKED, "prompter", None),
+            ("2", "1", "B", "assistant", 1),
+            ("3", "1", "A", "assistant", 0),
+            ("4", None, "Why?", "prompter", None),
+            ("5", "4", "So.", "assistant", None),
         )
     ]
     random.Random(0).shuffle(rows)
@@ -104,13 +142,23 @@ def test_the_tools_of_gemini_and_bedrock_are_unwrapped(read):
     function = {"name": "f", "description": "D", "parameters": {"type": "object"}}
     spec = {"toolSpec": {"name": "f", "description": "D", "inputSchema": {"json": {"type": "object"}}}}
     call, result = {"toolUseId": "1", "name": "f", "input": {"x": 1}}, {"toolUseId": "1", "content": [{"text": "R"}]}
-    first, second = read([
-        {"contents": [gemini("user", ASKED), gemini("model", "A")], "tools": [{"functionDeclarations": [function]}]},
-        {"toolConfig": {"tools": [spec]}, "messages": [
-            Q, {"role": "assistant", "content": [{"toolUse": call}]},
-            {"role": "user", "content": [{"toolResult": result}]}, A,
-        ]},
-    ])
+    first, second = read(
+        [
+            {
+                "contents": [gemini("user", ASKED), gemini("model", "A")],
+                "tools": [{"functionDeclarations": [function]}],
+            },
+            {
+                "toolConfig": {"tools": [spec]},
+                "messages": [
+                    Q,
+                    {"role": "assistant", "content": [{"toolUse": call}]},
+                    {"role": "user", "content": [{"toolResult": result}]},
+                    A,
+                ],
+            },
+        ]
+    )
     assert first["tools"] == second["tools"] == [{"type": "function", "function": function}]
     assert second["messages"][1]["tool_calls"][0]["function"] == {"name": "f", "arguments": {"x": 1}}
     assert second["messages"][2] == {"role": "tool", "content": "R", "tool_call_id": "1"}
@@ -120,20 +168,27 @@ def test_plain_text_in_a_column_called_contents_stays_text(read):
     assert read([{"id": 1, "contents": "Words."}]) == ["Words."]
 
 
-@pytest.mark.parametrize("row", [
-    {"prompt": [Q], "question": ASKED, "chosen": [A], "rejected": [B], "messages": [Q, A]},
-    {"messages": [Q, A], "chosen": "A", "rejected": "B"},
-    {"prompt": ASKED, "response_0": "B", "response_1": "A", "better_response_id": 1},
-    {"conversation_a": [Q, A], "conversation_b": [Q, B], "winner": "model_a"},
-    {"context": [Q], "response1": "A", "response2": "B", "overall_preference": -2},
-    {"history": ASKED, "human_ref_A": "A", "human_ref_B": "B", "labels": 1},
-    {"question": ASKED, "response_j": "A", "response_k": "B"},
-    {"prompt": ASKED, "answers": [{"answer": text, "rank": rank} for text, rank in (("B", 3), ("A", 1), ("C", 2))]},
-    {"instruction": ASKED, "completions": [{"response": text, "overall_score": n} for n, text in enumerate("BA")]},
-    {"contents": [gemini("user", ASKED)], "completions": [
-        {"score": 0, "completion": gemini("model", "B")}, {"score": 1, "completion": gemini("model", "A")},
-    ]},
-])
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"prompt": [Q], "question": ASKED, "chosen": [A], "rejected": [B], "messages": [Q, A]},
+        {"messages": [Q, A], "chosen": "A", "rejected": "B"},
+        {"prompt": ASKED, "response_0": "B", "response_1": "A", "better_response_id": 1},
+        {"conversation_a": [Q, A], "conversation_b": [Q, B], "winner": "model_a"},
+        {"context": [Q], "response1": "A", "response2": "B", "overall_preference": -2},
+        {"history": ASKED, "human_ref_A": "A", "human_ref_B": "B", "labels": 1},
+        {"question": ASKED, "response_j": "A", "response_k": "B"},
+        {"prompt": ASKED, "answers": [{"answer": text, "rank": rank} for text, rank in (("B", 3), ("A", 1), ("C", 2))]},
+        {"instruction": ASKED, "completions": [{"response": text, "overall_score": n} for n, text in enumerate("BA")]},
+        {
+            "contents": [gemini("user", ASKED)],
+            "completions": [
+                {"score": 0, "completion": gemini("model", "B")},
+                {"score": 1, "completion": gemini("model", "A")},
+            ],
+        },
+    ],
+)
 def test_pairs(read, row):
     assert said(*read([row])) == [ASKED, "A"] and holds_pairs(read.source)
     (pair,) = read([row], "pairs")
@@ -145,17 +200,20 @@ def test_a_tie_is_left_out_and_reported(read):
     assert len(read(rows, "pairs")) == 1 and "prefers neither answer" in read.warnings[0]
 
 
-@pytest.mark.parametrize(("row", "asked", "answer"), [
-    ({"question": ASKED, "answer": "7", "prompt": [SYSTEM, Q]}, [SYSTEM, Q], "7"),
-    ({"question": ASKED, "solution": "By rule 3.", "final_answer": "7"}, ASKED, "7"),
-    ({"problem": ASKED, "solution": "By rule 3.", "answer": 7}, ASKED, "7"),
-    ({"prompt": ASKED, "response": "3", "ground_truth": "7"}, ASKED, "7"),
-    ({"messages": [Q, B], "answer": "7"}, [Q], "7"),
-    ({"messages": [Q], "reference_answer": "7"}, [Q], "7"),
-    ({"prompt": [Q], "reward_model": {"style": "rule", "ground_truth": "7"}, "extra_info": {"n": 1}}, [Q], "7"),
-    ({"prompt": ASKED, "label": "7"}, ASKED, "7"),
-    ({"question": ASKED, "answers": SPANS}, ASKED, '["A", "An A"]'),
-])
+@pytest.mark.parametrize(
+    ("row", "asked", "answer"),
+    [
+        ({"question": ASKED, "answer": "7", "prompt": [SYSTEM, Q]}, [SYSTEM, Q], "7"),
+        ({"question": ASKED, "solution": "By rule 3.", "final_answer": "7"}, ASKED, "7"),
+        ({"problem": ASKED, "solution": "By rule 3.", "answer": 7}, ASKED, "7"),
+        ({"prompt": ASKED, "response": "3", "ground_truth": "7"}, ASKED, "7"),
+        ({"messages": [Q, B], "answer": "7"}, [Q], "7"),
+        ({"messages": [Q], "reference_answer": "7"}, [Q], "7"),
+        ({"prompt": [Q], "reward_model": {"style": "rule", "ground_truth": "7"}, "extra_info": {"n": 1}}, [Q], "7"),
+        ({"prompt": ASKED, "label": "7"}, ASKED, "7"),
+        ({"question": ASKED, "answers": SPANS}, ASKED, '["A", "An A"]'),
+    ],
+)
 @pytest.mark.parametrize("name", ["a.jsonl", "a.parquet"])
 def test_prompts_for_rewards(read, name, row, asked, answer):
     (record,) = read([row], "prompts", name=name)
@@ -189,10 +247,18 @@ def test_the_system_prompt_is_for_rows_that_have_none(read, format_name):
     assert [said(record)[:2] for record in read(rows, format_name, system_prompt="T")] == [["T", ASKED], ["S", ASKED]]
 
 
-@pytest.mark.parametrize(("labels", "kept"), [
-    ([True, False], 1), ([1, 0, None], 2), (["good", "bad"], 1), ([0, 1, 2], 3), ([0, 0], 2), (["yes", "no"], 2),
-    (["bad", "good", "neutral"], 3),
-])
+@pytest.mark.parametrize(
+    ("labels", "kept"),
+    [
+        ([True, False], 1),
+        ([1, 0, None], 2),
+        (["good", "bad"], 1),
+        ([0, 1, 2], 3),
+        ([0, 0], 2),
+        (["yes", "no"], 2),
+        (["bad", "good", "neutral"], 3),
+    ],
+)
 def test_a_label_is_a_verdict_only_if_all_its_values_are(read, labels, kept):
     rows = [{"question": ASKED, "answer": "A", "label": label} for label in labels]
     assert len(read(rows)) == kept
@@ -206,10 +272,15 @@ def test_a_run_of_format_3_reads_its_rows_as_before(read):
     assert read('id\ttext\n1\t"Hi."\n', name="a.tsv", run_format=3) == ["Hi."]
 
 
-@pytest.mark.parametrize("texts", [
-    ['"Hello," she said.', '"It began.', "It went on.", 'It ended."'], ['"It began.', 'It ended."'], ['"Hi."', "Bye."],
-    ['A 5" nail', '"Well, well."'],
-])
+@pytest.mark.parametrize(
+    "texts",
+    [
+        ['"Hello," she said.', '"It began.', "It went on.", 'It ended."'],
+        ['"It began.', 'It ended."'],
+        ['"Hi."', "Bye."],
+        ['A 5" nail', '"Well, well."'],
+    ],
+)
 def test_unquoted_tsv_is_read_as_written(read, texts):
     assert read("id\ttext\n" + "".join(f"1\t{text}\n" for text in texts), name="a.tsv") == texts
 

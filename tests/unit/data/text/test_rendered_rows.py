@@ -46,12 +46,15 @@ def test_a_run_of_format_3_keeps_its_tokens():
     assert TOKENIZER.decode(ids) == "<s><s>a</s></s>"
 
 
-@pytest.mark.parametrize(("row", "prompt", "answer"), [
-    ({"prompt": "<s>Q", "completion": " A</s>\n"}, "<s>Q", " A</s>"),
-    (chat("Q", "A<|end|>"), PROMPT, " A<|end|>"),
-    (chat(f"<s>{PROMPT}", " A</s>"), f"<s>{PROMPT}", " A</s>"),
-    (chat("<|start|>user: Q<|end|>", "<|start|>assistant: A"), f"<s>{PROMPT}", " A</s>"),
-])
+@pytest.mark.parametrize(
+    ("row", "prompt", "answer"),
+    [
+        ({"prompt": "<s>Q", "completion": " A</s>\n"}, "<s>Q", " A</s>"),
+        (chat("Q", "A<|end|>"), PROMPT, " A<|end|>"),
+        (chat(f"<s>{PROMPT}", " A</s>"), f"<s>{PROMPT}", " A</s>"),
+        (chat("<|start|>user: Q<|end|>", "<|start|>assistant: A"), f"<s>{PROMPT}", " A</s>"),
+    ],
+)
 def test_chats_pairs_and_prompts_are_rendered_once(row, prompt, answer):
     (example,) = examples_of(TOKENIZER, row)
     given = example.answers[0][0]

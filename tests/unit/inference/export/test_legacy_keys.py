@@ -20,15 +20,23 @@ def test_a_folder_has_the_older_keys(tmp_path):
     assert AutoConfig.from_pretrained(tmp_path / "out").rope_parameters == LLAMA3_ROPE
 
 
-@pytest.mark.parametrize(("family", "original"), [
-    ("gpt_neox", {"rotary_emb_base": 500.0, "rotary_pct": 0.5}),
-    ("phi", {"rope_theta": 500.0, "partial_rotary_factor": 0.25}),
-    ("phi3", {"rope_scaling": {"type": "longrope", "short_factor": [1.0] * 48, "long_factor": [2.0] * 48}}),
-    ("qwen3_moe", {"rope_theta": 500.0, "num_experts": 4}),
-    ("gemma3_text", {
-        "rope_theta": 500.0, "rope_local_base_freq": 50.0, "rope_scaling": {"rope_type": "linear", "factor": 8.0},
-    }),
-])
+@pytest.mark.parametrize(
+    ("family", "original"),
+    [
+        ("gpt_neox", {"rotary_emb_base": 500.0, "rotary_pct": 0.5}),
+        ("phi", {"rope_theta": 500.0, "partial_rotary_factor": 0.25}),
+        ("phi3", {"rope_scaling": {"type": "longrope", "short_factor": [1.0] * 48, "long_factor": [2.0] * 48}}),
+        ("qwen3_moe", {"rope_theta": 500.0, "num_experts": 4}),
+        (
+            "gemma3_text",
+            {
+                "rope_theta": 500.0,
+                "rope_local_base_freq": 50.0,
+                "rope_scaling": {"rope_type": "linear", "factor": 8.0},
+            },
+        ),
+    ],
+)
 def test_a_config_of_transformers_4_keeps_its_keys(family, original):
     written = json.loads(AutoConfig.for_model(family, **json.loads(json.dumps(original))).to_json_string())
     assert original.items() <= with_legacy_keys(written).items()

@@ -42,10 +42,15 @@ def logits(folder):
     return found.load().model.eval()(input_ids=IDS).logits.detach()
 
 
-@pytest.mark.parametrize(("is_large", "options", "dtype"), [
-    (False, [], "float32"), (False, ["--dtype=bf16"], "bfloat16"), (True, [], "bfloat16"),
-    (True, ["--dtype=fp32"], "float32"),
-])
+@pytest.mark.parametrize(
+    ("is_large", "options", "dtype"),
+    [
+        (False, [], "float32"),
+        (False, ["--dtype=bf16"], "bfloat16"),
+        (True, [], "bfloat16"),
+        (True, ["--dtype=fp32"], "float32"),
+    ],
+)
 def test_only_a_large_export_is_rounded_by_default(folder, logits, tmp_path, monkeypatch, is_large, options, dtype):
     if is_large:
         monkeypatch.setattr(merged_weights, "MAX_EXACT_PARAMETERS", 100)

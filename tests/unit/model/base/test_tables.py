@@ -54,10 +54,12 @@ def test_logits_gradients_and_digest_are_those_of_fp32_tables(models):
     torch.testing.assert_close(found.logits, wanted.logits)
     torch.testing.assert_close(gradients(compact, found.loss), gradients(wide, wanted.loss))
     padding = torch.tensor([[0, 1, 1, 1, 1, 1], [1] * 6])
-    torch.testing.assert_close(*(
-        model.generate(IDS, attention_mask=padding, max_new_tokens=2, do_sample=False, pad_token_id=0)
-        for model in models
-    ))
+    torch.testing.assert_close(
+        *(
+            model.generate(IDS, attention_mask=padding, max_new_tokens=2, do_sample=False, pad_token_id=0)
+            for model in models
+        )
+    )
 
 
 def test_packed_rows_get_a_mask_in_the_type_of_the_activations(models):

@@ -14,19 +14,36 @@ from swarm.model.compute.token_tree import build_token_tree
 from swarm.model.recompute import plain_forward, recompute_blocks, train_blocks_with
 
 OWN_SIZES = {
-    "gptj": {"rotary_dim": 4}, "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16}, "gemma": {"head_dim": 8},
-    "falcon": {"num_key_value_heads": None}, "qwen3": {"head_dim": 8},
+    "gptj": {"rotary_dim": 4},
+    "opt": {"ffn_dim": 32, "word_embed_proj_dim": 16},
+    "gemma": {"head_dim": 8},
+    "falcon": {"num_key_value_heads": None},
+    "qwen3": {"head_dim": 8},
 }
 SYSTEM = [1, 2, 3, 4, 5]
 
 
 def small(family, **changes):
     torch.manual_seed(0)
-    return AutoModelForCausalLM.from_config(AutoConfig.for_model(family, **{
-        "vocab_size": 64, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4, "pad_token_id": 0,
-        "num_key_value_heads": 2, "intermediate_size": 32, "bos_token_id": 0, "eos_token_id": 0,
-        "initializer_range": 0.2, **OWN_SIZES.get(family, {}), **changes,
-    })).eval()
+    return AutoModelForCausalLM.from_config(
+        AutoConfig.for_model(
+            family,
+            **{
+                "vocab_size": 64,
+                "hidden_size": 32,
+                "num_hidden_layers": 2,
+                "num_attention_heads": 4,
+                "pad_token_id": 0,
+                "num_key_value_heads": 2,
+                "intermediate_size": 32,
+                "bos_token_id": 0,
+                "eos_token_id": 0,
+                "initializer_range": 0.2,
+                **OWN_SIZES.get(family, {}),
+                **changes,
+            },
+        )
+    ).eval()
 
 
 def packed(rows, length=60):
@@ -43,14 +60,19 @@ def packed(rows, length=60):
     return torch.tensor(tokens), tuple(segments)
 
 
-CHATS = packed([
+CHATS = packed(
     [
-        ([*SYSTEM, 6, 7], [8, 9, 10], [11]), ([20, 21], [22, 23, 24], []), ([*SYSTEM, 12], [13, 14, 15, 16], [11]),
-        ([*SYSTEM, 6, 7], [8, 17], [11]), ([*SYSTEM, 6, 7], [8, 9, 10], []),
-    ],
-    [],
-    [([*SYSTEM, 30], [31, 32, 33], []), ([*SYSTEM, 34], [35], [11])],
-])
+        [
+            ([*SYSTEM, 6, 7], [8, 9, 10], [11]),
+            ([20, 21], [22, 23, 24], []),
+            ([*SYSTEM, 12], [13, 14, 15, 16], [11]),
+            ([*SYSTEM, 6, 7], [8, 17], [11]),
+            ([*SYSTEM, 6, 7], [8, 9, 10], []),
+        ],
+        [],
+        [([*SYSTEM, 30], [31, 32, 33], []), ([*SYSTEM, 34], [35], [11])],
+    ]
+)
 
 
 def positions_of(tokens, segments):
@@ -96,10 +118,14 @@ def test_with_either_attention_and_with_recomputation(attention, recompute, in_b
     assert bool(in_blocks) == (attention == "sdpa")
 
 
-@pytest.mark.parametrize("rows", [
-    [[([1, 2], [3, 4, 5], [6])], [([7, 8, 9], [10], [])]],
-    [[([first, 2, 3], [4, 5, 6, 7], []) for first in range(10, 18)]],
-], ids=["one text a row", "nothing shared"])
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [[([1, 2], [3, 4, 5], [6])], [([7, 8, 9], [10], [])]],
+        [[([first, 2, 3], [4, 5, 6, 7], []) for first in range(10, 18)]],
+    ],
+    ids=["one text a row", "nothing shared"],
+)
 def test_rows_without_a_shared_prefix(rows, in_blocks):
     check_against_full_rows(small("llama"), *packed(rows))
 
@@ -125,11 +151,18 @@ def test_only_distinct_tokens_before_a_target_are_computed():
     assert shapes[2:] == [(3, 60)] * 2, "the model is left as it was"
 
 
-@pytest.mark.parametrize(("family", "changes"), [
-    ("gemma2", {}), ("gpt2", {}), ("llama", {"attention_dropout": 0.1}), ("mistral", {"sliding_window": 8}),
-    ("falcon", {"alibi": True}),
-    ("llama", {"max_position_embeddings": 8, "rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}),
-], ids=["untested", "dropout layers", "attention dropout", "window", "alibi", "dynamic rope"])
+@pytest.mark.parametrize(
+    ("family", "changes"),
+    [
+        ("gemma2", {}),
+        ("gpt2", {}),
+        ("llama", {"attention_dropout": 0.1}),
+        ("mistral", {"sliding_window": 8}),
+        ("falcon", {"alibi": True}),
+        ("llama", {"max_position_embeddings": 8, "rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}),
+    ],
+    ids=["untested", "dropout layers", "attention dropout", "window", "alibi", "dynamic rope"],
+)
 def test_models_for_which_a_tree_is_not_exact_compute_full_rows(family, changes):
     assert compact_hidden_states(small(family, **changes).train(), *CHATS, positions_of(*CHATS)) is None
 
@@ -145,12 +178,12 @@ def test_compiled_blocks_and_prefixes_that_see_themselves_get_full_rows():
 @settings(max_examples=100, deadline=None)
 @given(st.lists(st.lists(st.integers(0, 2), min_size=1, max_size=6), min_size=1, max_size=6), st.randoms())
 def test_a_tree_has_each_needed_prefix_once(texts, dice):
-    prefixes = [tuple(text[:end + 1]) for text in texts for end in range(len(text))]
+    prefixes = [tuple(text[: end + 1]) for text in texts for end in range(len(text))]
     needed = sorted(dice.sample(range(len(prefixes)), dice.randint(1, len(prefixes))))
     tree = build_token_tree([prefix[-1] for prefix in prefixes], [(0, len(text)) for text in texts], needed)
     paths = [tuple(tree.ids[j] for j in range(i + 1) if i < tree.ends[j]) for i in range(len(tree.ids))]
     assert [paths[node] for node in tree.nodes] == [prefixes[token] for token in needed]
-    wanted = {prefixes[token][:end + 1] for token in needed for end in range(len(prefixes[token]))}
+    wanted = {prefixes[token][: end + 1] for token in needed for end in range(len(prefixes[token]))}
     assert sorted(paths) == sorted(wanted)
     assert tree.depths == [len(path) - 1 for path in paths]
 

@@ -9,8 +9,19 @@ from tests.seeds import slow
 
 FAILED = json.loads(families.RESULTS.read_text())["failed"]
 KINDS = (
-    "llama", "gpt2", "gpt_oss", "phimoe", "mamba", "lfm2", "gemma3", "qwen3_5", "qwen3_5_moe", "granitemoehybrid",
-    "afmoe", "diffllama", "param2moe",
+    "llama",
+    "gpt2",
+    "gpt_oss",
+    "phimoe",
+    "mamba",
+    "lfm2",
+    "gemma3",
+    "qwen3_5",
+    "qwen3_5_moe",
+    "granitemoehybrid",
+    "afmoe",
+    "diffllama",
+    "param2moe",
 )
 """The last three have a parameter that serves as a buffer, parameters that ignore the meta device, and a stored tensor
 that is split into several."""

@@ -23,8 +23,13 @@ def run_of(config: dict[str, Any], lora: LoraConfig | None = None) -> RunConfig:
 
 def test_a_large_model_is_tried_in_the_memory_of_one_matrix(monkeypatch: pytest.MonkeyPatch) -> None:
     config = family(
-        "mixtral", num_hidden_layers=40, hidden_size=512, num_attention_heads=4, intermediate_size=1024,
-        num_local_experts=32, vocab_size=100_000,
+        "mixtral",
+        num_hidden_layers=40,
+        hidden_size=512,
+        num_attention_heads=4,
+        intermediate_size=1024,
+        num_local_experts=32,
+        vocab_size=100_000,
     )  # 2.2 billion parameters
     train, sizes = trial._train, []
 

@@ -25,9 +25,14 @@ def prepared(name: str, **changes: Any) -> Any:
     return model
 
 
-@pytest.mark.parametrize(("name", "changes"), [
-    ("lfm2", {"layer_types": ["conv", "full_attention"] * 2}), ("gemma3_text", {"sliding_window": 4}), ("opt", {}),
-])
+@pytest.mark.parametrize(
+    ("name", "changes"),
+    [
+        ("lfm2", {"layer_types": ["conv", "full_attention"] * 2}),
+        ("gemma3_text", {"sliding_window": 4}),
+        ("opt", {}),
+    ],
+)
 def test_logits_and_gradients_are_those_of_each_text_alone(name: str, changes: dict[str, Any]) -> None:
     model = prepared(name, **changes)
     stages = [Stage(copy.deepcopy(model), *blocks) for blocks in ((0, 1), (1, 4))]

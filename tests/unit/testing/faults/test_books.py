@@ -25,7 +25,14 @@ from swarm.testing.faults.schedule import Crash, Cut, Schedule
 from swarm.testing.faults.story import outcome_of
 
 CALM = Schedule(
-    seed=1, holds=((0,),) * 3, little=(False,) * 3, every_s=(0.7,) * 3, bits=4, loss=0.0, twice=0.0, delay_s=0.05,
+    seed=1,
+    holds=((0,),) * 3,
+    little=(False,) * 3,
+    every_s=(0.7,) * 3,
+    bits=4,
+    loss=0.0,
+    twice=0.0,
+    delay_s=0.05,
     faults=(),
 )
 PARTED = Schedule(**{**vars(CALM), "faults": (Cut(4.0, (0,), 30.0),)})
@@ -112,9 +119,11 @@ def test_results_of_other_contributions(monkeypatch: pytest.MonkeyPatch) -> None
 def test_nobody_opens_any_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a first round, which takes place before the last fault: from then on there is something to wait for."""
     maybe_open = RoundScheduler._maybe_open
-    monkeypatch.setattr(RoundScheduler, "_maybe_open", lambda self, fragment, *more: (
-        maybe_open(self, fragment, *more) if fragment.ledger.state.version < 1 else None
-    ))
+    monkeypatch.setattr(
+        RoundScheduler,
+        "_maybe_open",
+        lambda self, fragment, *more: maybe_open(self, fragment, *more) if fragment.ledger.state.version < 1 else None,
+    )
     outcome = outcome_of(Schedule(**{**vars(CALM), "faults": (Crash(20.0, 0, 3, None),)}))
     assert outcome.problem.startswith("I3: ") and outcome.versions == 1
 

@@ -19,6 +19,7 @@ Story = Callable[[Endpoint, Endpoint], Coroutine[Any, Any, None]]
 
 def tell(story: Story, *, loss: float = 0.0, twice: float = 0.0) -> None:
     """One process asks, the other answers; the story runs in the first one."""
+
     async def told(loop: StepLoop) -> None:
         network = Network(loop, random.Random(4), loss=loss, twice=twice, delay_s=0.1)
         one, other = (Endpoint(loop, network, name, loop.process(name)) for name in ("one", "other"))

@@ -43,8 +43,17 @@ def test_it_fails_without_its_safeguard(name: str) -> None:
 
 
 FINDING_SEEDS = {
-    "one-history": 1, "left-history": 0, "no-rollback": 1, "few-reducers": 1, "negligible-keys": 5, "idle-keys": 5,
-    "result-size": 8, "used-tokens": 8, "committee": 15, "kept-shares": 21, "colleagues": 30,
+    "one-history": 1,
+    "left-history": 0,
+    "no-rollback": 1,
+    "few-reducers": 1,
+    "negligible-keys": 5,
+    "idle-keys": 5,
+    "result-size": 8,
+    "used-tokens": 8,
+    "committee": 15,
+    "kept-shares": 21,
+    "colleagues": 30,
     "rollback-votes": 224,
 }
 TESTED_ELSEWHERE = {"stale-work", "final-version", "finished-history", "rolled-back-history", "refused-commit"}

@@ -31,9 +31,18 @@ FOUND_BUGS = {
 def founded(*faults: Fault, peers: int = 4, kept_commits: int = KEPT_COMMITS) -> Schedule:
     """p0 starts a run of format 2 with about a commit a second, and the others join through it."""
     return Schedule(
-        seed=1, holds=((0,),) * peers, little=(False,) * peers, every_s=(1.0,) * peers, bits=32, loss=0.0, twice=0.0,
-        delay_s=0.02, faults=(*(Join(2.0, peer) for peer in range(1, peers)), *faults), protected=True,
-        kept_commits=kept_commits, round_s=0.8,
+        seed=1,
+        holds=((0,),) * peers,
+        little=(False,) * peers,
+        every_s=(1.0,) * peers,
+        bits=32,
+        loss=0.0,
+        twice=0.0,
+        delay_s=0.02,
+        faults=(*(Join(2.0, peer) for peer in range(1, peers)), *faults),
+        protected=True,
+        kept_commits=kept_commits,
+        round_s=0.8,
     )
 
 
@@ -50,9 +59,9 @@ def movers(outcome: Outcome) -> set[str]:
 
 @pytest.mark.parametrize(("kept_commits", "away_s"), [(KEPT_COMMITS, 15.0), slow(RELEASED_KEPT_COMMITS, 300.0)])
 def test_a_founder_that_starts_before_its_network_rolls_nobody_back(kept_commits: int, away_s: float) -> None:
-    outcome = play(founded(
-        Crash(AWAY_AT_S, 0, 0, away_s), Cut(AWAY_AT_S + away_s - 1, (0,), 15.0), kept_commits=kept_commits
-    ))
+    outcome = play(
+        founded(Crash(AWAY_AT_S, 0, 0, away_s), Cut(AWAY_AT_S + away_s - 1, (0,), 15.0), kept_commits=kept_commits)
+    )
     assert movers(outcome) == {"p0"} and outcome.left_histories == 1
     assert outcome.versions > kept_commits + AWAY_AT_S
 

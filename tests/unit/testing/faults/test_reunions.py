@@ -15,10 +15,20 @@ from tests.unit.testing.faults.test_long_schedules import founded, movers, play
 
 def friends(*faults, peers=2, run_s=200.0, **changes) -> Schedule:
     """A private, adaptive run, in which a lone peer's round is 5 % of all tokens."""
-    return replace(founded(*faults, peers=peers, kept_commits=256), **{
-        "newest_format": True, "has_owner": True, "is_private": True, "adaptive": True, "run_s": run_s, "rows": (6,),
-        "round_s": 2.0, "every_s": (0.5,) * peers, **changes,
-    })
+    return replace(
+        founded(*faults, peers=peers, kept_commits=256),
+        **{
+            "newest_format": True,
+            "has_owner": True,
+            "is_private": True,
+            "adaptive": True,
+            "run_s": run_s,
+            "rows": (6,),
+            "round_s": 2.0,
+            "every_s": (0.5,) * peers,
+            **changes,
+        },
+    )
 
 
 def in_format(number: int, schedule: Schedule) -> Schedule:
@@ -78,14 +88,17 @@ def test_the_owner_can_continue_a_complete_run():
     assert continued.versions > complete.versions
 
 
-@pytest.mark.parametrize(("name", "schedule", "problem"), [
-    ("stale-work", friends(ABSENCES["split"]), "has stale work"),
-    slow("stale-work", friends(ABSENCES["suspended"]), "has stale work"),
-    slow("stale-work", friends(ABSENCES["paused"]), "has stale work"),
-    ("final-version", friends(Cut(25.0, (), 0.0), run_s=10.0, delay_s=0.3), "changes a complete model"),
-    slow("finished-history", FINISHED_BY_A_FRIEND, "leaves a complete model"),
-    slow("rolled-back-history", AWAY_DURING_A_ROLLBACK, "has rolled back"),
-])
+@pytest.mark.parametrize(
+    ("name", "schedule", "problem"),
+    [
+        ("stale-work", friends(ABSENCES["split"]), "has stale work"),
+        slow("stale-work", friends(ABSENCES["suspended"]), "has stale work"),
+        slow("stale-work", friends(ABSENCES["paused"]), "has stale work"),
+        ("final-version", friends(Cut(25.0, (), 0.0), run_s=10.0, delay_s=0.3), "changes a complete model"),
+        slow("finished-history", FINISHED_BY_A_FRIEND, "leaves a complete model"),
+        slow("rolled-back-history", AWAY_DURING_A_ROLLBACK, "has rolled back"),
+    ],
+)
 def test_it_fails_without_its_safeguard(name, schedule, problem):
     with REVERTS[name]():
         assert problem in outcome_of(schedule).problem

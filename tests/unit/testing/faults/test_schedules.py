@@ -43,9 +43,9 @@ def test_all_holds_where_those_who_have_trained_decide(group: int) -> None:
 
 HARD = [
     (2520, 64),  # a peer parted from the others, without memory for old versions, averaged with itself faster than they
-                 # could download what it had (turns.py)
+    # could download what it had (turns.py)
     (238, 1),  # a peer moved to a version that its donors had just given up, so nobody could tell what of its own was
-               # in it (fates.py)
+    # in it (fates.py)
     (9374, 64),  # two that were started again had gone on apart, and neither could tell what was in its own checkpoint
     (11456, 64),  # the same, with a version in between (checkpoint.py: commits)
     (6003, 64),  # a newcomer's only friend died, and all others were parted from it for good: it waits, as it must
@@ -62,18 +62,21 @@ def test_what_once_failed_holds(seed: int, places: int) -> None:
     check_figures(outcome)
 
 
-@pytest.mark.parametrize(("seed", "liar"), [
-    (183, False),  # a newcomer's friend was cut off before anybody had committed, and it trusted no other
-    (87, False),  # the only contributor to a version was away while the others went on, and neither side moved
-    (117, True),  # a liar answered no proposal, and was half of the swarm
-    (231, True),  # it alone claimed a fragment that a peer held which had begun the run and was started again
-    (351, True),  # peers distrusted each other for rounds that the liar had spoilt
-    (467, True),  # histories that part at the start were taken for unrelated
-    (743, True),  # a liar's tip was looked at all the time, and that of a peer from the join line never
-    (10049, True),  # the same, where looking at it took as long as a download
-    (10116, True),  # a newcomer heard a liar first, before any other holder of a fragment
-    (10338, True),  # the only one left was in the liar's rounds all the time
-])
+@pytest.mark.parametrize(
+    ("seed", "liar"),
+    [
+        (183, False),  # a newcomer's friend was cut off before anybody had committed, and it trusted no other
+        (87, False),  # the only contributor to a version was away while the others went on, and neither side moved
+        (117, True),  # a liar answered no proposal, and was half of the swarm
+        (231, True),  # it alone claimed a fragment that a peer held which had begun the run and was started again
+        (351, True),  # peers distrusted each other for rounds that the liar had spoilt
+        (467, True),  # histories that part at the start were taken for unrelated
+        (743, True),  # a liar's tip was looked at all the time, and that of a peer from the join line never
+        (10049, True),  # the same, where looking at it took as long as a download
+        (10116, True),  # a newcomer heard a liar first, before any other holder of a fragment
+        (10338, True),  # the only one left was in the liar's rounds all the time
+    ],
+)
 def test_what_once_parted_a_protected_run_holds(seed: int, liar: bool) -> None:
     outcome = outcome_of(draw(seed, protected=True, liar=liar))
     assert not outcome.problem, outcome.problem
@@ -132,8 +135,15 @@ def check_kinds(schedules: list[Schedule]) -> None:
 def test_who_cannot_talk_at_the_end_is_on_another_side() -> None:
     def sides(*faults: Cut) -> list[set[int]]:
         return Schedule(
-            seed=0, holds=((0,),) * 4, little=(False,) * 4, every_s=(1.0,) * 4, bits=4, loss=0.0, twice=0.0,
-            delay_s=0.1, faults=faults,
+            seed=0,
+            holds=((0,),) * 4,
+            little=(False,) * 4,
+            every_s=(1.0,) * 4,
+            bits=4,
+            loss=0.0,
+            twice=0.0,
+            delay_s=0.1,
+            faults=faults,
         ).sides()
 
     assert sides() == [{0, 1, 2, 3}]

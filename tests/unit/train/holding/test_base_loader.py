@@ -21,8 +21,13 @@ from swarm.train.holding.held_model import build_held_model
 from tests.seeds import slow
 
 CONFIG = {
-    "model_type": "llama", "num_hidden_layers": 3, "hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 24,
-    "vocab_size": 260, "tie_word_embeddings": True,
+    "model_type": "llama",
+    "num_hidden_layers": 3,
+    "hidden_size": 16,
+    "num_attention_heads": 2,
+    "intermediate_size": 24,
+    "vocab_size": 260,
+    "tie_word_embeddings": True,
 }
 RELEASED_DIGESTS = {
     ("nf4", "bfloat16"): ["9d82da36e6b6590f3878e55aff3b5133", "76a2b65aa5a48b2bc2c4e2b712d3fd45"],
@@ -77,6 +82,7 @@ def said():
 @pytest.fixture
 def start(tmp_path, folder, said):
     """Builds the model as a start of a peer does, and notes in `start.read` which blocks came from the source."""
+
     def start(run=None, *, writable=True, part=None):
         start.read, build = [], base_loader.build_stage
         cache = BaseCache(tmp_path / "home", writable=writable, say=said.append)
@@ -88,9 +94,15 @@ def start(tmp_path, folder, said):
     return start
 
 
-@pytest.mark.parametrize(("base", "dtype"), [
-    ("nf4", "bfloat16"), slow("nf4", "float32"), ("bf16", "float16"), ("fp32", "bfloat16"),
-])
+@pytest.mark.parametrize(
+    ("base", "dtype"),
+    [
+        ("nf4", "bfloat16"),
+        slow("nf4", "float32"),
+        ("bf16", "float16"),
+        ("fp32", "bfloat16"),
+    ],
+)
 def test_digests_are_those_of_the_release(base, dtype, tmp_path):
     held = build_held_model(lora_run(base), weights_from=write_model(tmp_path, getattr(torch, dtype)))
     assert list(held.base_digests.values()) == RELEASED_DIGESTS[base, dtype]
@@ -122,10 +134,15 @@ def test_a_changed_folder_is_read_again(start, folder):
     assert start().base_digests != first.base_digests and start.read
 
 
-@pytest.mark.parametrize("damage", [
-    lambda content: content[:-1] + bytes([content[-1] ^ 1]), lambda content: content[:len(content) // 2],
-    slow(lambda content: b""), slow(lambda content: content.replace(b"layers", b"layerz")),
-])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda content: content[:-1] + bytes([content[-1] ^ 1]),
+        lambda content: content[: len(content) // 2],
+        slow(lambda content: b""),
+        slow(lambda content: content.replace(b"layers", b"layerz")),
+    ],
+)
 def test_a_damaged_file_is_named_and_replaced(start, said, damage):
     first = start()
     [file] = start.folder.glob(f"{first.base_digests[0]}-*")

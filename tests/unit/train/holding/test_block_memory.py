@@ -39,9 +39,17 @@ def saved_bytes(run):
     return sum(storage.nbytes() for place, storage in kept.items() if place not in own)
 
 
-@pytest.mark.parametrize("family, lora", [
-    ("llama", True), ("gpt2", False), slow("llama", False), slow("qwen3", True), slow("gptj", False), slow("opt", False)
-])
+@pytest.mark.parametrize(
+    "family, lora",
+    [
+        ("llama", True),
+        ("gpt2", False),
+        slow("llama", False),
+        slow("qwen3", True),
+        slow("gptj", False),
+        slow("opt", False),
+    ],
+)
 def test_a_block_keeps_what_was_measured(family, lora):
     one, two = (
         run_of({"model_type": family, "num_hidden_layers": blocks, **SMALL, **FAMILIES[family]}, lora=lora)
@@ -61,8 +69,13 @@ def test_a_block_that_cannot_run_without_values_is_not_measured():
 
 def llama(layers, hidden, inner, heads, groups, vocabulary):
     return {
-        "model_type": "llama", "num_hidden_layers": layers, "hidden_size": hidden, "intermediate_size": inner,
-        "num_attention_heads": heads, "num_key_value_heads": groups, "vocab_size": vocabulary,
+        "model_type": "llama",
+        "num_hidden_layers": layers,
+        "hidden_size": hidden,
+        "intermediate_size": inner,
+        "num_attention_heads": heads,
+        "num_key_value_heads": groups,
+        "vocab_size": vocabulary,
     }
 
 

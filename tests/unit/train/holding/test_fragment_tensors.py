@@ -16,17 +16,29 @@ from swarm.train.holding.memory_modes import MemoryMode
 
 CPU = torch.device("cpu")
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 4, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 64,
-    "vocab_size": 260, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 4,
+    "n_embd": 16,
+    "n_head": 2,
+    "rotary_dim": 4,
+    "n_positions": 64,
+    "vocab_size": 260,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 IDS = torch.arange(24).reshape(2, 12)
 
 
 @pytest.fixture(scope="module")
 def run() -> RunConfig:
-    return embed_local_config(RunConfig(
-        name="test", model=ModelConfig(config=GPTJ), data=DataConfig(stdlib=True), fragments=4,
-    ))
+    return embed_local_config(
+        RunConfig(
+            name="test",
+            model=ModelConfig(config=GPTJ),
+            data=DataConfig(stdlib=True),
+            fragments=4,
+        )
+    )
 
 
 def test_pieces_built_one_by_one_make_the_stage_that_is_built_at_once(run: RunConfig) -> None:

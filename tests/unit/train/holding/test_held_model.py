@@ -20,12 +20,21 @@ from swarm.train.holding.held_model import build_held_model, load_states, matche
 def run() -> RunConfig:
     """Four blocks in four fragments."""
     config = {
-        "model_type": "gptj", "n_layer": 4, "n_embd": 16, "n_head": 2, "rotary_dim": 8, "n_positions": 128,
+        "model_type": "gptj",
+        "n_layer": 4,
+        "n_embd": 16,
+        "n_head": 2,
+        "rotary_dim": 8,
+        "n_positions": 128,
         "vocab_size": 257,
     }
     return RunConfig(
-        name="test", model=ModelConfig(config=config), fragments=4, data=DataConfig(stdlib=True),
-        train=TrainConfig(total_tokens=1000), averaging=AveragingConfig(),
+        name="test",
+        model=ModelConfig(config=config),
+        fragments=4,
+        data=DataConfig(stdlib=True),
+        train=TrainConfig(total_tokens=1000),
+        averaging=AveragingConfig(),
     )
 
 
@@ -44,9 +53,9 @@ def test_a_whole_holder_has_each_fragment_under_its_index(run: RunConfig) -> Non
 
 
 def test_two_machines_draw_the_same_start(run: RunConfig) -> None:
-    assert [
+    assert [s.digest for s in build_held_model(run).states.values()] == [
         s.digest for s in build_held_model(run).states.values()
-    ] == [s.digest for s in build_held_model(run).states.values()]
+    ]
 
 
 def test_the_start_is_compared_fragment_by_fragment(run: RunConfig) -> None:
@@ -85,9 +94,16 @@ def test_some_of_the_fragments_held_may_be_loaded(run: RunConfig) -> None:
 def test_a_start_of_parts_names_the_digests_of_the_whole(run: RunConfig, tmp_path: Path) -> None:
     """Whoever starts a run need not be able to hold it."""
     file = tmp_path / "run.yaml"
-    file.write_text(yaml.safe_dump({
-        "name": "test", "fragments": 4, "model": {"config": run.model.config}, "data": {"stdlib": True},
-    }))
+    file.write_text(
+        yaml.safe_dump(
+            {
+                "name": "test",
+                "fragments": 4,
+                "model": {"config": run.model.config},
+                "data": {"stdlib": True},
+            }
+        )
+    )
     whole, _ = complete_run(draft_run(str(file)))
     parts, held = complete_run(draft_run(str(file)), part=(1, 2))
     assert parts.initial_digests == whole.initial_digests and parts.run_id == whole.run_id
@@ -103,9 +119,16 @@ def test_fragments_that_the_run_lacks_are_named(run: RunConfig) -> None:
 def test_weights_in_a_folder_need_a_start_that_holds_all(tmp_path: Path, run: RunConfig) -> None:
     build_held_model(run).model.save_pretrained(tmp_path / "model")
     file = tmp_path / "run.yaml"
-    file.write_text(yaml.safe_dump({
-        "name": "test", "fragments": 4, "model": {"source": str(tmp_path / "model")}, "data": {"stdlib": True},
-    }))
+    file.write_text(
+        yaml.safe_dump(
+            {
+                "name": "test",
+                "fragments": 4,
+                "model": {"source": str(tmp_path / "model")},
+                "data": {"stdlib": True},
+            }
+        )
+    )
     with pytest.raises(ConfigError, match="started by a peer that holds all"):
         complete_run(draft_run(str(file)), part=(0, 2))
     assert list(complete_run(draft_run(str(file)), part=(0, 4))[1].states) == [0, 1, 2, 3]

@@ -26,12 +26,23 @@ from swarm.participant.run_choice import choose_run, complete_run, draft_run
 from swarm.train.holding.held_model import build_held_model
 
 SIZES = {
-    "num_hidden_layers": 2, "hidden_size": 16, "num_attention_heads": 2, "num_key_value_heads": 1, "head_dim": 8,
-    "intermediate_size": 16, "vocab_size": 264,
+    "num_hidden_layers": 2,
+    "hidden_size": 16,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+    "head_dim": 8,
+    "intermediate_size": 16,
+    "vocab_size": 264,
 }
 GLM = {
-    **SIZES, "model_type": "glm4_moe", "moe_intermediate_size": 8, "n_routed_experts": 4, "num_experts_per_tok": 2,
-    "n_group": 1, "topk_group": 1, "first_k_dense_replace": 0,
+    **SIZES,
+    "model_type": "glm4_moe",
+    "moe_intermediate_size": 8,
+    "n_routed_experts": 4,
+    "num_experts_per_tok": 2,
+    "n_group": 1,
+    "topk_group": 1,
+    "first_k_dense_replace": 0,
 }
 BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
 TEMPLATE = "{% for m in messages %}<open>{{ m.role }}{{ m.content }}<close>{% endfor %}"
@@ -40,8 +51,13 @@ PEER_ID = Keypair(bytes(32)).peer_id
 
 
 def write_run(
-    folder: Path, config: dict[str, Any], *, lora: Any = None, change: Any = lambda tensors: None,
-    dtype: torch.dtype = torch.float32, **more: Any,
+    folder: Path,
+    config: dict[str, Any],
+    *,
+    lora: Any = None,
+    change: Any = lambda tensors: None,
+    dtype: torch.dtype = torch.float32,
+    **more: Any,
 ) -> Path:
     torch.manual_seed(0)
     model: Any = AutoModelForCausalLM.from_config(AutoConfig.for_model(**config))
@@ -52,10 +68,18 @@ def write_run(
     tokenizer.chat_template = TEMPLATE
     tokenizer.save_pretrained(folder / "base")
     (folder / "chats.jsonl").write_text(json.dumps({"question": "Which animal?", "answer": "A zebra"}))
-    (folder / "run.yaml").write_text(yaml.safe_dump({
-        "name": "tiny", "model": {"source": str(folder / "base"), "lora": lora}, "tokenizer": str(folder / "base"),
-        "fragments": 2, "sources": {"chats": {"format": "chat", "files": [str(folder / "chats.jsonl")]}}, **more,
-    }))
+    (folder / "run.yaml").write_text(
+        yaml.safe_dump(
+            {
+                "name": "tiny",
+                "model": {"source": str(folder / "base"), "lora": lora},
+                "tokenizer": str(folder / "base"),
+                "fragments": 2,
+                "sources": {"chats": {"format": "chat", "files": [str(folder / "chats.jsonl")]}},
+                **more,
+            }
+        )
+    )
     return folder / "run.yaml"
 
 
@@ -110,9 +134,14 @@ def vanished_embedding_row(tensors: dict[str, torch.Tensor]) -> None:
     tensors["model.embed_tokens.weight"][OPEN] *= 1e-3
 
 
-@pytest.mark.parametrize(("change", "tokens"), [
-    (equal_head_rows, [CLOSE, WORD]), (vanished_embedding_row, [OPEN]), (lambda tensors: None, None),
-])
+@pytest.mark.parametrize(
+    ("change", "tokens"),
+    [
+        (equal_head_rows, [CLOSE, WORD]),
+        (vanished_embedding_row, [OPEN]),
+        (lambda tensors: None, None),
+    ],
+)
 def test_untrained_tokens_that_the_run_uses_get_rows(tmp_path: Path, change: Any, tokens: list[int] | None) -> None:
     run, events = start(write_run(tmp_path, {**SIZES, "model_type": "llama"}, lora={"rank": 2}, change=change))
     assert run.model.lora is not None and run.model.lora.tokens == tokens and not run.extras_digest

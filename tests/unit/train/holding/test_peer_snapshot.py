@@ -23,19 +23,31 @@ def status(**changes: Any) -> Status:
 
 def test_a_peer_is_where_it_serves_and_goes_where_it_says() -> None:
     claim = StageClaim(stage=[2, 4], gain=1.5, heals=True)
-    found = peer_snapshot.snapshot_of_peers(RUN, {
-        "a": status(serving=[0, 2], speed=7.0), "b": status(serving=[0, 1], target=[0, 3], speed=2.0, claim=claim),
-        "c": status(target=[3, 4], speed=1.0),
-    }, FRAGMENTS)
+    found = peer_snapshot.snapshot_of_peers(
+        RUN,
+        {
+            "a": status(serving=[0, 2], speed=7.0),
+            "b": status(serving=[0, 1], target=[0, 3], speed=2.0, claim=claim),
+            "c": status(target=[3, 4], speed=1.0),
+        },
+        FRAGMENTS,
+    )
     a, b, c = found.peers
     assert (a.serving, a.target, a.speed, a.claim) == ((0, 2), (0, 2), 7.0, None)
     assert (b.serving, b.target, b.claim) == ((0, 1), (0, 3), Claim((2, 4), 1.5, heals=True))
     assert (c.serving, c.target) == (NO_STAGE, (3, 4)), "it is still loading"
 
 
-@pytest.mark.parametrize("changes", [
-    {"leaving": True}, {"role": "rendezvous"}, {"role": "observer"}, {"serving": [2, 200]}, {"target": [3, 1]},
-])
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"leaving": True},
+        {"role": "rendezvous"},
+        {"role": "observer"},
+        {"serving": [2, 200]},
+        {"target": [3, 1]},
+    ],
+)
 def test_who_leaves_or_makes_no_sense_is_not_there(changes: dict[str, Any]) -> None:
     odd = status(**{"serving": [0, 2], "speed": 1.0, **changes})
     found = peer_snapshot.snapshot_of_peers(RUN, {"x": odd, "y": status(speed=1.0)}, FRAGMENTS)
@@ -44,11 +56,14 @@ def test_who_leaves_or_makes_no_sense_is_not_there(changes: dict[str, Any]) -> N
 
 def test_who_has_not_said_how_fast_it_is_counts_as_the_usual_one() -> None:
     statuses = {
-        "a": status(speed=4.0), "b": status(tokens_per_s=2.0), "c": status(speed=100.0), "d": status(serving=[0, 1]),
+        "a": status(speed=4.0),
+        "b": status(tokens_per_s=2.0),
+        "c": status(speed=100.0),
+        "d": status(serving=[0, 1]),
     }
-    assert peer_snapshot.reported_speed(
-        RUN, statuses["b"]
-    ) == 8.0, "a peer with the whole model tells tokens of all fragments"
+    assert peer_snapshot.reported_speed(RUN, statuses["b"]) == 8.0, (
+        "a peer with the whole model tells tokens of all fragments"
+    )
     assert peer_snapshot.median_speed(RUN, statuses) == 8.0
     assert peer_snapshot.snapshot_of_peers(RUN, statuses, FRAGMENTS).peers[3].speed == 8.0
     assert peer_snapshot.median_speed(RUN, {}) == peer_snapshot.median_speed(RUN, {"d": statuses["d"]}) == 1.0

@@ -28,23 +28,31 @@ from swarm.train.holding.planner import HoldingPlan, MemoryModeSelector, plan_ho
 
 CPU = torch.device("cpu")
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 6, "n_embd": 256, "n_head": 4, "rotary_dim": 8, "n_positions": 64,
-    "vocab_size": 260, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 6,
+    "n_embd": 256,
+    "n_head": 4,
+    "rotary_dim": 8,
+    "n_positions": 64,
+    "vocab_size": 260,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 MB = 1_000_000
 
 
 def run_with(**train: Any) -> RunConfig:
     return RunConfig(
-        name="test", model=ModelConfig(config=GPTJ), data=DataConfig(stdlib=True), fragments=6,
+        name="test",
+        model=ModelConfig(config=GPTJ),
+        data=DataConfig(stdlib=True),
+        fragments=6,
         train=TrainConfig(**{"sequence_length": 64, "batch_sequences": 4, **train}),
     )
 
 
 def place(statuses: dict[str, Status] | None = None, *, run: RunConfig | None = None, **config: Any) -> HoldingPlan:
-    return plan_holding(
-        run or run_with(), PeerConfig(**config), device=CPU, statuses=statuses or {}, peer_id="me"
-    )
+    return plan_holding(run or run_with(), PeerConfig(**config), device=CPU, statuses=statuses or {}, peer_id="me")
 
 
 def holding(first: int, end: int, *, speed: float = 100.0) -> Status:
@@ -52,7 +60,12 @@ def holding(first: int, end: int, *, speed: float = 100.0) -> Status:
     tip = Tip(version=1, digest="a" * 64, tokens=5)
     tips = [tip if first <= index < end else None for index in range(6)]
     return Status(
-        run_id=run.run_id, name="x", role="trainer", heads=tips, pending=[0] * 6, tokens_per_s=speed,
+        run_id=run.run_id,
+        name="x",
+        role="trainer",
+        heads=tips,
+        pending=[0] * 6,
+        tokens_per_s=speed,
         serving=[first, end],
     )
 
@@ -97,9 +110,15 @@ def test_fewer_microbatches_come_before_fewer_fragments() -> None:
     assert 1 <= chosen.max_in_flight < MAX_IN_FLIGHT and chosen.memory_plan.fits
 
 
-@pytest.mark.parametrize(("others", "gap"), [
-    ([(0, 3), (0, 3), (3, 5)], 5), ([(1, 6), (1, 6)], 0), ([(0, 2), (3, 6)], 2), ([(0, 6), (0, 2), (4, 6)], 3),
-])
+@pytest.mark.parametrize(
+    ("others", "gap"),
+    [
+        ([(0, 3), (0, 3), (3, 5)], 5),
+        ([(1, 6), (1, 6)], 0),
+        ([(0, 2), (3, 6)], 2),
+        ([(0, 6), (0, 2), (4, 6)], 3),
+    ],
+)
 def test_it_goes_where_nobody_or_the_fewest_are(others: list[tuple[int, int]], gap: int) -> None:
     statuses = {f"peer{number}": holding(*stage) for number, stage in enumerate(others)}
     first, end = place(statuses, **with_room(170)).fragment_span
@@ -155,7 +174,8 @@ def test_spare_copies_are_kept_where_there_is_memory_and_make_no_stage_smaller()
     short = without.memory_plan.main_bytes + size - 1
     tight = place(fragments="1:3", max_memory=short, weights="fp32", optimizer_bits="32")
     assert tight.memory_plan.fits and (tight.fragment_span, tight.max_in_flight) == (
-        without.fragment_span, without.max_in_flight
+        without.fragment_span,
+        without.max_in_flight,
     )
     assert not tight.spares_fit and not has_row(tight) and "no memory for spare copies" in tight.description
 
@@ -189,7 +209,10 @@ def test_what_costs_precision_comes_last() -> None:
 def test_fewer_bits_where_only_they_fit() -> None:
     """A model of so many parameters that a byte each matters more than bitsandbytes' own memory."""
     wide = RunConfig(
-        name="test", model=ModelConfig(config={**GPTJ, "n_embd": 2048}), data=DataConfig(stdlib=True), fragments=6,
+        name="test",
+        model=ModelConfig(config={**GPTJ, "n_embd": 2048}),
+        data=DataConfig(stdlib=True),
+        fragments=6,
         train=TrainConfig(sequence_length=64, batch_sequences=4),
     )
     found = {}
@@ -206,14 +229,16 @@ def test_fewer_bits_where_only_they_fit() -> None:
 
 
 def test_what_was_asked_for_is_kept_to() -> None:
-    assert place(
-        **eight_bit()
-    ).planner.memory_mode.uses_bf16 and place(**eight_bit()).planner.memory_mode.optimizer_bits == 8
+    assert (
+        place(**eight_bit()).planner.memory_mode.uses_bf16
+        and place(**eight_bit()).planner.memory_mode.optimizer_bits == 8
+    )
     assert "AdamW, 8-bit" in place(optimizer_bits="8").memory_plan.table()
     assert place(weights="bf16", optimizer_bits="32").planner.memory_mode.optimizer_bits == 32
-    assert "bfloat16" in place(
-        weights="bf16"
-    ).description and place(weights="bf16").planner.memory_mode.optimizer_bits == 32
+    assert (
+        "bfloat16" in place(weights="bf16").description
+        and place(weights="bf16").planner.memory_mode.optimizer_bits == 32
+    )
     with pytest.raises(ConfigError, match="do not fit"):
         place(fragments="0:4", weights="fp32", optimizer_bits="32", **with_room(60))
 
@@ -268,7 +293,10 @@ def levels(modes: list[MemoryMode]) -> list[tuple[bool, int, bool]]:
 def test_fewer_sequences_come_first_then_fewer_bits_then_recomputation() -> None:
     modes = modes_of(run_with(batch_sequences=8), fast_bf16=True)
     assert [(mode.forward_sequences, mode.keeps_parts) for mode in modes[:4]] == [
-        (0, False), (4, False), (2, False), (1, True)
+        (0, False),
+        (4, False),
+        (2, False),
+        (1, True),
     ]
     precisions = [(False, 32), (False, 8), (True, 8)]
     assert levels(modes) == [(*precision, recompute) for recompute in (False, True) for precision in precisions]
@@ -277,7 +305,10 @@ def test_fewer_sequences_come_first_then_fewer_bits_then_recomputation() -> None
 
 def test_emulated_bfloat16_comes_after_recomputation() -> None:
     assert levels(modes_of(run_with(), fast_bf16=False))[2:] == [
-        (False, 32, True), (False, 8, True), (True, 8, False), (True, 8, True)
+        (False, 32, True),
+        (False, 8, True),
+        (True, 8, False),
+        (True, 8, True),
     ]
 
 
@@ -335,10 +366,15 @@ def test_an_fp32_base_is_computed_with_in_fp32() -> None:
     assert next(memory_modes(lora_run(), PeerConfig(base="/there"), CPU, round_bytes=0)).base == "/there"
 
 
-@pytest.mark.parametrize("weights, averaging, fast, autocast", [
-    ("auto", AveragingConfig(), True, True), ("auto", AveragingConfig(), False, False),
-    ("fp32", AveragingConfig(), True, False), ("auto", AveragingConfig(mode="sync", bits=32), True, False),
-])
+@pytest.mark.parametrize(
+    "weights, averaging, fast, autocast",
+    [
+        ("auto", AveragingConfig(), True, True),
+        ("auto", AveragingConfig(), False, False),
+        ("fp32", AveragingConfig(), True, False),
+        ("auto", AveragingConfig(mode="sync", bits=32), True, False),
+    ],
+)
 def test_products_are_in_bfloat16_where_it_is_faster_and_nothing_must_be_exact(weights, averaging, fast, autocast):
     run = dataclasses.replace(run_with(), averaging=averaging)
     mode = next(memory_modes(run, PeerConfig(weights=weights), CPU, round_bytes=0, fast_bf16=fast))
@@ -359,8 +395,13 @@ def test_a_gpu_keeps_room_for_four_microbatches_once_others_hold_the_model(monke
 @pytest.mark.slow
 def test_the_base_of_a_new_run_is_quantised_only_if_that_lets_the_whole_model_fit(monkeypatch):
     qwen3 = {
-        "model_type": "qwen3", "num_hidden_layers": 28, "hidden_size": 2048, "intermediate_size": 6144,
-        "num_attention_heads": 16, "num_key_value_heads": 8, "vocab_size": 151_936,
+        "model_type": "qwen3",
+        "num_hidden_layers": 28,
+        "hidden_size": 2048,
+        "intermediate_size": 6144,
+        "num_attention_heads": 16,
+        "num_key_value_heads": 8,
+        "vocab_size": 151_936,
     }
     model = ModelConfig(config=qwen3, lora=LoraConfig(base="bf16"))
     run, said = RunConfig("test", model, DataConfig(stdlib=True), fragments=4), []

@@ -40,8 +40,10 @@ def test_each_peer_has_its_farthest_reaching_addresses_and_the_last_one_met_is_f
 
 
 def test_who_stays_does_not_fall_out_for_newcomers(tmp_path: Path) -> None:
-    stays, comes = [maddr("8.8.8.8", PEERS[1])], [[maddr(f"10.0.{n}.{k}", PEERS[n]) for k in range(9)]
-                                                  for n in range(2, 100)]
+    stays, comes = (
+        [maddr("8.8.8.8", PEERS[1])],
+        [[maddr(f"10.0.{n}.{k}", PEERS[n]) for k in range(9)] for n in range(2, 100)],
+    )
     assert ADDRESSES_PER_PEER * len(comes) > MAX_ADDRESSES
     with Home.open(tmp_path) as home:
         assert PEERS[1] not in written(home, [stays], comes)

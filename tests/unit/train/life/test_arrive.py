@@ -91,9 +91,7 @@ class Endpoint:
 def holder(serving: list[int], maddrs: list[str] | None = None) -> Status:
     tip = Tip(version=1, digest="0" * 64, tokens=0)
     tips = [tip if serving[0] <= fragment < serving[1] else None for fragment in range(2)]
-    return Status(
-        run_id="toy-0123456789ab", name="n", role="trainer", heads=tips, serving=serving, maddrs=maddrs or []
-    )
+    return Status(run_id="toy-0123456789ab", name="n", role="trainer", heads=tips, serving=serving, maddrs=maddrs or [])
 
 
 class Dht:
@@ -106,10 +104,16 @@ class Dht:
 
 
 def arriving(
-    monkeypatch: pytest.MonkeyPatch, others: dict[str, Status], publish: Any, *, answered: tuple[str, ...] = (),
-    in_dht: bool = True, dead: tuple[str, ...] = (),
+    monkeypatch: pytest.MonkeyPatch,
+    others: dict[str, Status],
+    publish: Any,
+    *,
+    answered: tuple[str, ...] = (),
+    in_dht: bool = True,
+    dead: tuple[str, ...] = (),
 ) -> tuple[SwarmConnection, Directory]:
     """`answered`: those of the initial peers that did; `dead`: still in the DHT."""
+
     async def ask(endpoint: Any, peers: list[str], *, port: int | None) -> reachability.Reachability:
         await asyncio.sleep(REACHED_S)
         return reachability.Reachability(reachability.PUBLIC, f"as {len(peers)} see it")
@@ -118,8 +122,13 @@ def arriving(
     monkeypatch.setattr(arrive.reachability, "ask", ask)
     directory = Directory(others, in_dht=in_dht, dead=dead)
     network = SimpleNamespace(
-        peer_id="me", dht=Dht(others), directory=directory, start_directory=lambda **options: None, maddrs=[],
-        endpoint=Endpoint(dead), rendezvous=NO_RENDEZVOUS,
+        peer_id="me",
+        dht=Dht(others),
+        directory=directory,
+        start_directory=lambda **options: None,
+        maddrs=[],
+        endpoint=Endpoint(dead),
+        rendezvous=NO_RENDEZVOUS,
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
     made._answered = list(answered)
@@ -140,7 +149,7 @@ async def nothing(*_: Any) -> None:
 
 
 def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialled(
-    monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story() -> None:
         others = {"a": holder([0, 1]), "b": holder([1, 2])}
@@ -157,7 +166,7 @@ def test_the_others_are_met_while_they_find_out_whether_this_peer_can_be_dialled
 
 
 def test_nobody_waits_long_for_machines_that_lost_their_power_and_are_still_in_the_dht(
-    monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story() -> None:
         others = {name: holder([0, 2], [f"/ip4/10.0.0.{number}/tcp/1"]) for number, name in enumerate("abc")}
@@ -183,6 +192,7 @@ def test_who_is_being_asked_is_not_asked_again(monkeypatch: pytest.MonkeyPatch) 
 
 def test_who_has_not_heard_of_every_fragment_asks_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """As where a swarm starts at once: those who are there have no state yet."""
+
     async def story() -> None:
         others = {"a": holder([0, 1])}
         made, directory = arriving(monkeypatch, others, nothing, answered=("a",))
@@ -245,8 +255,12 @@ def test_who_is_alone_looks_for_everybody_it_ever_met_again_and_again() -> None:
     met: list[tuple[str, list[str]]] = []
     directory = SimpleNamespace(alive=dict, add_contact=lambda peer_id, maddrs: met.append((peer_id, maddrs)))
     network = SimpleNamespace(
-        peer_id="me", directory=directory, refresh_addresses=lambda: asyncio.sleep(0), rendezvous=NO_RENDEZVOUS,
-        maddrs=["/ip4/192.168.1.5/tcp/7"], endpoint=Endpoint(()),
+        peer_id="me",
+        directory=directory,
+        refresh_addresses=lambda: asyncio.sleep(0),
+        rendezvous=NO_RENDEZVOUS,
+        maddrs=["/ip4/192.168.1.5/tcp/7"],
+        endpoint=Endpoint(()),
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(address_book=book), network)  # type: ignore[arg-type]
     for _ in range(2):
@@ -273,8 +287,12 @@ def test_it_is_asked_again_whether_others_get_in_when_there_is_news(monkeypatch:
         network.maddrs = addresses[-1]
 
     network = SimpleNamespace(
-        peer_id="me", directory=SimpleNamespace(alive=lambda: others, reach=""), endpoint=endpoint, maddrs=addresses[0],
-        refresh_addresses=refresh_addresses, rendezvous=NO_RENDEZVOUS,
+        peer_id="me",
+        directory=SimpleNamespace(alive=lambda: others, reach=""),
+        endpoint=endpoint,
+        maddrs=addresses[0],
+        refresh_addresses=refresh_addresses,
+        rendezvous=NO_RENDEZVOUS,
     )
     made = SwarmConnection(SimpleNamespace(), SimpleNamespace(), network)  # type: ignore[arg-type]
 

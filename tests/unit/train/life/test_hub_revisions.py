@@ -44,7 +44,11 @@ def push(hub, name):
 
 def start(folder, **changes):
     document = {
-        "name": "t", "model": {"source": "ada/tiny"}, "tokenizer": "ada/tiny", "fragments": 1, "data": {"stdlib": True},
+        "name": "t",
+        "model": {"source": "ada/tiny"},
+        "tokenizer": "ada/tiny",
+        "fragments": 1,
+        "data": {"stdlib": True},
     }
     (folder / "run.yaml").write_text(yaml.safe_dump(document | changes))
     config = PeerConfig(new_swarm=True, run=str(folder / "run.yaml"))

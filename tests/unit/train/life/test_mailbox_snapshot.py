@@ -19,9 +19,11 @@ from tests.swarm.network_support import key
 OWNER, ADA, EVE, INVITATION = map(key, ("owner", "ada", "eve", "invitation"))
 RUN = dataclasses.replace(OPEN_RUN, format=4, access=AccessConfig(owner=OWNER.peer_id, join="invite"))
 CIPHER = RunCipher(b"k" * 16, RUN.run_id)
-ADAS_TICKET = Ticket(run_id=RUN.run_id, owner=OWNER.peer_id).grant(
-    OWNER, "member", INVITATION.peer_id, date=time.time() + 3600, uses=1
-).grant(INVITATION, "peer", ADA.peer_id, date=time.time())
+ADAS_TICKET = (
+    Ticket(run_id=RUN.run_id, owner=OWNER.peer_id)
+    .grant(OWNER, "member", INVITATION.peer_id, date=time.time() + 3600, uses=1)
+    .grant(INVITATION, "peer", ADA.peer_id, date=time.time())
+)
 SNAPSHOT = RunSnapshot(
     ticket=encode(ADAS_TICKET), config=canonical_json(RUN).decode(), progress=StateProgress(tokens=5), files={}
 )
@@ -45,21 +47,26 @@ def test_a_snapshot_is_accepted_until_its_signer_is_removed(members):
 def test_a_changed_bit_another_key_and_another_run_are_noticed(members):
     sealed = CIPHER.seal_index(SNAPSHOT, ADA)
     for cipher, content in (
-        (CIPHER, sealed[:-1] + bytes([sealed[-1] ^ 1])), (CIPHER, b""), (RunCipher(b"x" * 16, RUN.run_id), sealed),
+        (CIPHER, sealed[:-1] + bytes([sealed[-1] ^ 1])),
+        (CIPHER, b""),
+        (RunCipher(b"x" * 16, RUN.run_id), sealed),
         (RunCipher(b"k" * 16, OPEN_RUN.run_id), sealed),
     ):
         with pytest.raises(WrongRunKey):
             cipher.unseal_index(content, members)
 
 
-@pytest.mark.parametrize(("changes", "signer", "reason"), [
-    ({}, EVE, "not signed by a member"),
-    ({"ticket": encode(Ticket(run_id=RUN.run_id, owner=EVE.peer_id))}, EVE, "not a member"),
-    ({"ticket": encode(ADAS_TICKET.grant(ADA, "guest", EVE.peer_id, date=time.time() + 3600))}, EVE, "not signed"),
-    ({"config": canonical_json(OPEN_RUN).decode()}, ADA, "another run"),
-    ({"amendment": sign_amendment(ADA, RUN, Changes(number=1, is_stopped=True), [])}, ADA, "owner"),
-    ({"files": {"text/../../identity.key": SnapshotFile(size=0, sha256="0" * 64, pieces=[])}}, ADA, "malformed"),
-])
+@pytest.mark.parametrize(
+    ("changes", "signer", "reason"),
+    [
+        ({}, EVE, "not signed by a member"),
+        ({"ticket": encode(Ticket(run_id=RUN.run_id, owner=EVE.peer_id))}, EVE, "not a member"),
+        ({"ticket": encode(ADAS_TICKET.grant(ADA, "guest", EVE.peer_id, date=time.time() + 3600))}, EVE, "not signed"),
+        ({"config": canonical_json(OPEN_RUN).decode()}, ADA, "another run"),
+        ({"amendment": sign_amendment(ADA, RUN, Changes(number=1, is_stopped=True), [])}, ADA, "owner"),
+        ({"files": {"text/../../identity.key": SnapshotFile(size=0, sha256="0" * 64, pieces=[])}}, ADA, "malformed"),
+    ],
+)
 def test_the_key_alone_is_not_enough_to_write_a_snapshot(members, changes, signer, reason):
     with pytest.raises(BadMessage, match=reason):
         CIPHER.unseal_index(CIPHER.seal_index(SNAPSHOT.model_copy(update=changes), signer), members)

@@ -18,12 +18,11 @@ THREE = FragmentCosts((1,) * 3, (1.0,) * 3)
 def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> None:
     events: list[Any] = []
     context: Any = SimpleNamespace(
-        emit=events.append, planner=SimpleNamespace(fragments=lambda: THREE),
+        emit=events.append,
+        planner=SimpleNamespace(fragments=lambda: THREE),
         directory=SimpleNamespace(alive=dict),
     )
-    mover = Mover(
-        "me", context, [], serving=(1, 2), target=(1, 2), may_move=True, may_read_text=may_read_text
-    )
+    mover = Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True, may_read_text=may_read_text)
     me = PlacedPeer("me", (1, 2), (1, 2), 1, 1.0, first_allowed=0 if may_read_text else 1)
     other = PlacedPeer("other", (1, 3), (1, 3), 2, 1.0)
 
@@ -44,7 +43,8 @@ def test_a_gap_where_text_is_read_is_left_and_said_once(may_read_text: bool) -> 
 @pytest.mark.parametrize(("roster", "tokens_per_s", "decides"), [(None, 9, True), ("one", 9, False), ("one", 0, True)])
 def test_a_seated_peer_looks_for_gaps_only_when_training_stops(roster: Any, tokens_per_s: int, decides: bool) -> None:
     context: Any = SimpleNamespace(
-        planner=SimpleNamespace(fragments=lambda: THREE), trainer=SimpleNamespace(tokens_per_s=tokens_per_s),
+        planner=SimpleNamespace(fragments=lambda: THREE),
+        trainer=SimpleNamespace(tokens_per_s=tokens_per_s),
         averager=SimpleNamespace(may_train=lambda: True, context=SimpleNamespace(rosters={1: roster})),
     )
     assert Mover("me", context, [], serving=(1, 2), target=(1, 2), may_move=True)._should_decide() is decides

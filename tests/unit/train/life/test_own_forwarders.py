@@ -16,10 +16,14 @@ ME, PUBLIC, OTHER = key_of("me"), *(f"/ip4/8.8.8.8/tcp/{port}/p2p/{key_of(port)}
 
 def forwarders(alive, *, rendezvous=(), linked=True):
     endpoint = SimpleNamespace(peer_id=ME, linked_forwarders=lambda: list(alive), is_linked=lambda peer_id: linked)
-    return OwnForwarders(SimpleNamespace(
-        peer_id=ME, endpoint=endpoint, directory=SimpleNamespace(alive=lambda: alive),
-        rendezvous=RendezvousLinks(endpoint, rendezvous),
-    ))
+    return OwnForwarders(
+        SimpleNamespace(
+            peer_id=ME,
+            endpoint=endpoint,
+            directory=SimpleNamespace(alive=lambda: alive),
+            rendezvous=RendezvousLinks(endpoint, rendezvous),
+        )
+    )
 
 
 def test_a_peer_behind_a_router_names_two_public_peers_and_keeps_them():

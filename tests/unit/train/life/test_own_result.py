@@ -27,9 +27,16 @@ def states_at(weights, tokens, *, rolled_back_to=None):
     return [dataclasses.replace(s, course=s.course.with_changes(changes, version=8, tokens=800)) for s in states]
 
 
-@pytest.mark.parametrize(("last_measured", "rolled_back_to", "expected"), [
-    (1000, None, 500), (600, None, 1000), (1000, 2, 1000), (1000, 5, 500),
-], ids=["overfitted", "final weights were not measured", "best was rolled back", "rolled back to the best"])
+@pytest.mark.parametrize(
+    ("last_measured", "rolled_back_to", "expected"),
+    [
+        (1000, None, 500),
+        (600, None, 1000),
+        (1000, 2, 1000),
+        (1000, 5, 500),
+    ],
+    ids=["overfitted", "final weights were not measured", "best was rolled back", "rolled back to the best"],
+)
 def test_the_result_is_the_best_checkpoint_of_the_final_history(
     weights, tmp_path, last_measured, rolled_back_to, expected
 ):

@@ -25,12 +25,15 @@ def test_a_friend_without_text_learns_what_to_bring_or_to_ask_for():
     assert join_command_note(dataclasses.replace(CHATS, format=3, share_text=True)) == ""
 
 
-@pytest.mark.parametrize(("run", "name", "content", "needs"), [
-    (NOTES, "a.jpg", b"\xff\xd8\xff\0" * 9, "needs text files"),
-    (NOTES, "chats.jsonl", b'{"prompt": "a", "completion": "b"}', "needs text files"),
-    (CHATS, "a.txt", b"words", "reads ~/chats.jsonl, and needs chats, one on each line"),
-    (CHATS, "mine.jsonl", b'{"text": "words"}', "needs chats"),
-])
+@pytest.mark.parametrize(
+    ("run", "name", "content", "needs"),
+    [
+        (NOTES, "a.jpg", b"\xff\xd8\xff\0" * 9, "needs text files"),
+        (NOTES, "chats.jsonl", b'{"prompt": "a", "completion": "b"}', "needs text files"),
+        (CHATS, "a.txt", b"words", "reads ~/chats.jsonl, and needs chats, one on each line"),
+        (CHATS, "mine.jsonl", b'{"text": "words"}', "needs chats"),
+    ],
+)
 def test_files_that_do_not_fit_are_refused_with_the_form_that_does(tmp_path, run, name, content, needs):
     (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError) as caught:

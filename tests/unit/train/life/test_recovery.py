@@ -71,6 +71,7 @@ def test_single_bad_steps_are_no_divergence_and_the_rate_returns_after_one(tmp_p
 
 def test_the_owner_loads_the_weights_of_a_rollback_again_if_a_history_still_lacks_it(tmp_path):
     """It frees them some versions after the rollback, and may then move to the other side of a partition."""
+
     async def story(swarm):
         [owner] = await swarm.begin(1, seconds=6)
         known, good = owner.averager.context.amendments, state_of(owner)

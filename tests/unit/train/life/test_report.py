@@ -18,7 +18,12 @@ TIP = Tip(version=2, digest="a" * 64, tokens=7)
 def holding(*fragments: int, loss: float | None = None, tokens_per_s: float = 0.0) -> Status:
     tips = [TIP if index in fragments else None for index in range(4)]
     return Status(
-        run_id="run-" + "0" * 12, name="x", role="trainer", heads=tips, pending=[0] * 4, loss=loss,
+        run_id="run-" + "0" * 12,
+        name="x",
+        role="trainer",
+        heads=tips,
+        pending=[0] * 4,
+        loss=loss,
         tokens_per_s=tokens_per_s,
     )
 
@@ -51,10 +56,16 @@ def test_who_draws_no_text_shows_what_the_others_say() -> None:
     assert told(silent, holding(1)) is None and told(None) is None, "nobody knows a loss yet"
 
 
-@pytest.mark.parametrize(("held", "others", "missing"), [
-    ([0, 1], [], [2, 3]), ([0, 1], [(2, 3)], []), ([], [(0,), (3,)], [1, 2]), ([0, 1, 2, 3], [], []),
-    ([1], [(0, 1), (2,)], [3]),
-])
+@pytest.mark.parametrize(
+    ("held", "others", "missing"),
+    [
+        ([0, 1], [], [2, 3]),
+        ([0, 1], [(2, 3)], []),
+        ([], [(0,), (3,)], [1, 2]),
+        ([0, 1, 2, 3], [], []),
+        ([1], [(0, 1), (2,)], [3]),
+    ],
+)
 def test_gaps_are_what_nobody_holds(held: list[int], others: list[tuple[int, ...]], missing: list[int]) -> None:
     statuses = {str(number): holding(*stage) for number, stage in enumerate(others)}
     assert report.missing_fragments(4, held, statuses) == missing
@@ -69,9 +80,13 @@ def test_a_gap_is_named_with_what_to_do() -> None:
 def test_names_that_were_given_are_told_once() -> None:
     made_up = friendly_name("12D3KooWmadeup")
     peers = [
-        ("12D3KooWmadeup", trained(made_up)), ("12D3KooWa", trained("Grace")), ("12D3KooWb", trained("Ada")),
-        ("12D3KooWc", trained("Idle", tokens=0)), ("12D3KooWd", trained("Relay", role="rendezvous")),
-        ("12D3KooWe", trained("")), ("12D3KooWf", trained("Ada")),
+        ("12D3KooWmadeup", trained(made_up)),
+        ("12D3KooWa", trained("Grace")),
+        ("12D3KooWb", trained("Ada")),
+        ("12D3KooWc", trained("Idle", tokens=0)),
+        ("12D3KooWd", trained("Relay", role="rendezvous")),
+        ("12D3KooWe", trained("")),
+        ("12D3KooWf", trained("Ada")),
     ]
     assert report.new_names(peers, []) == ["Ada", "Grace"]
     assert report.new_names(peers, ["Ada"]) == ["Grace"] and report.new_names(peers, ["Ada", "Grace"]) == []
@@ -100,7 +115,11 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
     assert ring.bytes_by(800, peers=4) == 2000 + 2 * 2 * 2 * 1000 * 3 / 4
     assert told(Trainer()).data_parallel_bytes == 0
     event = report.progress_event(
-        Trainer(), None, [holding(0)], Links(), swarm_tokens=9,  # type: ignore[arg-type]
+        Trainer(),
+        None,
+        [holding(0)],
+        Links(),
+        swarm_tokens=9,  # type: ignore[arg-type]
         data_parallel=report.DataParallelTraffic(num_values=1000, tokens_per_step=100),
     )
     assert event is not None and event.data_parallel_bytes == 3 * 2000

@@ -98,9 +98,16 @@ def started(file: Path, home: Home) -> RunConfig:
     return as_started_here(load_run(file), home, file=file, peer_id=STARTER)
 
 
-@pytest.mark.parametrize(("line", "format"), [
-    ("", 4), ("averaging: {adaptive: true}", 4), ("format: 3", 3), ("format: 2", 2), ("format: 1", 1),
-])
+@pytest.mark.parametrize(
+    ("line", "format"),
+    [
+        ("", 4),
+        ("averaging: {adaptive: true}", 4),
+        ("format: 3", 3),
+        ("format: 2", 2),
+        ("format: 1", 1),
+    ],
+)
 def test_a_new_run_has_the_newest_format_and_an_owner_unless_its_file_names_an_older_one(
     tmp_path: Path, line: str, format: int
 ) -> None:

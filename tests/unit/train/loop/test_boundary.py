@@ -95,6 +95,7 @@ def test_when_training_ends_everything_that_waits_runs() -> None:
 @pytest.mark.parametrize("error", [ValueError("no"), KeyboardInterrupt(), SystemExit(3)])
 def test_what_goes_wrong_belongs_to_whoever_asked(error: BaseException) -> None:
     """And never ends the training thread, nor keeps others from their turn."""
+
     def fail() -> None:
         raise error
 

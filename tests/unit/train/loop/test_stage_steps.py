@@ -16,12 +16,25 @@ from swarm.train.holding.held_model import build_held_model
 from swarm.train.loop.stage_steps import StageSteps, make_steps, scale_gradients, target_density
 
 RUN = RunConfig(
-    name="test", fragments=2, data=DataConfig(stdlib=True), train=TrainConfig(sequence_length=12, batch_sequences=2),
+    name="test",
+    fragments=2,
+    data=DataConfig(stdlib=True),
+    train=TrainConfig(sequence_length=12, batch_sequences=2),
     averaging=AveragingConfig(mode="sync", bits=32),
-    model=ModelConfig(config={
-        "model_type": "gptj", "n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 32,
-        "vocab_size": 257, "resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0,
-    }),
+    model=ModelConfig(
+        config={
+            "model_type": "gptj",
+            "n_layer": 2,
+            "n_embd": 16,
+            "n_head": 2,
+            "rotary_dim": 4,
+            "n_positions": 32,
+            "vocab_size": 257,
+            "resid_pdrop": 0.0,
+            "embd_pdrop": 0.0,
+            "attn_pdrop": 0.0,
+        }
+    ),
 )
 TOKENS = torch.randint(0, 257, (4, 12), generator=torch.Generator().manual_seed(2))
 BATCH = Batch(TOKENS, (((0, 12),), ((9, 12),), ((0, 5), (7, 7)), ((11, 12),)))

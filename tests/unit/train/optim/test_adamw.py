@@ -185,12 +185,25 @@ def test_vectors_do_not_decay() -> None:
 
 def run_with(steps: int, optimizer: str = "adamw") -> RunConfig:
     gptj = {
-        "model_type": "gptj", "n_layer": 2, "n_embd": 64, "n_head": 4, "rotary_dim": 8, "n_positions": 64,
-        "vocab_size": 64, "bos_token_id": 1, "eos_token_id": 1, "resid_pdrop": 0.0, "embd_pdrop": 0.0,
+        "model_type": "gptj",
+        "n_layer": 2,
+        "n_embd": 64,
+        "n_head": 4,
+        "rotary_dim": 8,
+        "n_positions": 64,
+        "vocab_size": 64,
+        "bos_token_id": 1,
+        "eos_token_id": 1,
+        "resid_pdrop": 0.0,
+        "embd_pdrop": 0.0,
         "attn_pdrop": 0.0,
     }
     return RunConfig(
-        name="test", model=ModelConfig(config=gptj), data=DataConfig(stdlib=True), tokenizer="other", fragments=2,
+        name="test",
+        model=ModelConfig(config=gptj),
+        data=DataConfig(stdlib=True),
+        tokenizer="other",
+        fragments=2,
         train=TrainConfig(
             sequence_length=32, batch_sequences=8, learning_rate=3e-3, total_tokens=steps * 256, optimizer=optimizer
         ),
@@ -231,9 +244,15 @@ def train() -> Callable[..., list[float]]:
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", slow("muon")])
-@pytest.mark.parametrize(("bits", "halved", "steps"), [
-    (8, True, 60), slow(8, True, 150), slow(8, False, 150), slow(32, True, 150),
-])
+@pytest.mark.parametrize(
+    ("bits", "halved", "steps"),
+    [
+        (8, True, 60),
+        slow(8, True, 150),
+        slow(8, False, 150),
+        slow(32, True, 150),
+    ],
+)
 @pytest.mark.ci
 def test_a_model_learns_as_well_with_fewer_bits(
     train: Callable[..., list[float]], bits: int, halved: bool, steps: int, optimizer: str

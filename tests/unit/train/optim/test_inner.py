@@ -20,8 +20,15 @@ from swarm.train.optim.adamw import RAMP_STEPS
 from swarm.train.optim.inner import InnerOptimizer
 
 GPTJ: dict[str, Any] = {
-    "model_type": "gptj", "n_layer": 2, "n_embd": 16, "n_head": 2, "rotary_dim": 4, "n_positions": 64,
-    "vocab_size": 260, "bos_token_id": 256, "eos_token_id": 256,
+    "model_type": "gptj",
+    "n_layer": 2,
+    "n_embd": 16,
+    "n_head": 2,
+    "rotary_dim": 4,
+    "n_positions": 64,
+    "vocab_size": 260,
+    "bos_token_id": 256,
+    "eos_token_id": 256,
 }
 TOKENS = torch.randint(0, 256, (8, 12), generator=torch.Generator().manual_seed(0))
 BATCH = Batch(TOKENS)
@@ -29,7 +36,10 @@ BATCH = Batch(TOKENS)
 
 def run_with(**train: Any) -> RunConfig:
     return RunConfig(
-        name="test", model=ModelConfig(config=GPTJ), data=DataConfig(stdlib=True), fragments=2,
+        name="test",
+        model=ModelConfig(config=GPTJ),
+        data=DataConfig(stdlib=True),
+        fragments=2,
         train=TrainConfig(**{"sequence_length": 12, "batch_sequences": 8, **train}),
     )
 
@@ -94,7 +104,13 @@ def test_pieces_add_up_to_the_whole(model: PreTrainedModel, microbatch: int) -> 
 
 
 SEGMENTS = (
-    ((0, 12),), ((11, 12),), ((5, 12),), ((0, 4), (2, 6), (2, 2)), ((12, 12),), ((0, 12),), ((3, 3), (0, 9)),
+    ((0, 12),),
+    ((11, 12),),
+    ((5, 12),),
+    ((0, 4), (2, 6), (2, 2)),
+    ((12, 12),),
+    ((0, 12),),
+    ((3, 3), (0, 9)),
     ((10, 12),),
 )
 
@@ -205,8 +221,10 @@ def test_a_step_is_torch_adamw_with_a_ramp(model: PreTrainedModel, original: Pre
     inner = inner_of(model, run)
     reference = copy.deepcopy(original)
     adamw = torch.optim.AdamW(
-        [{"params": [p for p in reference.parameters() if p.dim() >= 2], "weight_decay": 0.5},
-         {"params": [p for p in reference.parameters() if p.dim() < 2], "weight_decay": 0.0}],
+        [
+            {"params": [p for p in reference.parameters() if p.dim() >= 2], "weight_decay": 0.5},
+            {"params": [p for p in reference.parameters() if p.dim() < 2], "weight_decay": 0.0},
+        ],
         betas=(0.8, 0.9),
     )
     for step in range(1, RAMP_STEPS + 3):

@@ -95,8 +95,15 @@ def test_rounded_steps_go_where_exact_ones_go(bits: int, halved: bool, limit: fl
 
 def test_only_matrices_within_blocks_have_it_and_only_where_the_run_says_so() -> None:
     gptj = {
-        "model_type": "gptj", "n_layer": 2, "n_embd": 64, "n_head": 4, "rotary_dim": 8, "n_positions": 64,
-        "vocab_size": 257, "bos_token_id": 256, "eos_token_id": 256,
+        "model_type": "gptj",
+        "n_layer": 2,
+        "n_embd": 64,
+        "n_head": 4,
+        "rotary_dim": 8,
+        "n_positions": 64,
+        "vocab_size": 257,
+        "bos_token_id": 256,
+        "eos_token_id": 256,
     }
     run = RunConfig(name="test", model=ModelConfig(config=gptj), data=DataConfig(stdlib=True), fragments=2)
     names = {

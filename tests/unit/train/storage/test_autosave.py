@@ -178,7 +178,8 @@ def test_a_full_disk_is_a_warning_and_tried_again(tmp_path: Path, monkeypatch: p
 @pytest.mark.parametrize(("fragments", "tokens", "is_due"), [(2, 49, False), (2, 50, True), (1, 500, False)])
 def test_a_stage_saves_after_a_twentieth_of_the_run(fragments: int, tokens: int, is_due: bool) -> None:
     averager: Any = SimpleNamespace(
-        states=lambda: [SimpleNamespace(tokens=tokens)], total_tokens=lambda: 1000,
+        states=lambda: [SimpleNamespace(tokens=tokens)],
+        total_tokens=lambda: 1000,
         context=SimpleNamespace(run=SimpleNamespace(fragments=fragments)),
     )
     assert Autosave(print, clock=lambda: 0.0).is_due(averager) == is_due

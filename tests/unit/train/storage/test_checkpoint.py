@@ -26,7 +26,10 @@ def saved(version: int, *, numels: list[int] = NUMELS) -> Checkpoint:
     generator = torch.Generator().manual_seed(version)
     states = [
         GlobalState(
-            index, version + index, version * 100, torch.randn(numel, generator=generator),
+            index,
+            version + index,
+            version * 100,
+            torch.randn(numel, generator=generator),
             (torch.randn(numel, generator=generator),),
         )
         for index, numel in enumerate(numels)
@@ -46,10 +49,17 @@ def write(folder: Path, what: Checkpoint) -> Path:
 
 
 def same(one: Checkpoint | None, other: Checkpoint) -> bool:
-    return one is not None and one.stream == other.stream and len(one.states) == len(other.states) and all(
-        a.digest == b.digest and torch.equal(a.weights, b.weights) and torch.equal(a.buffers[0], b.buffers[0])
-        and (a.fragment, a.version, a.tokens) == (b.fragment, b.version, b.tokens)
-        for a, b in zip(one.states, other.states, strict=True)
+    return (
+        one is not None
+        and one.stream == other.stream
+        and len(one.states) == len(other.states)
+        and all(
+            a.digest == b.digest
+            and torch.equal(a.weights, b.weights)
+            and torch.equal(a.buffers[0], b.buffers[0])
+            and (a.fragment, a.version, a.tokens) == (b.fragment, b.version, b.tokens)
+            for a, b in zip(one.states, other.states, strict=True)
+        )
     )
 
 
@@ -109,20 +119,23 @@ def test_a_kill_while_writing_leaves_nothing_that_counts(folder: Path) -> None:
     assert same(load(folder), saved(3))
 
 
-@pytest.mark.parametrize("damage", [
-    lambda path: os.truncate(path / "fragment-000.safetensors", 1000),
-    lambda path: os.truncate(path / "fragment-001.safetensors", 0),
-    lambda path: flip(path / "fragment-000.safetensors", -5),
-    lambda path: flip(path / "fragment-001.safetensors", 3),
-    lambda path: (path / "fragment-001.safetensors").unlink(),
-    lambda path: (path / MANIFEST).unlink(),
-    lambda path: os.truncate(path / MANIFEST, 0),
-    lambda path: os.truncate(path / MANIFEST, 300),
-    lambda path: (path / MANIFEST).write_text("[" * 100_000),
-    lambda path: (path / MANIFEST).write_bytes(b"\xff\xfe"),
-    lambda path: os.replace(path / "fragment-000.safetensors", path / "fragment-001.safetensors"),
-    lambda path: [file.unlink() for file in path.iterdir()],
-])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda path: os.truncate(path / "fragment-000.safetensors", 1000),
+        lambda path: os.truncate(path / "fragment-001.safetensors", 0),
+        lambda path: flip(path / "fragment-000.safetensors", -5),
+        lambda path: flip(path / "fragment-001.safetensors", 3),
+        lambda path: (path / "fragment-001.safetensors").unlink(),
+        lambda path: (path / MANIFEST).unlink(),
+        lambda path: os.truncate(path / MANIFEST, 0),
+        lambda path: os.truncate(path / MANIFEST, 300),
+        lambda path: (path / MANIFEST).write_text("[" * 100_000),
+        lambda path: (path / MANIFEST).write_bytes(b"\xff\xfe"),
+        lambda path: os.replace(path / "fragment-000.safetensors", path / "fragment-001.safetensors"),
+        lambda path: [file.unlink() for file in path.iterdir()],
+    ],
+)
 def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(
     folder: Path, damage: Callable[[Path], object]
 ) -> None:
@@ -134,14 +147,31 @@ def test_a_damaged_checkpoint_is_named_and_the_one_before_is_taken(
     assert same(load(folder), saved(3))
 
 
-@pytest.mark.parametrize(("where", "value"), [
-    (("fragments", 0, "version"), 3), (("fragments", 0, "tokens"), 201), (("fragments", 1, "digest"), "0" * 64),
-    (("fragments", 0, "version"), -1), (("fragments", 0, "version"), 2**64), (("fragments", 0, "version"), None),
-    (("fragments", 0, "version"), float("inf")), (("fragments", 0, "fragment"), 1), (("fragments", 0), {}),
-    (("fragments", 0), {"version": 2, "tokens": 200, "digest": "0" * 64}), (("fragments", 1), "x"),
-    (("fragments",), []), (("fragments",), None), (("fragments",), {}), (("files",), {}), (("files",), []),
-    (("files",), None), (("files", "fragment-000.safetensors"), "0" * 64), (("stream",), None), (("stream",), 5),
-])
+@pytest.mark.parametrize(
+    ("where", "value"),
+    [
+        (("fragments", 0, "version"), 3),
+        (("fragments", 0, "tokens"), 201),
+        (("fragments", 1, "digest"), "0" * 64),
+        (("fragments", 0, "version"), -1),
+        (("fragments", 0, "version"), 2**64),
+        (("fragments", 0, "version"), None),
+        (("fragments", 0, "version"), float("inf")),
+        (("fragments", 0, "fragment"), 1),
+        (("fragments", 0), {}),
+        (("fragments", 0), {"version": 2, "tokens": 200, "digest": "0" * 64}),
+        (("fragments", 1), "x"),
+        (("fragments",), []),
+        (("fragments",), None),
+        (("fragments",), {}),
+        (("files",), {}),
+        (("files",), []),
+        (("files",), None),
+        (("files", "fragment-000.safetensors"), "0" * 64),
+        (("stream",), None),
+        (("stream",), 5),
+    ],
+)
 def test_a_manifest_that_says_something_else_is_refused(
     folder: Path, where: tuple[str | int, ...], value: object
 ) -> None:
@@ -168,9 +198,7 @@ def test_no_flipped_bit_ever_gets_into_the_swarm(position: int, bit: int, file: 
         got = load(FLIPPED.parent)
         assert got is not None
         states = Checkpoint(got.states, {})
-        assert same(states, Checkpoint(saved(1).states)) or (
-            file == 2 and same(states, Checkpoint(saved(2).states))
-        )
+        assert same(states, Checkpoint(saved(1).states)) or (file == 2 and same(states, Checkpoint(saved(2).states)))
     finally:
         path.write_bytes(intact)
 
@@ -219,9 +247,15 @@ def test_a_peer_writes_and_reads_just_the_fragments_that_it_holds(tmp_path: Path
     assert same(load_stage(tmp_path, 1, 3), stage(1, 3))
 
 
-@pytest.mark.parametrize(("wanted", "found"), [
-    ((1, 2), (1, 2)), ((2, 4), (2, 3)), ((0, 4), (1, 3)), ((0, 2), (1, 2)),
-])
+@pytest.mark.parametrize(
+    ("wanted", "found"),
+    [
+        ((1, 2), (1, 2)),
+        ((2, 4), (2, 3)),
+        ((0, 4), (1, 3)),
+        ((0, 2), (1, 2)),
+    ],
+)
 def test_whoever_holds_others_now_takes_those_that_it_still_needs(
     tmp_path: Path, wanted: tuple[int, int], found: tuple[int, int]
 ) -> None:
@@ -318,6 +352,7 @@ def write_on_a_full_disk(arguments: list[str]) -> int:
 @pytest.mark.parametrize("room", [0, 2500])
 def test_on_a_full_disk_the_newest_checkpoint_stays(folder: Path, room: int) -> None:
     """At once, and after the first file."""
+
     def files() -> dict[Path, bytes]:
         return {path: path.read_bytes() for path in (folder / "000002").rglob("*") if path.is_file()}
 

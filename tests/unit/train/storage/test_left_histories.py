@@ -36,10 +36,16 @@ def make_peer(folder: Path, *states: GlobalState) -> tuple[Departures, list[Any]
         history = CommitHistory()
         history.saw(one.version, one.digest)
         ledger = SimpleNamespace(state=one)
-        appliers.append(SimpleNamespace(
-            fragment=one.fragment, ledger=ledger, history=history, start_is_valid=True, is_final=lambda: False,
-            is_work_stale_in=lambda new, found: True,
-        ))
+        appliers.append(
+            SimpleNamespace(
+                fragment=one.fragment,
+                ledger=ledger,
+                history=history,
+                start_is_valid=True,
+                is_final=lambda: False,
+                is_work_stale_in=lambda new, found: True,
+            )
+        )
     events: list[Any] = []
     context: Any = SimpleNamespace(
         run=SimpleNamespace(fragments=2), emit=events.append, discards=DiscardReport(events.append)

@@ -22,7 +22,11 @@ from swarm.train.storage.result_file import (
 
 OWNER, FRIEND = Keypair(bytes(32)), Keypair(bytes([1]) * 32)
 RUN = RunConfig(
-    name="a", model=ModelConfig(config={"model_type": "gptj"}), data=DataConfig(stdlib=True), fragments=1, format=4,
+    name="a",
+    model=ModelConfig(config={"model_type": "gptj"}),
+    data=DataConfig(stdlib=True),
+    fragments=1,
+    format=4,
     access=AccessConfig(OWNER.peer_id, "invite"),
 )
 
@@ -40,8 +44,13 @@ def result(tokens=100, *, best=None, text="shared", **more):
 
 
 WORST_FIRST = [
-    result(90, best=(50, 0.1)), result(text=""), result(), result(best=(80, 2.0)), result(best=(40, 1.0)),
-    result(60, rollback=7), result(10).signed_by(OWNER, RUN),
+    result(90, best=(50, 0.1)),
+    result(text=""),
+    result(),
+    result(best=(80, 2.0)),
+    result(best=(40, 1.0)),
+    result(60, rollback=7),
+    result(10).signed_by(OWNER, RUN),
 ]
 
 
@@ -55,17 +64,27 @@ def test_strangers_can_pass_on_only_the_result_that_the_owner_signed():
     assert taken == WORST_FIRST[-1:]
 
 
-@pytest.mark.parametrize("offer", [
-    result(best=(40, 1.0), text="other"), result(200, amendment=5), RunResult(amendment=0, final=[None]),
-])
+@pytest.mark.parametrize(
+    "offer",
+    [
+        result(best=(40, 1.0), text="other"),
+        result(200, amendment=5),
+        RunResult(amendment=0, final=[None]),
+    ],
+)
 def test_results_on_other_text_or_of_another_amendment_are_not_compared(offer):
     assert not is_preferred(offer, result(), is_trusted=True)
 
 
-@pytest.mark.parametrize("forged", [
-    result().signed_by(FRIEND, RUN), result().signed_by(OWNER, RUN).model_copy(update={"best": tips(5)}),
-    result().signed_by(OWNER, RUN).model_copy(update={"amendment": 1}), result(final=tips(1) + tips(2)),
-])
+@pytest.mark.parametrize(
+    "forged",
+    [
+        result().signed_by(FRIEND, RUN),
+        result().signed_by(OWNER, RUN).model_copy(update={"best": tips(5)}),
+        result().signed_by(OWNER, RUN).model_copy(update={"amendment": 1}),
+        result(final=tips(1) + tips(2)),
+    ],
+)
 def test_a_forged_or_misshapen_result_is_refused(forged):
     with pytest.raises(BadMessage):
         parse_result(forged.model_dump_json().encode(), RUN)

@@ -45,9 +45,9 @@ def read(path: Path, state: GlobalState) -> GlobalState:
 @pytest.mark.parametrize("num_buffers", [0, 1, 2])
 def test_a_state_comes_back_bit_for_bit(tmp_path: Path, num_buffers: int) -> None:
     state, path = some_state(num_buffers=num_buffers), tmp_path / "state.safetensors"
-    assert state_file.write_state(path, state) == hashlib.sha256(
-        path.read_bytes()
-    ).hexdigest() == state_file.sha256(path)
+    assert (
+        state_file.write_state(path, state) == hashlib.sha256(path.read_bytes()).hexdigest() == state_file.sha256(path)
+    )
     again = read(path, state)
     assert again.digest == state.digest and (again.fragment, again.version, again.tokens) == (3, 42, 42000)
     pairs = zip([again.weights, *again.buffers], [state.weights, *state.buffers], strict=True)
@@ -171,11 +171,18 @@ def test_another_shape_kind_or_tip_is_no_state(tmp_path: Path) -> None:
         read(tmp_path / "none", state)
 
 
-@pytest.mark.parametrize("said", [
-    None, {}, {"fragment": "x"}, {"fragment": "3", "version": "-1", "tokens": "1", "digest": "a" * 64},
-    {"fragment": "3", "version": "1", "tokens": "1", "digest": "zz"}, {"fragment": "3", "version": "1", "digest": "a"},
-    {"fragment": "3", "version": "9" * 30, "tokens": "1", "digest": "a" * 64},
-])
+@pytest.mark.parametrize(
+    "said",
+    [
+        None,
+        {},
+        {"fragment": "x"},
+        {"fragment": "3", "version": "-1", "tokens": "1", "digest": "a" * 64},
+        {"fragment": "3", "version": "1", "tokens": "1", "digest": "zz"},
+        {"fragment": "3", "version": "1", "digest": "a"},
+        {"fragment": "3", "version": "9" * 30, "tokens": "1", "digest": "a" * 64},
+    ],
+)
 def test_a_file_that_does_not_say_what_it_is_is_refused(tmp_path: Path, said: object) -> None:
     path = tmp_path / "state.safetensors"
     text = json.dumps({"__metadata__": said}).encode()
