@@ -31,7 +31,7 @@ COMMANDS = {
     "evaluate": "measure a model: held-out loss, tasks and benchmarks",
     "export": "write the model as a Hugging Face folder, as GGUF, or into Ollama",
     "plan": "estimate a run's memory, traffic and time before it starts",
-    "run": "change your live run: learning rate, length, stop, rollback",
+    "run": "change your live run: set, add-text, stop or rollback",
     "remove": "remove a peer from your run",
     "identity": "back up or restore your peer's identity",
     "completion": "print a shell completion script",

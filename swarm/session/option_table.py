@@ -45,7 +45,7 @@ OPTION_HELP: dict[str, dict[str, tuple[str, str]]] = {
         "share_text": ("", "send the text to everyone who joins, so that they need none of their own"),
         "share_model": ("", "send a gated model to the friends you invite, if its licence allows that"),
         "learning_rate": ("RATE", "peak learning rate, such as 2e-4 (default: chosen for the model)"),
-        "epochs": ("N", "passes over the text by all peers together, such as 3 or 0.5 (default: chosen for the text)"),
+        "epochs": ("N", "passes over the text for a peer alone, such as 3 or 0.5 (default: chosen for the text)"),
         "rank": ("N", "rank of the LoRA adapters; their alpha is twice that (default: 16)"),
         "sequence_length": ("N", "tokens that the model sees at once (default: chosen for the text)"),
         "batch_size": ("N", "sequences in one step of one peer (default: chosen for the text)"),

@@ -1,7 +1,7 @@
 """Muon (https://kellerjordan.github.io/posts/muon), an optimizer for the matrices of a model's blocks. It takes the
 momentum of the gradients, and goes equally far in all of its directions, not mostly in the few large ones.
 
-Trained from random weights, a model needs half as many tokens as with AdamW, in one process as in a swarm
+From random weights, a swarm with Muon reaches a lower loss than one process with AdamW on the same tokens
 (scripts/benches/README.md). MuLoCo (https://arxiv.org/abs/2505.23725) reports that with Muon peers lose less by
 averaging rarely; the small models of these benchmarks do not show it.
 
