@@ -56,7 +56,7 @@ _MOVED = {  # (old package, new package): modules
     ("testing", "session"): "local_swarm",
     ("train.life", "participant"): (
         "access_file amendment_keeper arrive assemble contributor_book first_part join_line leave mover "
-        "own_status participant peer_text recovery report restore run_choice"
+        "participant peer_text recovery report restore run_choice"
     ),
     ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
 }
@@ -83,6 +83,7 @@ _RENAMED = {
     "plan_report": "forecast.report",
     "train.life.address_book": "participant.arrive",
     "train.life.lazy_text": "participant.text.training_text",
+    "train.life.own_status": "participant.node",
     "train.life.text": "participant.text.training_text",
 }
 NEW_NAMES = {

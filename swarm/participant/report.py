@@ -5,22 +5,19 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import psutil
 
 from swarm.averaging.averager import Averager
 from swarm.averaging.state import scaling
-from swarm.config import RunConfig
 from swarm.events import Activity, Contributors, Event, Progress, Warning
-from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status
-from swarm.participant.own_status import OwnStatus, PeerPhase, standby_activity
-from swarm.train.loop.trainer import Trainer
-from swarm.train.loop.whole import WholeModelTrainer
-from swarm.train.optim.grpo import GrpoOptimizer
-from swarm.train.optim.optimizers import OptimizerSet
 from swarm.units import format_layers
+
+if TYPE_CHECKING:
+    from swarm.participant.node import Node
 
 MAX_NAMES, MAX_PROGRESS_NAMES = 1000, 8
 GRADIENT_VALUE_BYTES = 2
@@ -32,77 +29,57 @@ DOWNLOAD_METHODS = ("state", "chunk", "base", "extras", "tokenizer", "text_manif
 class ProgressReporter:
     """Creates the events for each second. Each change is reported once."""
 
-    def __init__(self, run: RunConfig, blocks: Sequence[tuple[int, int]], *, was_idle: bool = False) -> None:
-        """`blocks`: [first, end) of each fragment. `was_idle`: the `no_work_warning` was already shown."""
-        self._run, self._blocks = run, blocks
+    def __init__(self) -> None:
+        self.was_idle = False
+        """Whether the `no_work_warning` is shown"""
         self._activity: Activity | None = None
         self._names: set[str] = set()
         """Contributors that were already reported"""
         self._missing: list[int] = []
         """Fragments that had no holder at the last check"""
-        self._was_idle = was_idle
         self._data_parallel: DataParallelTraffic | None = None
 
-    def events(
-        self,
-        peer: OwnStatus,
-        statuses: Mapping[str, Status],
-        others: Mapping[str, Status],
-        endpoint: Endpoint,
-        *,
-        swarm_tokens: int,
-        optimizers: OptimizerSet | None = None,
-    ) -> Iterator[Event]:
-        """`statuses`: of this peer and all others that are alive; `others`: without this peer."""
-        trainer, averager = peer.trainer, peer.averager
-        if self._data_parallel is None and isinstance(trainer, WholeModelTrainer) and averager is not None:
+    def events(self, node: Node, own: Status, others: Mapping[str, Status]) -> Iterator[Event]:
+        """`own` and `others`: the statuses of the node and of the other live peers."""
+        run, trainer, averager = node.run, node.trainer, node.averager
+        statuses = {node.network.peer_id: own, **others}
+        if self._data_parallel is None and own.serving == [0, run.fragments] and averager is not None:
             self._data_parallel = DataParallelTraffic(
                 sum(state.weights.numel() for state in averager.states()),
-                self._run.train.batch_sequences * self._run.train.sequence_length,
+                run.train.batch_sequences * run.train.sequence_length,
             )
-        progress = progress_event(
-            trainer, averager, others.values(), endpoint, swarm_tokens=swarm_tokens, data_parallel=self._data_parallel
-        )
-        missing = missing_fragments(self._run.fragments, averager.held(), others) if averager is not None else []
-        if progress is not None:
-            total = self._run.train.total_tokens if averager is None else averager.total_tokens()
-            if isinstance(optimizers, GrpoOptimizer) and (stats := optimizers.stats) is not None:
-                progress = dataclasses.replace(progress, **stats._asdict())
+        missing = missing_fragments(run.fragments, averager.held(), others) if averager is not None else []
+        if progress := progress_event(node, others.values(), self._data_parallel):
+            total = run.train.total_tokens if averager is None else averager.total_tokens()
             yield with_outlook(
-                progress,
-                statuses.values(),
-                total=total,
-                is_stuck=bool(missing),
-                is_adaptive=self._run.averaging.adaptive,
+                progress, statuses.values(), total=total, is_stuck=bool(missing), is_adaptive=run.averaging.adaptive
             )
         names = new_names(statuses.items(), self._names)
         if names:
             self._names |= set(names)
             yield Contributors(names)
-        if peer.phase is not PeerPhase.ACTIVE:
+        if own.leaving:
             return  # a peer that leaves does not warn: the others may have left before it
         if averager is not None and averager.is_serving and missing != self._missing:
             self._missing = missing
             yield missing_fragments_warning(missing)
         if trainer is not None or averager is None:
-            span = peer.mover.status_serving() if peer.mover is not None else None
-            idle = no_work_warning(span, others.values(), self._run.fragments) if span and not missing else None
-            if (idle is not None) != self._was_idle:
-                self._was_idle = idle is not None
+            span = own.serving
+            idle = no_work_warning(span, others.values(), run.fragments) if span and not missing else None
+            if (idle is not None) != self.was_idle:
+                self.was_idle = idle is not None
                 yield idle or Warning("this peer receives work now", NO_WORK_TOPIC, is_over=True)
             standing_by = standby_activity(averager) if averager is not None else None
-            activity = standing_by or self._activity_of(trainer, missing, span, is_idle=idle is not None)
+            activity = standing_by or self._activity_of(node, missing, span, is_idle=idle is not None)
             if activity != self._activity:
                 self._activity = activity
                 yield activity
 
-    def _activity_of(
-        self, trainer: Trainer | None, missing: list[int], span: Sequence[int] | None, *, is_idle: bool
-    ) -> Activity:
-        if trainer is None:
+    def _activity_of(self, node: Node, missing: list[int], span: Sequence[int] | None, *, is_idle: bool) -> Activity:
+        if (trainer := node.trainer) is None:
             return Activity("waiting", "for peers that join through this one")
         if missing:
-            layers = format_layers(block for index in missing for block in range(*self._blocks[index]))
+            layers = format_layers(block for index in missing for block in range(*node.blocks[index]))
             return Activity("waiting", f"for a peer with {layers}")
         if is_idle:
             return Activity("waiting", "for a peer that holds only earlier layers: only such peers send work here")
@@ -158,22 +135,17 @@ class DataParallelTraffic:
 
 
 def progress_event(
-    trainer: Trainer | None,
-    averager: Averager | None,
-    others: Collection[Status],
-    endpoint: Endpoint,
-    *,
-    swarm_tokens: int,
-    data_parallel: DataParallelTraffic | None = None,
+    node: Node, others: Collection[Status], data_parallel: DataParallelTraffic | None
 ) -> Progress | None:
     """None until a loss is known. A peer that reads no data reports the mean loss of the others."""
+    trainer, averager, endpoint = node.trainer, node.averager, node.network.endpoint
     known = [status.loss for status in others if status.loss is not None]
     loss = trainer.loss if trainer and trainer.loss is not None else (sum(known) / len(known) if known else None)
     if loss is None:
         return None
     return Progress(
         tokens=trainer.tokens if trainer else 0,
-        swarm_tokens=swarm_tokens,
+        swarm_tokens=node.swarm_tokens(),
         loss=round(loss, 4),
         tokens_per_s=round((trainer.tokens_per_s if trainer else 0.0) + sum(s.tokens_per_s for s in others), 1),
         peers=len(others) + 1,
@@ -184,6 +156,7 @@ def progress_event(
         bytes_received=endpoint.bytes_received,
         download_bytes_sent=sum(endpoint.answered_bytes[method] for method in DOWNLOAD_METHODS),
         data_parallel_bytes=data_parallel.bytes_by(trainer.tokens, len(others) + 1) if data_parallel and trainer else 0,
+        **(trainer.more_progress() if trainer else {}),
     )
 
 
@@ -224,3 +197,25 @@ def missing_fragments_warning(missing: list[int]) -> Warning:
     names = ", ".join(map(str, missing))
     flag = f"--fragments {missing[0]}:{missing[-1] + 1}"
     return Warning(f"no peer holds fragment {names}: training waits for a peer that does ({flag})", "fragments")
+
+
+def standby_activity(averager: Averager) -> Activity | None:
+    """The activity that a peer without a seat shows. None if it may train."""
+    doing = {
+        "following": "it follows the rounds, checks them, and measures the model",
+        "applying": "this one was selected, and takes the next free seat",
+        "waiting": "this one is idle until it is selected",
+    }.get(averager.standby.duty)
+    seats = averager.context.run.averaging.seats
+    return Activity("waiting", f"for a seat: {seats} peers train at a time; {doing}") if doing else None
+
+
+def outdated_model_warning(averager: Averager) -> Warning | None:
+    """The warning for a peer that leaves without having followed the newest rounds."""
+    own, swarm = min((state.tokens for state in averager.states()), default=0), averager.standby.tokens
+    if own >= swarm:
+        return None
+    return Warning(
+        f"this peer had no seat, so its model is the one after {own:,} of the swarm's {swarm:,} tokens. For the newest"
+        " one, give swarm export the address of a peer that has trained: --initial-peers"
+    )

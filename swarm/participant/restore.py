@@ -4,28 +4,47 @@ start."""
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.spares.rebuild import Rebuilder
 from swarm.averaging.state import outer_step
+from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
 from swarm.events import Warning
-from swarm.model.fragments import find_blocks
-from swarm.model.skeleton import build_skeleton
+from swarm.model.compute import split_bf16
+from swarm.model.specs import FragmentSpec
 from swarm.network.network import Network
-from swarm.train.holding import held_model
-from swarm.train.holding.held_model import HeldModel
 from swarm.train.storage import checkpoint
 from swarm.train.storage.colleague_file import load_colleagues, save_colleagues_forever
 from swarm.train.storage.left_histories import keep_left_history
 from swarm.train.storage.paused import PausedState
 from swarm.train.storage.spare_disk import SpareDisk, spare_budget_bytes
 from swarm.units import format_count
+
+
+@dataclass(frozen=True)
+class LocalWeights:
+    """The weights with which a peer arrives. Mappings with numbers as keys have the fragments that it holds."""
+
+    fragments: Sequence[FragmentSpec]
+    """all of the run"""
+    parameters: Mapping[str, torch.nn.Parameter]
+    states: dict[int, GlobalState]
+    """at version 0. `restore_state` empties it: the averager has the states, and frees each with its first round"""
+    valid_starts: Mapping[int, bool]
+    """whether each of `states` is the run's initial state"""
+    spares_fit: bool = True
+    """whether there is memory to keep spare copies up to date"""
+    blocks_at: Callable[[], str] | None = None
+    """as in `Rebuilder`; None: lost fragments are not rebuilt"""
 
 
 @dataclass(frozen=True)
@@ -40,25 +59,16 @@ class RestoredState:
 
 
 def restore_state(
-    held: HeldModel,
-    context: Context,
-    network: Network,
-    folder: Path,
-    *,
-    spare_disk: int | None,
-    spares_fit: bool = True,
+    held: LocalWeights, context: Context, network: Network, folder: Path, *, spare_disk: int | None
 ) -> RestoredState:
     """Bring the held fragments to the swarm's newest state. Raises SwarmError where a newer state exists and no peer
-    can give it.
-
-    `folder`: of the run; `spare_disk`: bytes for spare copies, as in `PeerConfig`; `spares_fit`: there is memory to
-    keep them up to date. `held.states` is emptied: the averager has the states, and frees each with its first round."""
+    can give it. `folder`: of the run; `spare_disk`: bytes for spare copies, as in `PeerConfig`."""
     run, num_buffers = context.run, outer_step.num_buffers(context.run)
 
     def warn(text: str) -> None:
         context.emit(Warning(text))
 
-    layouts = {fragment.index: fragment_layout(fragment) for fragment in held.all_fragments}
+    layouts = {fragment.index: fragment_layout(fragment) for fragment in held.fragments}
     numels = {index: layout.numel for index, layout in layouts.items()}
     disk = SpareDisk(
         folder / "spares",
@@ -69,7 +79,7 @@ def restore_state(
     )
     saved = checkpoint.load_newest(
         folder / "checkpoints",
-        numels={index: numels[index] for index in held.layouts},
+        numels={index: numels[index] for index in held.states},
         num_fragments=run.fragments,
         num_buffers=num_buffers,
         warn=warn,
@@ -82,22 +92,24 @@ def restore_state(
         num_buffers=num_buffers,
     ):
         known = disk.tips().get(state.fragment)
-        if state.fragment in held.layouts:
+        if state.fragment in held.states:
             states[state.fragment] = state
         elif known is None or known.tokens < state.tokens:
             disk.write(state)  # a fragment that this peer held before becomes a spare copy
-    if not spares_fit:
+    if not held.spares_fit:
         disk.stop_offering_space()
-    trusted = held_model.matches_start(run, held) | dict.fromkeys(states, True)
-    held.states |= states
-    held_model.load_states(held, states.values())
+    trusted = dict(held.valid_starts) | dict.fromkeys(states, True)
+    held.states.update(states)
+    for state in states.values():
+        for name, values in layouts[state.fragment].views(state.weights):
+            split_bf16.write_all_fp32(held.parameters[name], values)
 
     paused = PausedState(folder, warn=warn) if run.averaging.method.has_inner_steps else None
     position = saved.stream if saved is not None else {}
 
     async def join() -> tuple[Averager, int]:
         nonlocal position
-        averager = Averager(context, held.layouts, held.states, dict(held.model.named_parameters()))
+        averager = Averager(context, {index: layouts[index] for index in held.states}, held.states, held.parameters)
         averager.keep_spares(disk, layouts)
         averager.set_valid_starts(trusted)
         averager.synchroniser.departures.keep = partial(keep_left_history, folder, run.fragments)
@@ -107,16 +119,16 @@ def restore_state(
         if paused is not None:  # before the download, which finds out what became of open contributions
             resumed = await asyncio.to_thread(paused.resume_ledgers, averager.ledgers())
             position = resumed or position
-        averager.synchroniser.rebuild_with(
-            Rebuilder(
+        if held.blocks_at is not None:
+            rebuilder = Rebuilder(
                 context,
                 averager.synchroniser,
-                held.all_fragments,
+                held.fragments,
                 layouts,
                 own=lambda: {state.fragment: state for state in averager.states()},
-                blocks_at=lambda: find_blocks(build_skeleton(run))[0],
-            ).rebuild
-        )
+                blocks_at=held.blocks_at,
+            )
+            averager.synchroniser.rebuild_with(rebuilder.rebuild)
         return averager, await averager.synchroniser.sync_all()
 
     averager, downloaded = network.run(join())

@@ -48,7 +48,7 @@ def join_swarm(config: PeerConfig, home: Home, bus: Bus, *, on_run: Callable[[Pa
         try:
             peer.join(on_run=once_per_run, waits=waits)
         except BaseException as error:
-            is_deserted = hasattr(peer, "entry") and peer.entry.connection.is_deserted
+            is_deserted = peer.is_deserted
             peer.close()
             if isinstance(error, NotAdmitted) and config.initial_peers:
                 forget_invitation(home)

@@ -79,7 +79,7 @@ def test_a_friend_needs_no_text_and_passes_it_on_after_the_starter_has_left(make
     first.close()
 
     third = join(make, tmp_path / "third", friend)
-    third.participant._status.shared_text.start()
+    third.participant.shared_text.start()
     wait_until(lambda: chunks_of(third).is_complete, timeout_s=WAIT_S, what="all text from the friend")
 
 
@@ -135,7 +135,7 @@ def test_a_wrong_chunk_is_refused_and_fetched_from_another_peer(make, tmp_path):
     honest = join(make, tmp_path / "honest", first)
     wait_until(lambda: chunks_of(honest).is_complete, timeout_s=WAIT_S, what="all text")
     honest.close()
-    first.participant._status.shared_text._store.compressed = lambda chunk: zlib.compress(b"x" * chunk.size)
+    first.participant.shared_text._store.compressed = lambda chunk: zlib.compress(b"x" * chunk.size)
 
     misled = make(tmp_path / "friend", initial_peers=first.maddrs, data=None, join_timeout_s=5.0)
     with pytest.raises(JoinError, match="no peer has sent the shared text") as caught:
@@ -159,7 +159,7 @@ def test_a_restart_fetches_only_what_is_missing_or_damaged(make, tmp_path):
     lost, damaged = store.manifest.sources["data"].train[:2]
     (store.folder / f"{lost.digest}.chunk").unlink()
     (store.folder / f"{damaged.digest}.chunk").write_bytes(b"damaged")
-    asked, origin = [], first.participant._status.shared_text._store
+    asked, origin = [], first.participant.shared_text._store
     send = origin.compressed
     origin.compressed = lambda chunk: asked.append(chunk) or send(chunk)
     train(join(make, tmp_path / "friend", first))

@@ -2,13 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
-from swarm.network.network import Network
-from swarm.participant.arrive import SwarmEntry
-from swarm.participant.own_status import OwnStatus, PeerPhase
+from swarm.participant.node import Node, PeerPhase
 from swarm.participant.result.handover import Handover, resumable_result
 from swarm.participant.result.own_result import propose_result
 from swarm.participant.result.result_exchange import ResultExchange
@@ -16,26 +11,26 @@ from swarm.train.storage.result_file import RunResult
 
 
 class Retirement:
-    def __init__(self, entry: SwarmEntry, network: Network, status: OwnStatus, *, spare_disk: int | None) -> None:
-        self._entry, self._network, self._status, self._spare_disk = entry, network, status, spare_disk
-        self._exchange = ResultExchange(entry.run, network)
+    def __init__(self, node: Node) -> None:
+        self._node, self._entry, self._network = node, node.entry, node.network
+        self._exchange = ResultExchange(node.run, node.network)
         self.handover: Handover | None = None
         """Set once the peer has retired"""
 
-    def resume(self, context: Context, follow_amendments: Callable[[Averager], None]) -> None:
+    def resume(self) -> None:
         """Serve the stored result of a complete run, unless other peers know that its owner has continued it."""
         if (result := resumable_result(self._entry.run, self._entry.folder)) is None:
             return
-        handover = self._serve(result, context)
-        follow_amendments(handover.server)
+        handover = self._serve(result, self._node.context())
+        self._node.follow_amendments(handover.server)
         if handover.is_obsolete or not handover.server.held():
-            self.handover = self._status.averager = self._exchange.own = None
-            self._status.phase = PeerPhase.ACTIVE
+            self.handover = self._node.averager = self._exchange.own = None
+            self._node.phase = PeerPhase.ACTIVE
 
     def retire(self) -> Handover | None:
         """Stop averaging, and propose a result. Call it when the run is complete and its last checkpoint is written.
         Returns None at a peer without a seat, since a large swarm cannot send its model to everyone."""
-        run, averager = self._entry.run, self._status.averager
+        run, averager = self._entry.run, self._node.averager
         if self.handover is not None or averager is None:
             return self.handover
         is_dormant = averager.standby.is_dormant()
@@ -47,7 +42,7 @@ class Retirement:
 
     def _serve(self, result: RunResult, context: Context) -> Handover:
         self.handover = Handover(
-            result, context, self._exchange, self._network, self._entry.folder, spare_disk=self._spare_disk
+            result, context, self._exchange, self._network, self._entry.folder, spare_disk=self._node.config.spare_disk
         )
-        self._status.averager, self._status.phase = self.handover.server, PeerPhase.STOPPED
+        self._node.averager, self._node.phase = self.handover.server, PeerPhase.STOPPED
         return self.handover

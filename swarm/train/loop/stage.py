@@ -95,14 +95,14 @@ class StageTrainer(Trainer):
         """Gradients were added up: take the steps that are due."""
         self._restart_optimizers()
         self._serving.steps.step_due()
-        self._record_total(self._serving.steps.weighted_tokens)
+        self.record_total(self._serving.steps.weighted_tokens)
 
     # -- on the network's thread ------------------------------------------------------------------------------------
 
     async def start_origin(self, stream: TextStream) -> None:
         """From now on this peer serves the first fragment, and makes microbatches of its own text."""
         self._stream, self._origin_ends = stream, False
-        self._origin = self._serving.new_origin(stream, self._record_loss)
+        self._origin = self._serving.new_origin(stream, self._stepped)
         self._originating = asyncio.create_task(self._originate(self._origin, stream))
 
     async def stop_origin(self, *, deadline_s: float) -> None:
@@ -125,7 +125,7 @@ class StageTrainer(Trainer):
         try:
             with contextlib.suppress(TextClosed):  # this peer leaves, and finishes what is under way
                 await self._serving.steps.originate(
-                    origin, stream, on_step=self._record_loss, until=lambda: self._origin_ends or self._leaving.is_set()
+                    origin, stream, on_step=self._stepped, until=lambda: self._origin_ends or self._leaving.is_set()
                 )
             await origin.finish()
         except Exception as error:

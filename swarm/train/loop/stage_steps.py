@@ -1,4 +1,4 @@
-"""Turns finished gradients into steps, at a peer with the whole model and at a pipeline stage alike.
+"""Turns the gradients of a pipeline's microbatches into steps.
 
 In a `local` run the peer's optimizer takes a step. A fragment of a stage does so when its microbatches have as many
 tokens as the batch of a peer with the whole model, with the gradient of the mean loss over all their targets. In a
@@ -8,9 +8,8 @@ tokens as the batch of a peer with the whole model, with the gradient of the mea
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import torch
 
@@ -33,30 +32,11 @@ class StageSteps:
     """The steps of a `local` run. Only `is_ready` and `originate` may be called outside the training thread."""
 
     def __init__(self, run: RunConfig, inner: OptimizerSet, compute: StageCompute, averager: Averager) -> None:
-        self._run, self._inner, self._compute, self._averager = run, inner, compute, averager
+        self._run, self.optimizers, self._compute, self._averager = run, inner, compute, averager
         self._quota = run.train.batch_sequences * run.train.sequence_length
         self.weighted_tokens = 0.0
         """tokens trained here, times the share of the run's fragments that this peer computed: over all peers of a
         microbatch this adds up to its tokens"""
-
-    def restart_optimizer(self, fragment: int) -> None:
-        self._inner.restart(fragment)
-
-    def step_whole(self, *, tokens: int, terms: int, between: Callable[[], None]) -> bool:
-        """Step with the gradients in the parameters. Returns False, and changes nothing, if they are not finite.
-
-        `terms`: the number of targets or pairs that the gradient is the mean of. `between` is called after each
-        fragment, so that rounds need not wait for the whole step, which takes seconds for a large model on a CPU."""
-
-        @contextlib.contextmanager
-        def within(fragment: int) -> Iterator[None]:
-            with self._averager.weights_lock(fragment):
-                yield
-                self._averager.trained_fragment(fragment, tokens)
-            between()
-
-        self._compute.before_write(None)
-        return self._inner.step(self._averager.learning_rate(), within=within)
 
     def step_due(self) -> None:
         """Take a step for each fragment whose microbatches have enough tokens."""
@@ -68,10 +48,6 @@ class StageSteps:
 
     def after_serving(self) -> None:
         """Called when a peer with the whole model has served other peers, possibly in the middle of its own batch."""
-
-    def awaits_round(self) -> bool:
-        """Whether the next step must wait for a round."""
-        return False
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
         """Whether the fragments [start, end) may compute a microbatch that asks for `version`."""
@@ -97,7 +73,7 @@ class StageSteps:
         self._compute.before_write(fragment)
         rate = self._averager.learning_rate()
         with self._averager.weights_lock(fragment):
-            if is_finite := self._inner.step_fragment(fragment, gradients, rate):
+            if is_finite := self.optimizers.step_fragment(fragment, gradients, rate):
                 self._averager.trained_fragment(fragment, tokens)
         return is_finite
 
@@ -117,20 +93,8 @@ class SyncSteps(StageSteps):
         super().__init__(run, inner, compute, averager)
         self._quota, self._announce = 1, announce
 
-    def step_whole(self, *, tokens: int, terms: int, between: Callable[[], None]) -> bool:
-        if not self._inner.clip():
-            return False
-        gradients = {name: p.grad for name, p in self._inner.parameters.items() if p.grad is not None}
-        scale_gradients(gradients, target_density(terms, tokens=tokens, length=self._run.train.sequence_length))
-        self._averager.trained(tokens, gradients)
-        self._announce()
-        return True
-
     def after_serving(self) -> None:
         self.step_due()  # the other peers wait for the round, and this does not touch the parameters' own gradients
-
-    def awaits_round(self) -> bool:
-        return any(self._averager.pending())
 
     def is_ready(self, start: int, end: int, version: int) -> bool:
         return all(state.version >= version for state in self._averager.states() if start <= state.fragment < end)
@@ -146,7 +110,7 @@ class SyncSteps(StageSteps):
             on_step(loss, tokens)
             deadline = time.monotonic() + self._run.averaging.max_round_s
             # nothing is pending if another holder computed a fragment, but the step ends only with its round
-            while not self.is_ready(0, self._run.fragments, version + 1) or self.awaits_round():
+            while not self.is_ready(0, self._run.fragments, version + 1) or any(self._averager.pending()):
                 if until() or time.monotonic() >= deadline:
                     break
                 await asyncio.sleep(ROUND_POLL_S)

@@ -1,5 +1,4 @@
-"""The training thread, and what the trainers of a whole model and of a stage share: start, stop, errors, throughput and
-loss."""
+"""The training thread, and what the trainers of a whole model and of a stage share: start, stop and errors."""
 
 from __future__ import annotations
 
@@ -9,7 +8,6 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections import deque
 from collections.abc import Callable
 
 import torch
@@ -21,12 +19,11 @@ from swarm.host.device import is_out_of_memory
 from swarm.host.stay_awake import stay_awake
 from swarm.network.network import Network
 from swarm.train.loop.boundary import Boundary
+from swarm.train.loop.meter import TrainingMeter
 from swarm.train.loop.serving import PipelineService
 from swarm.train.loop.stage_steps import STANDBY_POLL_S
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
 
-RECENT_LOSSES, RECENT_SHARE, FEWEST_LOSSES = 50, 0.1, 4
-"""The shown loss averages this share of a peer's steps, within these limits, so that it keeps up in a short run"""
-SPEED_WINDOW_S = 20.0
 WAIT_S = 0.01
 """how long an idle training thread waits for a microbatch; rounds that want to write to the weights wait as long"""
 DRAIN_S = 15.0
@@ -35,9 +32,7 @@ NICENESS = 10
 SWITCH_S = 0.001
 
 
-class Trainer(ABC):
-    """Other threads may read its properties at any time."""
-
+class Trainer(TrainingMeter, ABC):
     def __init__(
         self,
         run: RunConfig,
@@ -48,23 +43,15 @@ class Trainer(ABC):
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
         """`on_step(loss, tokens)` is called after each inner step or microbatch of this peer's own text."""
-        self.error: BaseException | None = None
-        """what ended the training thread, if an error did"""
-        self.on_skipped_step: Callable[[], None] = lambda: None
-        """called when a step of the whole model is left out, because its gradient is not finite"""
+        super().__init__()
         self._run, self._serving, self._averager, self._network = run, serving, averager, network
         self._on_step = on_step
-        self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
-        self._num_losses = 0
-        self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])
-        """(time, tokens trained by then) over the last `SPEED_WINDOW_S`"""
         self._worked_at = 0.0
         self._discards: dict[int, int] = {}
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run_thread, name="training", daemon=True)
 
     def start(self) -> None:
-        self._serving.boundary.begin_training()
         self._thread.start()
 
     def stop(self) -> None:
@@ -75,11 +62,6 @@ class Trainer(ABC):
 
     @property
     @abstractmethod
-    def tokens(self) -> int:
-        """Tokens trained since this peer started."""
-
-    @property
-    @abstractmethod
     def speed(self) -> float:
         """Fragments times tokens per second that this peer could compute; 0 if not known yet."""
 
@@ -87,42 +69,23 @@ class Trainer(ABC):
     def boundary(self) -> Boundary:
         return self._serving.boundary
 
-    @property
-    def loss(self) -> float | None:
-        """Mean of the recent losses on this peer's own text, in nats per token; None before the first step."""
-        losses = list(self._losses)[-max(FEWEST_LOSSES, int(RECENT_SHARE * self._num_losses)) :]
-        return sum(losses) / len(losses) if losses else None
-
-    @property
-    def tokens_per_s(self) -> float:
-        """Recent throughput; 0 if nothing was trained for much longer than a step takes."""
-        (began, before), (now, tokens) = self._totals[0], self._totals[-1]
-        if time.monotonic() - now > max(SPEED_WINDOW_S, 5 * (now - began) / len(self._totals)):
-            return 0.0
-        return (tokens - before) / (now - began) if now > began else 0.0
+    def fragment_optimizers(self) -> dict[int, FragmentOptimizer]:
+        return self._serving.steps.optimizers.by_fragment()
 
     @abstractmethod
     def _train(self) -> None:
         """On the training thread: train until `_stop` is set, then finish what other peers have sent."""
 
-    def _record_loss(self, loss: float, tokens: int) -> None:
-        self._losses.append(loss)
-        self._num_losses += 1
+    def _stepped(self, loss: float, tokens: int) -> None:
+        self.record_loss(loss)
         self._on_step(loss, tokens)
-
-    def _record_total(self, tokens: float) -> None:
-        """`tokens`: all that this peer has trained by now."""
-        now = time.monotonic()
-        self._totals.append((now, tokens))
-        while len(self._totals) > 2 and now - self._totals[0][0] > SPEED_WINDOW_S:
-            self._totals.popleft()
 
     def _restart_optimizers(self) -> None:
         """Reset the optimizers of fragments whose drift was discarded, since their moments belong to other weights."""
         for index, ledger in self._averager.ledgers().items():
             if ledger.num_discards != self._discards.get(index, 0):
                 self._discards[index] = ledger.num_discards
-                self._serving.steps.restart_optimizer(index)
+                self._serving.steps.optimizers.restart(index)
 
     def _work_for_others(self) -> None:
         """Let rounds write to the weights, then do one microbatch, if one comes within `WAIT_S`."""

@@ -7,15 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
 
 from swarm.averaging.averager import Averager
-from swarm.config import RunConfig
+from swarm.data.base.batch import Batch
 from swarm.data.base.text_stream import TextClosed, TextStream
+from swarm.data.rewards.rollouts import RolloutSampler
+from swarm.events import Warning
 from swarm.network.network import Network
-from swarm.train.loop.serving import PipelineService
-from swarm.train.loop.stage_steps import STANDBY_POLL_S
+from swarm.train.holding.held_model import HeldModel
+from swarm.train.holding.planner import HoldingPlan
+from swarm.train.loop.boundary import Boundary
+from swarm.train.loop.serving import start_pipeline_service
+from swarm.train.loop.stage_steps import STANDBY_POLL_S, scale_gradients, target_density
 from swarm.train.loop.trainer import DRAIN_S, Trainer
+from swarm.train.optim.grpo import GrpoOptimizer
 from swarm.train.optim.inner import InnerOptimizer
 
 SYNC_POLL_S = 0.05
@@ -24,64 +32,103 @@ SYNC_POLL_S = 0.05
 class WholeModelTrainer(Trainer):
     def __init__(
         self,
-        run: RunConfig,
-        inner: InnerOptimizer,
+        held: HeldModel,
+        plan: HoldingPlan,
         stream: TextStream,
-        serving: PipelineService,
         averager: Averager,
         network: Network,
+        boundary: Boundary,
         *,
+        sampler: RolloutSampler | None = None,
         on_step: Callable[[float, int], None] = lambda loss, tokens: None,
     ) -> None:
-        super().__init__(run, serving, averager, network, on_step=on_step)
-        self._inner, self._stream = inner, stream
-        self._tokens = 0
+        """`held` has the swarm's newest weights. `sampler`: in a run with rewards."""
+        run, mode, prompts = averager.context.run, plan.planner.memory_mode, plan.prompts_at_once
+        make = InnerOptimizer if sampler is None else partial(GrpoOptimizer, sampler=sampler, prompts_at_once=prompts)
+        self._optimizer: InnerOptimizer = make(
+            held.model,
+            held.fragments,
+            run,
+            between=lambda: self._serving.run_pending_work(),
+            warn=lambda text: averager.context.emit(Warning(text)),
+            optimizer_bits=mode.optimizer_bits,
+            at_once=mode.forward_sequences,
+            autocast=mode.autocast,
+        )
+        serving = start_pipeline_service(  # for peers that hold only the first fragments
+            run, held, self._optimizer, averager, network, boundary, in_flight=plan.max_in_flight, mode=mode
+        )
+        super().__init__(run, network.run(serving), averager, network, on_step=on_step)
+        self._stream = stream
+        self.on_skipped_step: Callable[[], None] = lambda: None
+        """called when a step is left out, because its gradient is not finite"""
 
     def stop(self) -> None:
-        self._inner.close()
+        self._optimizer.close()
         super().stop()
-
-    @property
-    def tokens(self) -> int:
-        return self._tokens
 
     @property
     def speed(self) -> float:
         return self.tokens_per_s * self._run.fragments
 
+    def more_progress(self) -> dict[str, Any]:
+        stats = self._optimizer.stats if isinstance(self._optimizer, GrpoOptimizer) else None
+        return stats._asdict() if stats is not None else {}
+
     def _train(self) -> None:
+        step = self._local_step if self._run.averaging.method.has_inner_steps else self._sync_step
         with contextlib.suppress(TextClosed):
             while not self._stop.is_set():
-                if not self._averager.may_train():
-                    self._stand_by()
+                if not self._averager.may_train():  # the run has no seat for this peer
+                    self._idle(STANDBY_POLL_S)
                     continue
                 self._serving.run_pending_work()
                 self._restart_optimizers()
-                self._inner_step()
+                batch = self._stream.next_batch(self._run.train.batch_sequences)
+                loss = self._optimizer.forward_backward(batch)
+                if step(batch):
+                    self._tokens += batch.numel()
+                    self.record_total(self.tokens + self._serving.steps.weighted_tokens)
+                    self._stepped(loss, batch.numel())
+                    if self._run.averaging.method.is_lockstep:
+                        self._wait_for_round()
+                else:
+                    self.on_skipped_step()
                 self._serving.steps.step_due()
         self._drain(deadline=time.monotonic() + DRAIN_S)
 
-    def _stand_by(self) -> None:
-        """The run has no seat for this peer. Rounds may still write to the weights, and microbatches be under way."""
-        self._serving.boundary.run_pending(wait_s=STANDBY_POLL_S)
-        self._serving.run_pending_work(is_idle=True)
+    def _local_step(self, batch: Batch) -> bool:
+        """Take an optimizer step. Returns False, and changes nothing, if the gradients are not finite."""
 
-    def _inner_step(self) -> None:
-        batch = self._stream.next_batch(self._run.train.batch_sequences)
-        tokens, steps = batch.numel(), self._serving.steps
-        loss, terms = self._inner.forward_backward(batch), self._inner.loss.count(batch)
-        if not steps.step_whole(tokens=tokens, terms=terms, between=self._serving.boundary.run_pending):
-            self.on_skipped_step()
-            return
-        self._tokens += tokens
-        self._record_total(self._tokens + steps.weighted_tokens)  # with what it computes for others
-        self._record_loss(loss, tokens)
-        self._wait_for_round()
+        @contextlib.contextmanager
+        def within(fragment: int) -> Iterator[None]:
+            with self._averager.weights_lock(fragment):
+                yield
+                self._averager.trained_fragment(fragment, batch.numel())
+            self.boundary.run_pending()  # rounds need not wait for the whole step, which can take seconds on a CPU
+
+        self._serving.compute.before_write(None)
+        return self._optimizer.step(self._averager.learning_rate(), within=within)
+
+    def _sync_step(self, batch: Batch) -> bool:
+        """Hand the gradients to the next round, which takes the step. Returns False if they are not finite."""
+        if not self._optimizer.clip():
+            return False
+        gradients = {name: p.grad for name, p in self._optimizer.parameters.items() if p.grad is not None}
+        targets, length = self._optimizer.loss.count(batch), self._run.train.sequence_length
+        scale_gradients(gradients, target_density(targets, tokens=batch.numel(), length=length))
+        self._averager.trained(batch.numel(), gradients)
+        self._network.submit(self._averager.announce())
+        return True
 
     def _wait_for_round(self) -> None:
         """In a `sync` run the next step starts from the weights that this one leads to. If the round does not finish
         within `max_round_s`, training continues, and the gradient goes into a later round."""
         deadline = time.monotonic() + self._run.averaging.max_round_s
-        while self._serving.steps.awaits_round() and not self._stop.is_set() and time.monotonic() < deadline:
-            self._serving.boundary.run_pending(wait_s=SYNC_POLL_S)
-            self._serving.run_pending_work(is_idle=True)
+        while any(self._averager.pending()) and not self._stop.is_set() and time.monotonic() < deadline:
+            self._idle(SYNC_POLL_S)
+
+    def _idle(self, wait_s: float) -> None:
+        """Let rounds write to the weights, and compute the microbatches of other peers."""
+        self.boundary.run_pending(wait_s=wait_s)
+        self._serving.run_pending_work(is_idle=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from swarm.averaging.state.scaling import speed_up
 from swarm.network.wire.keys import friendly_name
 from swarm.network.wire.records import Status, Tip
 from swarm.participant import report
+from swarm.train.loop.meter import TrainingMeter
 
 TIP = Tip(version=2, digest="a" * 64, tokens=7)
 
@@ -28,7 +30,7 @@ def holding(*fragments: int, loss: float | None = None, tokens_per_s: float = 0.
     )
 
 
-class Trainer:
+class Trainer(TrainingMeter):
     tokens = 300
     loss: float | None = 2.0
     tokens_per_s = 50.0
@@ -39,8 +41,10 @@ class Links:
     answered_bytes = Counter(chunk=4, base=3, result=2)
 
 
-def told(trainer: Any, *others: Status) -> Any:
-    return report.progress_event(trainer, None, others, Links(), swarm_tokens=9)  # type: ignore[arg-type]
+def told(trainer: Any, *others: Status, data_parallel: Any = None) -> Any:
+    network = SimpleNamespace(endpoint=Links())
+    node: Any = SimpleNamespace(trainer=trainer, averager=None, network=network, swarm_tokens=lambda: 9)
+    return report.progress_event(node, others, data_parallel)
 
 
 def test_progress_is_of_this_peer_and_the_speed_of_all() -> None:
@@ -114,14 +118,7 @@ def test_data_parallelism_would_have_sent_gradients_at_each_step() -> None:
     assert ring.bytes_by(600, peers=2) == 2000, "nothing trained"
     assert ring.bytes_by(800, peers=4) == 2000 + 2 * 2 * 2 * 1000 * 3 / 4
     assert told(Trainer()).data_parallel_bytes == 0
-    event = report.progress_event(
-        Trainer(),
-        None,
-        [holding(0)],
-        Links(),
-        swarm_tokens=9,  # type: ignore[arg-type]
-        data_parallel=report.DataParallelTraffic(num_values=1000, tokens_per_step=100),
-    )
+    event = told(Trainer(), holding(0), data_parallel=report.DataParallelTraffic(num_values=1000, tokens_per_step=100))
     assert event is not None and event.data_parallel_bytes == 3 * 2000
 
 

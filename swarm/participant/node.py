@@ -1,0 +1,353 @@
+"""A member of a swarm, whatever it trains: it joins, reports its status, writes checkpoints and leaves.
+
+    enter            start networking, find the run, and meet its peers
+    restore          bring the working weights to the swarm's newest state
+    start_averaging  answer other peers, and take part in rounds
+    leave            the last contribution goes into a round, others get what they lack, a checkpoint is written
+
+Subclasses add the training. Failures raise SwarmError, and `close` releases everything from any state.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import statistics
+import threading
+import time
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any
+
+from swarm.averaging.averager import Averager
+from swarm.averaging.commits.context import Context
+from swarm.averaging.state.credit import Credit
+from swarm.averaging.sync.tips import attested_tokens
+from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig
+from swarm.errors import NetworkError
+from swarm.events import Activity, Bus, Check, Warning
+from swarm.host.device import available_bytes
+from swarm.host.home import Home
+from swarm.host.retention import FULL_RETENTION, Retention
+from swarm.network.discovery import join
+from swarm.network.network import Network
+from swarm.network.wire.keys import Keypair, friendly_name
+from swarm.network.wire.records import Status
+from swarm.participant import leave
+from swarm.participant.access_file import save_changes
+from swarm.participant.alone import AloneWarning
+from swarm.participant.amendment_keeper import AmendmentKeeper
+from swarm.participant.arrive import SwarmEntry, enter_swarm
+from swarm.participant.contributor_book import ContributorBook
+from swarm.participant.join_line import JoinLine
+from swarm.participant.report import ProgressReporter, outdated_model_warning
+from swarm.participant.restore import LocalWeights, restore_state
+from swarm.participant.run_choice import RunChoice, noted_folder
+from swarm.train.loop.boundary import Boundary
+from swarm.train.loop.meter import TrainingMeter
+from swarm.train.storage.autosave import Autosave
+from swarm.train.storage.paused import PausedState
+from swarm.units import format_bytes
+
+PROGRESS_S, REACHABILITY_CHECK_S = 1.0, 15.0
+MAX_OWN_MADDRS = 8
+
+log = logging.getLogger(__name__)
+
+
+class PeerPhase(Enum):
+    """A peer passes through the phases in this order."""
+
+    ACTIVE = auto()
+    """joins or takes part"""
+    LEAVING = auto()
+    """finishes the microbatches under way; other peers send it no new ones"""
+    STOPPED = auto()
+    """training has ended; the remaining drift goes into a last round"""
+
+
+class Node:
+    def __init__(self, config: PeerConfig, home: Home, bus: Bus) -> None:
+        self.config, self.home, self.bus = config, home, bus
+        self.keypair = Keypair(home.key_bytes())
+        memory_bytes = min(available_bytes(), config.max_memory or math.inf)
+        self.network = Network(self.keypair, max_upload=config.max_upload or math.inf, memory_bytes=memory_bytes)
+        self.name = home.remembered_name(config.name) or friendly_name(self.keypair.peer_id)
+        self.phase, self.boundary = PeerPhase.ACTIVE, Boundary()
+        self.averager: Averager | None = None
+        """None at a rendezvous peer"""
+        self.trainer: TrainingMeter | None = None
+        self.alive_statuses: dict[str, Status] = {}
+        """Statuses of this peer and all other live peers, at most a second old"""
+        self.blocks: list[tuple[int, int]] = []
+        """[first, end) of each fragment, if the model is made of blocks"""
+        self._entry: SwarmEntry | None = None
+        self._contributors: ContributorBook | None = None
+        self._join_line: JoinLine | None = None
+        self._amendments: AmendmentKeeper | None = None
+        self._paused: PausedState | None = None
+        self._saving, self._alone, self._reporter = Autosave(bus.emit), AloneWarning(bus.emit), ProgressReporter()
+        self._closing = threading.Lock()
+
+    @property
+    def entry(self) -> SwarmEntry:
+        assert self._entry is not None, "the peer has not entered a swarm"
+        return self._entry
+
+    @property
+    def run(self) -> RunConfig:
+        return self.entry.run
+
+    @property
+    def is_deserted(self) -> bool:
+        """Whether this peer depends on others for its start, and all of them have left."""
+        return self._entry is not None and self._entry.connection.is_deserted
+
+    # -- join -------------------------------------------------------------------------------------------------------
+
+    def enter(self, choice: RunChoice, *, on_run: Callable[[Path], None], waits: bool, began: float) -> None:
+        """`on_run` gets the run's folder as soon as the run is known. `waits`: a newcomer waits for its initial peers
+        without a timeout. `began`: monotonic time at which the join began."""
+        network, max_upload = self.network, self.config.max_upload
+        entry = self._entry = enter_swarm(self.config, self.home, network, choice, waits=waits, emit=self.bus.emit)
+        on_run(entry.folder)
+        entry.connection.open_port(lambda text: self.bus.emit(Check("router", text, 0.0)))
+        meeting = network.run(entry.connection.meet_peers(entry.run, self.status, entry.trusted))
+        others = f"{meeting.num_others} other peer{'' if meeting.num_others == 1 else 's'}"
+        limit = f"; sends {format_bytes(max_upload)}/s at most" if max_upload else ""
+        self._check("network", f"run {self.run.run_id}, {others}{limit}", began)
+        self._check("reachable", meeting.reachability.text, time.monotonic() - meeting.reachability_s)
+        self._contributors = ContributorBook(entry.folder, network, entry.run.fragments)
+
+    def restore(self, weights: LocalWeights, *, spare_disk: int | None, retention: Retention) -> dict[str, Any]:
+        """Bring `weights` to the swarm's newest state. Returns the saved position in the training data."""
+        began, context = time.monotonic(), self.context(retention)
+        restored = restore_state(weights, context, self.network, self.entry.folder, spare_disk=spare_disk)
+        self.averager, self._paused = restored.averager, restored.paused
+        self._check("state", restored.summary, began)
+        self.follow_amendments(restored.averager)
+        return restored.stream_position
+
+    def context(self, retention: Retention = FULL_RETENTION) -> Context:
+        links, trusted = (self.network.endpoint, self.network.directory), self.entry.trusted
+        return Context(self.run, self.keypair, *links, self.boundary, self.bus.emit, retention, trusted)
+
+    def follow_amendments(self, averager: Averager) -> None:
+        self._amendments = AmendmentKeeper(self.entry.folder, averager)
+        self.network.run(averager.amendment_exchange.ask_some())
+        self.network.run(self._amendments.refresh())
+
+    def start_averaging(self) -> None:
+        """Start answering other peers and opening rounds, and emit the join line."""
+        if self._paused is not None:
+            self._paused.mark_used()
+        if self.averager is not None and not self.averager.is_serving:
+            self.network.run(self._start_averager(self.averager))
+        line = JoinLine(self.entry, self.network, self.home, self.bus.emit)
+        line.tell()
+        self._join_line = line
+
+    async def _start_averager(self, averager: Averager) -> None:
+        averager.start()
+        await self.network.directory.exchange_all_statuses()
+
+    def _begin_training(self, trainer: TrainingMeter) -> None:
+        assert self.averager is not None
+        if self._paused is not None:
+            self._paused.resume_optimizers(trainer.fragment_optimizers())
+        if self.entry.mailbox is None or not self.entry.mailbox.is_working:
+            self._alone.begin(self.averager, self.network.directory.alive().values())
+        self.trainer = trainer
+        self.boundary.begin_training()
+
+    # -- status -----------------------------------------------------------------------------------------------------
+
+    def status(self) -> Status:
+        """The status that this peer sends to others."""
+        averager, trainer, connection = self.averager, self.trainer, self.entry.connection
+        spares = averager.spares if averager is not None and averager.is_serving else None
+        return Status(
+            run_id=self.run.run_id,
+            name=self.name,
+            role=self.config.role,
+            maddrs=connection.dialable_maddrs()[:MAX_OWN_MADDRS],
+            reach=connection.reachability.reach,
+            heads=averager.tips() if averager else [],
+            pending=averager.pending() if averager else [],
+            spares=spares.announced() if spares else [],
+            spare_room_bytes=spares.room_bytes if spares else 0,
+            tokens=trainer.tokens if trainer else 0,
+            tokens_per_s=trainer.tokens_per_s if trainer and self._is_training() else 0.0,
+            loss=trainer.loss if trainer else None,
+            leaving=self.phase is not PeerPhase.ACTIVE,
+            formats=list(SPOKEN_FORMATS),
+            abstains=averager.abstains() if averager else [],
+            caught=averager.context.reputation.caught() if averager else [],
+            duty=averager.standby.duty if averager else "training",
+            notices=averager.standby.notices if averager else [],
+            **self._more_status(),
+        )
+
+    def _more_status(self) -> dict[str, Any]:
+        """Further fields of `Status`."""
+        return {}
+
+    def _is_training(self) -> bool:
+        has_seat = self.averager is not None and self.averager.may_train()
+        return has_seat and self.trainer is not None and self.phase is not PeerPhase.STOPPED
+
+    def leave_reason(self) -> str | None:
+        """Why it is time to leave, or None. Raises SwarmError if libp2p's daemon has ended or this peer was removed."""
+        if not self.network.daemon_alive():
+            raise NetworkError(
+                "the libp2p daemon has exited", why="something killed p2pd", do="start again: the same command resumes"
+            )
+        is_alone = not self.network.directory.alive()
+        if reason := self.network.membership.reason_to_leave(self.network.peer_id, is_alone=is_alone):
+            raise join.not_admitted(reason)
+        tokens = self.swarm_tokens()
+        if self.config.until_tokens is not None and tokens >= self.config.until_tokens:
+            return f"the swarm has trained {tokens} tokens"
+        if self.averager is not None and self.averager.is_complete():
+            how = "was stopped by its owner" if self.averager.changes().is_stopped else "is complete"
+            return f"the run {how}: {tokens} tokens"
+        return None
+
+    def is_complete(self) -> bool:
+        """Whether the run has all its tokens, or was stopped. Never for a rendezvous peer, which stays."""
+        return self.averager is not None and self.averager.is_complete()
+
+    def swarm_tokens(self) -> int:
+        """Tokens that the whole swarm has trained, as far as this peer knows."""
+        if self.averager is not None:
+            return self.averager.swarm_tokens()
+        return min(attested_tokens(self.network.directory.alive().values()).values(), default=0)
+
+    def contributors(self) -> tuple[Credit, Mapping[str, str]]:
+        """Who has trained how much of the model, and the names that they chose, by peer id. Any thread may call it."""
+        return self._contributors.poll(self.averager, self.alive_statuses) if self._contributors else ({}, {})
+
+    def diagnostics(self) -> dict[str, Any]:
+        """Diagnostics for the user's commands that are not in any event. Any thread may call it."""
+        skews_s = list(self.network.endpoint.skews_s.values())
+        return {
+            "reach": self.entry.connection.reachability.reach,
+            "data": noted_folder(self.entry.folder),
+            "clock_skew_s": statistics.median(skews_s) if skews_s else None,
+        }
+
+    # -- in the background, once the peer has joined ------------------------------------------------------------------
+
+    async def _background(self) -> None:
+        """Progress once a second, and a checkpoint once a minute."""
+        assert self._contributors is not None
+        self.network.submit(self._stay_findable())
+        while True:
+            await asyncio.sleep(PROGRESS_S)
+            try:
+                await self._tick()
+            except Exception:  # the checkpoints below matter more than a line on the screen
+                log.exception("cannot apply the owner's changes or report progress")
+            self._contributors.note_names(self.alive_statuses)
+            self.network.submit(self._contributors.refresh(self.averager))
+            await asyncio.to_thread(save_changes, self.entry.folder, self.network.membership)
+            if self._saving.is_due(self.averager) and self.phase is PeerPhase.ACTIVE:
+                await asyncio.to_thread(self.write_checkpoint)
+
+    async def _tick(self) -> None:
+        if self._amendments is not None:
+            await self._amendments.refresh()
+        self._emit_progress()
+
+    async def _stay_findable(self) -> None:
+        """Keep up with a network that changes: this peer's addresses, its join line, and the run config in the DHT."""
+        network, connection, published_at = self.network, self.entry.connection, time.monotonic()
+        while True:
+            await asyncio.sleep(REACHABILITY_CHECK_S)
+            with contextlib.suppress(Exception):  # the next check comes soon
+                if await connection.refresh_reachability():
+                    self.bus.emit(Check("reachable", connection.reachability.text, 0.0))
+                if self._join_line is not None and self.phase is PeerPhase.ACTIVE:
+                    await asyncio.to_thread(self._join_line.tell)
+            if time.monotonic() - published_at > join.CONFIG_TTL_S / 3:
+                published_at = time.monotonic()
+                with contextlib.suppress(Exception):  # other peers keep copies, and this one soon tries again
+                    await join.publish_run(network.dht, self.run, list(network.directory.alive()), network.peer_id)
+
+    def _emit_progress(self) -> None:
+        own, others = self.status(), self.network.directory.alive()
+        self.alive_statuses = {self.keypair.peer_id: own, **others}
+        self._alone.update(others.values())
+        for event in self._reporter.events(self, own, others):
+            self.bus.emit(event)
+
+    def write_checkpoint(self) -> str | None:
+        """Save the global state as it is now. Returns the reason if that fails, as on a full disk."""
+        if self._contributors is not None:
+            self._contributors.save(self.averager, self.alive_statuses)
+        if self.averager is None or not self._writes_checkpoints():
+            return None
+        folder = self.entry.folder / "checkpoints"
+        return self._saving.write(folder, self.averager, self._data_position, num_fragments=self.run.fragments)
+
+    def _writes_checkpoints(self) -> bool:
+        return True
+
+    def _data_position(self) -> dict[str, Any]:
+        return {}
+
+    # -- leave ------------------------------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Finish: the last contribution goes into a round, others get what they lack, a checkpoint is written."""
+        self.phase = PeerPhase.LEAVING
+        self.bus.emit(Activity("leaving", "after its last round"))
+        if self.trainer is not None:
+            self.network.run(leave.notify_alive_peers(self.network.directory))  # they send microbatches to others now
+            self._stop_training()
+            self.phase = PeerPhase.STOPPED
+        if self.averager is not None:
+            self.averager.leaving = True
+            lost = self.network.run(leave.hand_over(self.averager, self.network.directory))
+            if self._amendments is not None:
+                self.network.run(self._amendments.refresh())
+            if lost:
+                late = f"{lost} tokens of this peer were not averaged within {leave.FINAL_ROUND_S:.0f} s"
+                self.bus.emit(Warning(f"{late}; they are kept for its next start" if self._will_resume() else late))
+            if warning := outdated_model_warning(self.averager):
+                self.bus.emit(warning)
+            self.write_checkpoint()
+        with contextlib.suppress(Exception):
+            self._emit_progress()
+
+    def close(self) -> None:
+        """End everything, from any state; nothing is left behind. Safe to call twice."""
+        with self._closing:
+            self._stop_training()
+            if self.trainer is not None:
+                self.write_checkpoint()  # after an error this is what resumes; after `leave` there is nothing new
+            if (averager := self.averager) is not None:
+                with contextlib.suppress(Exception):
+                    self.network.run(averager.stop(), timeout_s=10)
+                if self._will_resume() and self._paused and self.trainer:  # no contribution can be sent any more
+                    self.write_checkpoint()  # a commit may have arrived since the last one
+                    self._paused.save(averager.ledgers(), self.trainer.fragment_optimizers(), self._data_position())
+                self.averager = None
+            self.network.stop()
+            if self._entry is not None:
+                save_changes(self._entry.folder, self.network.membership)
+
+    def _stop_training(self) -> None:
+        """When it returns, no more steps are taken."""
+        self.boundary.end_training()
+
+    def _will_resume(self) -> bool:
+        """Whether this peer has stopped training in good order, in a run that continues."""
+        is_clean = self.phase is PeerPhase.STOPPED and self.trainer is not None and self.trainer.error is None
+        return is_clean and self._paused is not None and not self.is_complete()
+
+    def _check(self, name: str, text: str, began: float) -> None:
+        self.bus.emit(Check(name, text, round(time.monotonic() - began, 1)))

@@ -1,0 +1,64 @@
+"""What a node knows of the loop that trains its weights: tokens, throughput and loss."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import Any
+
+from swarm.train.optim.fragment_optimizer import FragmentOptimizer
+
+RECENT_LOSSES, RECENT_SHARE, FEWEST_LOSSES = 50, 0.1, 4
+"""The shown loss averages this share of a peer's steps, within these limits, so that it keeps up in a short run"""
+SPEED_WINDOW_S = 20.0
+
+
+class TrainingMeter:
+    """The training thread writes to it, and any thread may read it."""
+
+    def __init__(self) -> None:
+        self._tokens = 0
+        self.error: BaseException | None = None
+        """what ended the training, if an error did"""
+        self._losses: deque[float] = deque(maxlen=RECENT_LOSSES)
+        self._num_losses = 0
+        self._totals: deque[tuple[float, float]] = deque([(time.monotonic(), 0.0)])
+        """(time, tokens trained by then) over the last `SPEED_WINDOW_S`"""
+
+    @property
+    def tokens(self) -> int:
+        """Tokens trained since this peer started."""
+        return self._tokens
+
+    @property
+    def loss(self) -> float | None:
+        """Mean of the recent losses on this peer's own data; None before the first step."""
+        losses = list(self._losses)[-max(FEWEST_LOSSES, int(RECENT_SHARE * self._num_losses)) :]
+        return sum(losses) / len(losses) if losses else None
+
+    @property
+    def tokens_per_s(self) -> float:
+        """Recent throughput; 0 if nothing was trained for much longer than a step takes."""
+        (began, before), (now, tokens) = self._totals[0], self._totals[-1]
+        if time.monotonic() - now > max(SPEED_WINDOW_S, 5 * (now - began) / len(self._totals)):
+            return 0.0
+        return (tokens - before) / (now - began) if now > began else 0.0
+
+    def more_progress(self) -> dict[str, Any]:
+        """Further fields of the `Progress` event."""
+        return {}
+
+    def fragment_optimizers(self) -> dict[int, FragmentOptimizer]:
+        """The optimizers whose state is saved at a clean stop."""
+        return {}
+
+    def record_loss(self, loss: float) -> None:
+        self._losses.append(loss)
+        self._num_losses += 1
+
+    def record_total(self, tokens: float) -> None:
+        """`tokens`: all that this peer has computed by now, also for others."""
+        now = time.monotonic()
+        self._totals.append((now, tokens))
+        while len(self._totals) > 2 and now - self._totals[0][0] > SPEED_WINDOW_S:
+            self._totals.popleft()
