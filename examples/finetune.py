@@ -1,9 +1,11 @@
 import swarm
 
 rows = [{"prompt": f"What comes after {n}?", "completion": f"After {n} comes {n + 1}."} for n in range(200)]
-with swarm.start("HuggingFaceTB/SmolLM2-135M-Instruct", rows, lora=True, share_text=True, home="me") as peer:
-    with swarm.join(peer.line, home="friend", progress=False):  # a friend would do this on their machine
-        peer.wait()
+with (
+    swarm.start("HuggingFaceTB/SmolLM2-135M-Instruct", rows, lora=True, share_text=True, home="me") as peer,
+    swarm.join(peer.line, home="friend", progress=False),  # a friend would do this on their machine
+):
+    peer.wait()
 model, tokenizer = peer.model(), peer.tokenizer()
 chat = [{"role": "user", "content": "What comes after 512?"}]
 inputs = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_tensors="pt")
