@@ -11,6 +11,7 @@ contributed stays in the model. Only the owner of a run can do this, and only fo
 from __future__ import annotations
 
 import argparse
+import contextlib
 import re
 import sys
 from collections.abc import Iterable, Mapping, Sequence
@@ -21,7 +22,7 @@ from swarm.host.program import CommandParser, add_join_timeout, guarded, start
 
 if TYPE_CHECKING:
     from swarm.config import RunConfig
-    from swarm.host.home import Home
+    from swarm.host.home import Home, HomeInUse
     from swarm.network.access.membership import Membership
     from swarm.network.wire.keys import Keypair
     from swarm.observer import Seen
@@ -113,12 +114,11 @@ def keep(home: Home, config: RunConfig, members: Membership) -> None:
     from swarm.participant.access_file import save_access
 
     try:
-        with home.open(home.path) as own:
+        with contextlib.suppress(HomeInUse), home.open(home.path) as own:
             memory = members.memory.model_copy(update={"ticket": ""})  # the owner needs none
             save_access(own.run_folder(config.run_id), memory)
     except HomeError as error:
-        if "in use" not in error.what:
-            print(error, file=sys.stderr)
+        print(error, file=sys.stderr)
 
 
 def make_parser() -> argparse.ArgumentParser:

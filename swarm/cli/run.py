@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from swarm.errors import ConfigError, HomeError, NetworkError, SwarmError
+from swarm.errors import ConfigError, NetworkError, SwarmError
 from swarm.host.program import CommandParser, add_join_timeout, guarded
 from swarm.units import format_count, parse_count, parse_number
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from swarm.averaging.state.course import AddedText, Amendment, Changes
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
-    from swarm.host.home import Home
+    from swarm.host.home import Home, HomeInUse
     from swarm.train.storage.amendment_file import KeptVersion
 
 MAX_AMENDED_TOKENS = 10**15
@@ -221,9 +221,7 @@ def _is_running(home: Home) -> bool:
     try:
         with home.open(home.path):
             return False
-    except HomeError as error:
-        if "in use" not in error.what:
-            raise
+    except HomeInUse:
         return True
 
 

@@ -34,6 +34,10 @@ _RUN_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{12}")
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 
 
+class HomeInUse(HomeError):
+    """Another peer holds the lock of the home folder."""
+
+
 class Home:
     """An opened home folder. `notes` holds a message for the user about each problem found in it."""
 
@@ -260,7 +264,7 @@ def _take_lock(folder: Path) -> BaseFileLock:
         lock.acquire()
     except Timeout:
         holder = re.sub("[^0-9]", "", file.read_text("ascii", errors="replace")[:20])
-        raise HomeError(
+        raise HomeInUse(
             f"two peers with the same home and identity: {folder} is in use",
             why=f"another peer runs there{f' (process {holder})' if holder else ''}; "
             "the swarm could not tell the two apart",

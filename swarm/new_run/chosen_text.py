@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.data.files.local_files import LocalFiles, split_pattern
+from swarm.data.files.local_files import LocalFiles, NoFileMatches, split_pattern
 from swarm.data.files.named_splits import divide_files
 from swarm.errors import ConfigError
 
@@ -34,9 +34,7 @@ def choose_text(data: str, *, all_files: bool = False, option: str = "--data") -
     path, files = Path(data).expanduser().absolute(), LocalFiles()
     try:
         found = files.find([str(path)], all_files=all_files)
-    except ConfigError as error:
-        if not error.what.startswith("no file matches"):
-            raise
+    except NoFileMatches as error:
         raise ConfigError(
             f"there is no file in {data}" if path.is_dir() else f"there is no file or folder {data}",
             why=error.why,

@@ -26,6 +26,10 @@ ANY_FOLDERS = "**"
 EVERYTHING_BELOW = "**/*"
 
 
+class NoFileMatches(ConfigError):
+    pass
+
+
 class LocalFiles:
     """Finds the files that the patterns of a run match, wherever they are."""
 
@@ -67,7 +71,7 @@ class LocalFiles:
             if excluded:
                 warn(f"left out {describe_excluded(excluded)}; {self._to_include}")
             if not readable:
-                raise ConfigError(
+                raise NoFileMatches(
                     f"no file matches {pattern!r}",
                     why=f"looked for {printable(str(Path(*self._locate(pattern))))}",
                     do=self._if_none,
