@@ -17,7 +17,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import ModelConfig, RunConfig, SourceConfig
 from swarm.config.data import CHAT_FORMATS
 from swarm.data.base.batch import Batch
-from swarm.data.base.sample import CHAT, Sample
+from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.examples.few_shot import SampleGroup, render_prompt_and_answer
 from swarm.data.files.local_files import FilesBelow, LocalFiles
@@ -44,7 +44,7 @@ class GivenText:
         """The chats, pairs, prompts and tasks."""
         rng, rows = seeded_rng("given tasks"), []
         for sample in self.samples:
-            if sample.prompt == CHAT:
+            if sample.kind == "chat":
                 rows.append(json.loads(sample.text))
             elif sample.prompt:
                 prompt, answer = render_prompt_and_answer(SampleGroup((sample,), ()), rng)

@@ -3,7 +3,7 @@ training examples that an objective makes from them."""
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
@@ -26,6 +26,11 @@ class Sample(NamedTuple):
     """Name of the task. Samples of the same task can serve as few-shot examples for each other"""
     definition: str = ""
     """Description of the task"""
+
+    @property
+    def kind(self) -> Literal["text", "task", "chat"]:
+        """Not a field, since shared text stores the fields. A chat has no `task`, unlike a task that asks `CHAT`."""
+        return "chat" if (self.prompt, self.task) == (CHAT, "") else "task" if self.prompt else "text"
 
 
 class TrainingExample(NamedTuple):

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from swarm.data.base.sample import CHAT, Sample
+from swarm.data.base.sample import Sample
 
 BETWEEN_EXAMPLES = ("\n", "\n\n", "\n\n", "\n\n\n", "\n###\n", "\n---\n")
 BEFORE_ANSWER = ("\n", "\n", "\n\n", " ")
@@ -45,7 +45,7 @@ def group_samples(
     made: list[SampleGroup] = []
     tasks: defaultdict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
-        if sample.prompt not in ("", CHAT):
+        if sample.kind == "task":
             tasks[sample.task].append(sample)
         else:
             made.append(SampleGroup((sample,)))

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from swarm.config import SourceConfig
-from swarm.data.base.sample import CHAT, Sample
+from swarm.data.base.sample import Sample
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import Shard, find_eval_shards
 
@@ -46,7 +46,7 @@ def content_key(sample: Sample, *, of_opening: bool = False) -> bytes:
     """The same for samples with the same prompt, apart from case and spacing, or else with the same text.
 
     `of_opening`: a chat counts only up to its first long answer, so that its continuations have the same key."""
-    prompt = _questions(json.loads(sample.text), of_opening) if sample.prompt == CHAT else sample.prompt
+    prompt = _questions(json.loads(sample.text), of_opening) if sample.kind == "chat" else sample.prompt
     return _digest(" ".join(prompt.casefold().split()) or sample.text.strip())
 
 

@@ -11,7 +11,6 @@ from jinja2 import TemplateError
 from transformers import PreTrainedTokenizerBase
 
 from swarm.config import RunConfig
-from swarm.data.base.sample import CHAT
 from swarm.data.files.local_files import LocalFiles
 from swarm.data.sources.shards import find_shards
 from swarm.data.text.chat_template import ChatTemplate
@@ -46,12 +45,12 @@ def measure_text(run: RunConfig, tokenizer: PreTrainedTokenizerBase, files: Loca
             for sample in shard.samples():
                 text = sample.prompt + sample.text
                 if text:
-                    messages = text.count('"role": ') if sample.prompt == CHAT and source.format == "chat" else 1
+                    messages = text.count('"role": ') if sample.kind == "chat" and source.format == "chat" else 1
                     lengths.append(len(text))
                     needs.append(len(text) * MESSAGES_KEPT_TOGETHER // max(MESSAGES_KEPT_TOGETHER, messages))
                 if sample_chars < SAMPLE_CHARS:
-                    part = text if sample.prompt == CHAT else text[:SAMPLE_CHARS]
-                    written = _written_chat(sample.text, template) if sample.prompt == CHAT else part
+                    part = text if sample.kind == "chat" else text[:SAMPLE_CHARS]
+                    written = _written_chat(sample.text, template) if sample.kind == "chat" else part
                     measured = written[:SAMPLE_CHARS]
                     sample_chars += len(part) * len(measured) // max(1, len(written))
                     sample_tokens += len(tokenise_texts([measured], tokenizer)[0]) + 1  # and the end of the text

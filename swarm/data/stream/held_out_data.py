@@ -20,7 +20,7 @@ from transformers import PreTrainedTokenizerBase
 from swarm.config import RunConfig
 from swarm.config.data import CHAT_FORMATS, ConcatenatedSource
 from swarm.data.base.batch import Batch
-from swarm.data.base.sample import CHAT, Sample
+from swarm.data.base.sample import Sample
 from swarm.data.base.seeded_rng import seeded_rng
 from swarm.data.examples.example_maker import make_example_maker
 from swarm.data.examples.few_shot import SampleGroup, group_samples, labels_of, render_prompt_and_answer
@@ -95,7 +95,7 @@ def held_out_questions(
     found = {}
     for name, source in run.named_sources().items():
         stock = SampleSource(name, source, cache=cache, files=files)
-        samples = [sample for sample, *_ in _held(stock) if sample.prompt not in ("", CHAT)]
+        samples = [sample for sample, *_ in _held(stock) if sample.kind == "task"]
         if not samples:
             continue
         tasks: dict[str, list[Sample]] = {}

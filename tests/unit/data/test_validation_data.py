@@ -218,3 +218,9 @@ def test_shared_own_and_added_text_have_no_held_out_prompt(tmp_path, has_eval_fi
     for text, count in ((store, 80), (own, 120), (added_store, 120)):
         trained = numbers_in(sample for chunk in text.manifest.sources["a"].train for sample in text.samples(chunk))
         assert trained == set(range(count)) - held_out
+
+
+def test_a_task_whose_prompt_is_the_word_chat_is_no_chat():
+    task = Sample("french#0", "cat", "chat", "french")
+    assert [one.kind for one in (task, Sample("a", "{}", CHAT), Sample("a", "text"))] == ["task", "chat", "text"]
+    assert content_key(task, of_opening=True) == content_key(task._replace(prompt="Chat"), of_opening=True)
