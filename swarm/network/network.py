@@ -94,6 +94,8 @@ class Network:
         self.forwarded_links: ForwardedLinks
         self.notices: RemovalNotices
         self.mailbox: MailboxServer
+        self.has_notices = self.has_directory = False
+        """links are accepted before the run is known, and so before these two exist"""
         self.maddrs: list[str] = []
         self._listen: list[str] = []
         self._other_endpoints: list[Endpoint] = []
@@ -259,10 +261,10 @@ class Network:
         for link in self.endpoint.links_to_end():
             link.close(NOT_ADMITTED)
         if self.membership.owner is not None:
-            self.notices = RemovalNotices(self.endpoint, forget=self._forget)
+            self.notices, self.has_notices = RemovalNotices(self.endpoint, forget=self._forget), True
 
     def _forget(self, peer_id: str) -> None:
-        if hasattr(self, "directory"):
+        if self.has_directory:
             self.directory.forget(peer_id)
 
     def start_directory(self, *, run_id: str, my_status: Callable[[], Status]) -> None:
@@ -275,15 +277,16 @@ class Network:
             rng=random.Random(),
             is_guest=self.endpoint.is_guest,
         )
+        self.has_directory = True
         self.directory.start()
 
     def _takes_part(self, peer_id: str) -> bool:
         """Whether that peer is known to take part in the run."""
-        return hasattr(self, "directory") and self.directory.has_sent_status(peer_id)
+        return self.has_directory and self.directory.has_sent_status(peer_id)
 
     async def _find_maddrs(self, peer_id: str, maddrs: list[str]) -> list[str]:
         """Where to dial a peer now, with the address that an introduction opens if it is behind a router."""
-        if not hasattr(self, "directory"):
+        if not self.has_directory:
             return maddrs
         theirs, punched = self.directory.reach_of(peer_id), None
         if theirs == reachability.PUNCHED and reachability.can_dial(self.directory.reach, theirs):
@@ -301,7 +304,7 @@ class Network:
         """See `ForwardedLinks`."""
         if peer_id == self.peer_id or self.membership.is_removed(peer_id):
             return None
-        if hasattr(self, "directory") and peer_id in self.directory.known():
+        if self.has_directory and peer_id in self.directory.known():
             return self.directory.forwarders_of(peer_id, rendezvous=self.rendezvous)
         return [forwarder for forwarder, _ in forwarders_in(maddrs) if forwarder in self.rendezvous]
 

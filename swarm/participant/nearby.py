@@ -53,7 +53,7 @@ class NearbyPeers:
         until, may_disconnect = loop.time() + DIAL_FOR_S, True
         while loop.time() < until:
             link = endpoint.direct_link(peer_id)
-            if hasattr(network, "directory"):
+            if network.has_directory:
                 network.directory.add_contact(peer_id, maddrs)
             if link is None or link.is_silent:
                 if link is not None and may_disconnect:  # libp2p would open the new stream on the dead connection

@@ -48,6 +48,7 @@ def test_a_peer_that_was_dialled_in_vain_can_still_be_introduced(nets, introduce
         return place if introduced else None
 
     one.directory = SimpleNamespace(reach="punched", reach_of=lambda peer_id: "punched", addresses_to_dial=dialled)
+    one.has_directory = True
     one.hole_puncher = one.rendezvous_puncher = SimpleNamespace(request_introduction=introduce)
     try:
         if introduced:

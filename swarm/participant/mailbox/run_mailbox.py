@@ -145,7 +145,7 @@ class RunMailbox:
         try:
             await box.refresh()
         finally:
-            if notice != network.membership.signed_notice and hasattr(network, "notices"):
+            if notice != network.membership.signed_notice and network.has_notices:
                 network.notices.pass_on()
         self.is_reachable = True
         if box.generation != generation and not is_first:
@@ -164,7 +164,7 @@ class RunMailbox:
                 await self._look()
                 if not self.is_reachable:
                     return False
-                for peer_id, maddr in self.online_members.items() if hasattr(self._network, "directory") else ():
+                for peer_id, maddr in self.online_members.items() if self._network.has_directory else ():
                     self._network.directory.add_contact(peer_id, [maddr])
                 if self.snapshot is not None:
                     await asyncio.to_thread(self._take_amendment, self.snapshot)
