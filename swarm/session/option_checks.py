@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import NamedTuple
 
 from swarm.config import PeerConfig
 from swarm.config.data import BUILTIN_REWARDS, COLUMN_PARTS, REWARD_CHOICES, REWARD_FILE
@@ -25,59 +26,59 @@ _RANGES = {"rank": (1, 1024), "sequence_length": (8, 2**20), "batch_size": (1, 2
 
 def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     """Raises ConfigError, whose message names the option and where its value came from."""
+    for check in (_check_start_or_join, _check_new_run, _check_machine, _check_network):
+        check(config, _Requirement(config, sources))
 
-    def named(key: str) -> str:
-        flag = f"--{key.replace('_', '-')}"
-        return flag if sources[key] == "flag" else f"{flag} (from {sources[key]})"
 
-    def need(ok: bool, key: str, must: str, *, why: str = "", do: str = "") -> None:
+class _Requirement(NamedTuple):
+    config: PeerConfig
+    sources: dict[str, str]
+
+    def __call__(self, ok: bool, key: str, must: str, *, why: str = "", do: str = "") -> None:
         if not ok:
-            raise ConfigError(f"{named(key)} {must}", why=why or f"got {getattr(config, key)!r}", do=do)
+            raise ConfigError(f"{self.named(key)} {must}", why=why or f"got {getattr(self.config, key)!r}", do=do)
 
+    def named(self, key: str) -> str:
+        flag = f"--{key.replace('_', '-')}"
+        return flag if self.sources[key] == "flag" else f"{flag} (from {self.sources[key]})"
+
+
+def _check_start_or_join(config: PeerConfig, need: _Requirement) -> None:
     for key in ("initial_peers", "run_id"):
-        together = f"cannot be used together with {named('new_swarm')}"
+        together = f"cannot be used together with {need.named('new_swarm')}"
         why, do = "one starts a run, the other joins one that exists", "leave out one of the two"
         need(not (config.new_swarm and getattr(config, key)), key, together, why=why, do=do)
-    need(
-        config.ticket is None or not config.new_swarm,
-        "ticket",
-        "is not for --new-swarm",
-        why="the peer that starts a run needs no invitation",
-        do="leave it out",
-    )
-    need(
-        config.new_swarm or config.run is None, "run", "is only for --new-swarm",
-        why="a peer that joins or resumes gets the run from its swarm", do="add --new-swarm, or leave out --run",
-    )  # fmt: skip
+    why = "the peer that starts a run needs no invitation"
+    need(config.ticket is None or not config.new_swarm, "ticket", "is not for --new-swarm", why=why, do="leave it out")
+    for key in ("run", "model"):
+        why, do = "a peer that joins or resumes gets the run from its swarm", f"add --new-swarm, or leave out --{key}"
+        need(config.new_swarm or getattr(config, key) is None, key, "is only for --new-swarm", why=why, do=do)
     need(
         config.run is None or config.model is None,
         "run",
-        f"cannot be used together with {named('model')}",
+        f"cannot be used together with {need.named('model')}",
         why="a run file names its model and its text",
         do="leave out one of the two",
-    )
-    need(
-        config.new_swarm or config.model is None,
-        "model",
-        "is only for --new-swarm",
-        why="a peer that joins or resumes gets the run from its swarm",
-        do="add --new-swarm, or leave out --model",
     )
     need(
         config.model is None or config.data is not None, "model", "needs --data", why="there is no text to train on",
         do="--data FOLDER, or a file with text",
     )  # fmt: skip
+    reads_text = not config.new_swarm or bool(config.run or config.model)
     need(
-        config.data is None or not config.new_swarm or bool(config.run or config.model) or sources["data"] != "flag",
+        config.data is None or reads_text or need.sources["data"] != "flag",
         "data", "needs --model or --run", why="the demo run does not read your text",
         do="--model MODEL names the model to fine-tune: a folder or a hub id",
     )  # fmt: skip
+
+
+def _check_new_run(config: PeerConfig, need: _Requirement) -> None:
     for key in MODEL_OPTIONS:
         if config.model is not None or getattr(config, key) == getattr(PeerConfig(), key):
             continue
         is_run_key = key in ALL_RUN_KEYS and key != "lora"
         if is_run_key and not config.new_swarm:
-            origin = named(key) if sources[key] == "flag" else sources[key].partition(" ")[2]
+            origin = need.named(key) if need.sources[key] == "flag" else need.sources[key].partition(" ")[2]
             raise decided_by_the_swarm(key, str(getattr(config, key)).removesuffix(".0"), origin=origin)
         why = "a run file has its own settings for that" if config.run else "it is a setting of a new run"
         do = f"set {ALL_RUN_KEYS[key]} in the run file" if is_run_key and config.run else ""
@@ -124,6 +125,9 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     )
     if config.reward is not None and config.reward not in BUILTIN_REWARDS:
         need(REWARD_FILE.fullmatch(config.reward) is not None, "reward", f"must be {REWARD_CHOICES}")
+
+
+def _check_machine(config: PeerConfig, need: _Requirement) -> None:
     for key, known in OPTION_CHOICES.items():
         need(getattr(config, key) in known, key, f"must be one of {', '.join(known)}")
     need(set(config.report_to) <= set(TRACKERS), "report_to", f"must be {' or '.join(TRACKERS)}")
@@ -169,6 +173,9 @@ def check_peer_options(config: PeerConfig, sources: dict[str, str]) -> None:
     need(name is None or (0 < len(name) <= 40 and name.isprintable()), "name", "must be 1 to 40 visible characters")
     known_run_id = config.run_id is None or re.fullmatch(RUN_ID_PATTERN, config.run_id)
     need(bool(known_run_id), "run_id", "must look like demo-0123456789ab", do="swarm runs lists the ids")
+
+
+def _check_network(config: PeerConfig, need: _Requirement) -> None:
     has_no_run = config.role == "rendezvous" and not (config.new_swarm or config.initial_peers or config.run_id)
     need(
         not config.mailbox or has_no_run,
