@@ -4,7 +4,7 @@ A lower training loss can be a worse model, as when a small text is memorised. S
 has, are measured on held-out text: at the start, after each tenth of the run, and in between as a small share of the
 time allows, in a model that shares all other tensors with the one that trains. On a CPU this happens on a thread of its
 own. On a GPU it happens between two microbatches, in the memory of their activations, and on the only thread that Metal
-allows.
+allows. Peers with the same held-out text take one peer's results instead (shared_validation.py).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from swarm.config import RunConfig
 from swarm.errors import HomeError, SwarmError, one_line
 from swarm.evaluation.final_exam import FinalExam, model_with_states
 from swarm.evaluation.post_training_sets import HeldOutSet, validation_set_of
+from swarm.evaluation.shared_validation import SharedResult, SharedValidation
 from swarm.evaluation.stage_validator import StageValidator
 from swarm.evaluation.validation_set import MILESTONES, OVERFITTING
 from swarm.events import Check, Event, Round, Validation, Warning
@@ -77,6 +78,10 @@ class _Snapshot(NamedTuple):
         return min((state.tokens for state in self.states), default=0)
 
     @property
+    def digests(self) -> list[str]:
+        return [state.digest for state in self.states]
+
+    @property
     def is_in_first_rounds(self) -> bool:
         """Only some fragments have had a round. A result would be taken for that of the untrained model."""
         return not self.tokens and any(state.tokens for state in self.states)
@@ -116,6 +121,7 @@ class Validator:
         self._milestone = self._milestone_of(first)
         self._waiting: deque[_Snapshot | None] = deque([first], maxlen=max(2, self._room - 1))
         """milestones that are not measured yet. None: the newest weights, if there is no memory to keep older ones"""
+        self._shared = SharedValidation(participant.run, participant.network)
         participant.bus.listen(self._on_event)
         self._has_ended.clear()
         self._thread.start()
@@ -176,6 +182,7 @@ class Validator:
             if not self._is_closed:
                 self._say_not_measured(reason)
         finally:
+            self._shared.is_validating = False
             self._waiting.clear()
             self._close_held_out()
             self._has_ended.set()
@@ -189,18 +196,25 @@ class Validator:
         held_out = self._held_out = validation_set_of(
             peer.run, peer.reward, files=entry.files, base=entry.base_folder, cache=peer.home.path / "cache"
         )
+        self._shared.held_out = held_out.digest
         self._measure_best_again(held_out)
         measured, pause_s, is_last = list[str](), SHORTEST_PAUSE_S, False
         while not is_last:
             snapshot, is_extra, is_last = self._next(pause_s)
-            began, digests = time.monotonic(), [state.digest for state in snapshot.states]
-            if digests != measured and not snapshot.is_in_first_rounds:
-                with_samples = is_last or self._may_spend(self._sampling_s - SAMPLES_S, SAMPLE_TIME_SHARE)
-                result = self._measure(held_out, snapshot, with_samples=with_samples)
+            if snapshot.digests != measured and not snapshot.is_in_first_rounds:
+                found, began = self._fetch(snapshot, is_last=is_last), time.monotonic()
+                if found is None:
+                    with_samples = is_last or self._may_spend(self._sampling_s - SAMPLES_S, SAMPLE_TIME_SHARE)
+                    result = self._measure(held_out, snapshot, with_samples=with_samples)
+                    found = SharedResult(result=result, digests=snapshot.digests)
+                is_new = self._shared.newest is None or self._shared.newest.digests != found.digests
+                self._shared.newest = found
                 allowed_bytes = BEST_BYTES_PER_S * (began - self._written_at)
                 may_write = not is_extra or _state_bytes(snapshot.states) <= allowed_bytes
-                self._record(result, snapshot.states if may_write else None)
-                measured = digests if may_write else []
+                may_write &= found.digests == snapshot.digests
+                if is_new or may_write:
+                    self._record(found.result, snapshot.states if may_write else None)
+                measured = snapshot.digests if may_write else []
                 self._busy_s += time.monotonic() - began
                 pause_s = max(SHORTEST_PAUSE_S, (time.monotonic() - began) / EXTRA_TIME_SHARE)
                 if self._is_starter and not snapshot.tokens and peer.run.model.lora is None:
@@ -220,6 +234,17 @@ class Validator:
             if finished_at is not None or now >= deadline:
                 return self._snapshot(), finished_at is None, finished_at is not None
             self._wake.wait(deadline - now)
+
+    def _fetch(self, snapshot: _Snapshot, *, is_last: bool) -> SharedResult | None:
+        """Another peer's result in place of one for these weights. Commits of different fragments arrive in any order,
+        so the weights of a milestone may differ slightly between peers. Only the final ones have to be the same."""
+        total = self._peer.run.train.total_tokens
+        if is_last and not self._peer.is_complete():  # the others train on
+            return None
+        tokens = snapshot.tokens if is_last else self._milestone_of(snapshot) * total // MILESTONES
+        return self._shared.fetch(
+            tokens=tokens, digests=snapshot.digests if is_last else None, between=self._check_open
+        )
 
     def _measure(self, held_out: HeldOutSet, snapshot: _Snapshot, *, with_samples: bool) -> Validation:
         return self._compute(functools.partial(self._measure_now, held_out, snapshot, with_samples=with_samples))
@@ -300,7 +325,8 @@ def keep_if_best(
     folder: Path, result: Validation, states: list[GlobalState] | None, *, run: RunConfig
 ) -> ValidationRecord | None:
     """Record a result in a run's folder, and save its `states`, if given, when it is the best so far.
-    Returns the new record, or None for a loss that is not finite. Raises HomeError.
+    Returns the new record, or None for a loss that is not finite, and for a result without `states` that would be the
+    best for want of another. Raises HomeError.
 
     The untrained model and checkpoints of earlier phases do not compete: they lack what the run is meant to teach.
     Nor does a checkpoint that the owner has rolled back."""
@@ -313,6 +339,8 @@ def keep_if_best(
         best, curve = record.best, extend_curve(record.curve, result)
         if states is not None and is_best_rolled_back(folder, states[0]):
             best = None
+    if best is None and states is None and result.swarm_tokens:
+        return None
     if best is None or (states is not None and result.swarm_tokens and not _stays_best(best, result, run)):
         if states is not None and result.swarm_tokens:
             write_checkpoint(folder / BEST_FOLDER, Checkpoint(states), num_fragments=len(states), keep=1)

@@ -171,6 +171,12 @@ class Peer:
         self.plan = planner_of(self.run, on_gpu=False, main_bytes=10**10, gpu_bytes=0).plan_span((0, 2), "")
         self.tensors, self.alive_statuses = tensors_of(weights.held), dict.fromkeys(range(others + 1))
         self.averager = SimpleNamespace(states=lambda: self._states)
+        self.network = SimpleNamespace(
+            peer_id="me",
+            endpoint=SimpleNamespace(register_handler=lambda *_, **__: None),
+            directory=SimpleNamespace(alive=dict),
+        )
+        self.is_complete = lambda: True
         self.commit(0)
 
     def commit(self, tokens, noise=0.0):

@@ -1,0 +1,101 @@
+"""Lets one peer validate for all that have the same held-out text.
+
+The peers that the run trusts are in a fixed order: the owner, then by peer id. Each takes its results from the first
+one before it that validates on the same text, and measures by itself only if there is none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable, Sequence
+from typing import Annotated, Any
+
+from pydantic import Field
+
+from swarm.config import MAX_FRAGMENTS, RunConfig
+from swarm.errors import NetworkError
+from swarm.events import Validation
+from swarm.network.network import Network
+from swarm.network.transport.incoming_requests import Answer
+from swarm.network.transport.link import Link
+from swarm.network.wire.call_rates import CallRate
+from swarm.network.wire.records import Strict
+
+CALLS, CALL_S, MAX_RESULT_BYTES = CallRate(10.0, burst=20), 10.0, 64 * 1024
+POLL_S, MAX_ASKED = 0.25, 3
+PATIENCE_S = 180.0
+"""How long a peer waits for one that is measuring"""
+
+
+class SharedResult(Strict):
+    result: Validation
+    digests: Annotated[list[str], Field(max_length=MAX_FRAGMENTS)]
+    """of the states that were measured"""
+
+
+class SharedValidation:
+    """Answers other peers from its creation on. `fetch` must not be called on the network's thread."""
+
+    def __init__(self, run: RunConfig, network: Network) -> None:
+        self._run, self._network = run, network
+        self.held_out: str | None = None
+        """Digest of this peer's validation set, once it is read"""
+        self.newest: SharedResult | None = None
+        self.is_validating = True
+        """Whether further results will come"""
+        network.endpoint.register_handler("validation", self._on_request, rate=CALLS)
+
+    def fetch(
+        self, *, tokens: int, digests: Sequence[str] | None = None, between: Callable[[], None]
+    ) -> SharedResult | None:
+        """Another peer's newest result, as soon as it is of weights with at least these `tokens`, and with these
+        `digests` if they are given. None if this peer has to measure. `between` may raise to end the wait."""
+        deadline = time.monotonic() + PATIENCE_S
+        for peer_id in self._peers_before():
+            with contextlib.suppress(NetworkError, ValueError):  # it has left, or is of an earlier release
+                while time.monotonic() < deadline:
+                    between()
+                    found, is_validating = self._ask(peer_id)
+                    if found is not None and found.result.swarm_tokens >= tokens:
+                        if digests is None or found.digests == digests:
+                            return found
+                        break
+                    if not is_validating:
+                        break
+                    time.sleep(POLL_S)
+        return None
+
+    def _peers_before(self) -> list[str]:
+        run, owner = self._run, self._run.access.owner if self._run.access is not None else None
+        others = [
+            (peer_id != owner, peer_id)
+            for peer_id, status in self._network.directory.alive().items()
+            if run.trusts(peer_id) and len(status.held()) == run.fragments and not status.is_dormant
+        ]
+        me = self._network.peer_id
+        return [rank[1] for rank in sorted(others) if rank < (me != owner, me) or not run.trusts(me)][:MAX_ASKED]
+
+    def _ask(self, peer_id: str) -> tuple[SharedResult | None, bool]:
+        network = self._network
+        header, body = network.run(
+            network.endpoint.call(
+                peer_id,
+                "validation",
+                {"held_out": self.held_out},
+                deadline_s=CALL_S,
+                max_answer=MAX_RESULT_BYTES,
+                maddrs=network.directory.maddrs(peer_id),
+            )
+        )
+        found = SharedResult.model_validate_json(body) if body else None
+        return found if found and found.result.held_out == self.held_out else None, bool(header.get("pending"))
+
+    async def _on_request(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
+        is_validating, newest = self.is_validating, self.newest  # in this order, so that no last result is missed
+        if self.held_out is not None and header.get("held_out") != self.held_out:
+            return {"pending": False}, b""
+        if newest is not None and not self._run.share_text:  # samples quote this peer's text
+            newest = newest.model_copy(update={"result": dataclasses.replace(newest.result, samples=[])})
+        return {"pending": is_validating}, b"" if newest is None else newest.model_dump_json().encode()
