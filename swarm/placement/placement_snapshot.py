@@ -152,10 +152,13 @@ class _Places:
             others, num_fragments = self.others(me), len(self.work)
             first, end = (self.serving if serving else self.target)[others].T
             stages = stages_of(first, end, self.speed[others], num_fragments=num_fragments)
+            own = masks_of(options[:, 0], options[:, 1], num_fragments)
+            if set(end[(first == 0) & (end > 0)].tolist()) == {num_fragments}:
+                own[options[:, 0] > 0] = 0  # peers with the whole model send no microbatches to later stages
             rates, largest, _ = fair_rates(
                 stages,
                 self.work,
-                own=masks_of(options[:, 0], options[:, 1], num_fragments),
+                own=own,
                 own_speed=me.speed,
                 prices=self._prices_of(serving),
                 sweeps=SWEEPS,

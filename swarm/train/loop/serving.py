@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import random
 import time
 from collections.abc import Callable
@@ -40,6 +41,15 @@ from swarm.train.optim.optimizers import OptimizerSet
 FORGET_EVERY_S = 10.0
 NUMBERS_A_MS = 1000
 """the first microbatch's number is the time in ms times this, so that a peer that starts again uses no number twice"""
+STEPS_IN_FLIGHT = 2
+"""In an adaptive run, whose rates are chosen for fresh gradients. A first stage's gradient is then one step old, which
+does no measurable harm. On banking77, two steps cost 4 points of right answers and seven steps cost 8"""
+
+
+def own_in_flight(run: RunConfig, memory_for: int) -> int:
+    """The most microbatches that an origin may have under way, if it has memory for this many."""
+    per_step = math.ceil(run.train.batch_sequences / microbatch_sequences(run))
+    return min(memory_for, STEPS_IN_FLIGHT * per_step) if run.averaging.adaptive else memory_for
 
 
 @dataclass
@@ -140,7 +150,7 @@ async def start_pipeline_service(
             link_calls,
             draw=lambda: next_batch_async(stream, microbatch_sequences(run)),
             numbers=numbers,
-            max_in_flight=chain.max_in_flight,
+            max_in_flight=own_in_flight(run, chain.max_in_flight),
             on_done=on_done,
             warn=warn,
         )

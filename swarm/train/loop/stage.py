@@ -20,7 +20,7 @@ from swarm.data.base.text_stream import TextClosed, TextStream
 from swarm.errors import PeerRefused
 from swarm.network.network import Network
 from swarm.pipeline.origin import Origin
-from swarm.train.loop.serving import PipelineService
+from swarm.train.loop.serving import PipelineService, own_in_flight
 from swarm.train.loop.trainer import DRAIN_S, Trainer
 
 QUIET_S = 1.5
@@ -119,7 +119,7 @@ class StageTrainer(Trainer):
         """From now on there is memory for this many microbatches at once."""
         self._serving.chain.max_in_flight = in_flight
         if self._origin is not None:
-            self._origin.in_flight_limit.largest = in_flight
+            self._origin.in_flight_limit.largest = own_in_flight(self._run, in_flight)
 
     async def _originate(self, origin: Origin, stream: TextStream) -> None:
         try:

@@ -65,6 +65,12 @@ def test_the_first_peer_takes_what_fits_and_the_next_ones_what_is_left() -> None
     assert held == set(range(8))
 
 
+def test_beside_whole_peers_only_a_first_stage_has_work() -> None:
+    whole, first = holder("a", (0, 8)), holder("b", (0, 4))
+    assert {choose_stage(snapshot(whole), joiner(name, room=4)) for name in "cdefghij"} == {(0, 4)}
+    assert choose_stage(snapshot(whole, first), joiner(room=4)) == (4, 8)
+
+
 def test_who_fits_everything_takes_everything() -> None:
     assert choose_stage(snapshot(holder("a", (0, 4))), joiner(room=100)) == (0, 8)
 
