@@ -23,7 +23,15 @@ from typing import TYPE_CHECKING, Any
 from swarm.cli.export_gguf import GgufTargets, add_gguf_options, wants_gguf
 from swarm.cli.model_options import add_checkpoint_options, chosen_checkpoint
 from swarm.errors import ConfigError
-from swarm.host.program import CommandParser, add_join_timeout, default_home, guarded, print_stderr, start
+from swarm.host.program import (
+    CommandParser,
+    add_join_timeout,
+    default_home,
+    guarded,
+    import_quickly,
+    print_stderr,
+    start,
+)
 
 if TYPE_CHECKING:
     import torch
@@ -50,6 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
+    import_quickly(["swarm.inference.run_export"])
     from swarm.inference import global_weights
     from swarm.model.export.hf_folder import check_replaceable
 

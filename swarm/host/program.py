@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import gc
+import importlib
 import logging
 import os
 import shlex
@@ -132,6 +134,20 @@ def start(main: Callable[[Sequence[str]], int], arguments: Sequence[str] | None 
         code = 0
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # a second Ctrl+C would only add a traceback to the end
     sys.exit(code)
+
+
+def import_quickly(modules: Sequence[str]) -> None:
+    """Import large libraries without the garbage collector, which would scan their million objects repeatedly, and
+    once more at the exit."""
+    if all(name in sys.modules for name in modules):
+        return
+    gc.disable()
+    try:
+        for name in modules:
+            importlib.import_module(name)
+        gc.freeze()
+    finally:
+        gc.enable()
 
 
 def quiet_libraries(verbose: bool) -> None:

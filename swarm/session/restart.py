@@ -9,8 +9,6 @@ peer is not started again after Ctrl+C, a complete run, or a mistake on the comm
 from __future__ import annotations
 
 import dataclasses
-import gc
-import importlib
 import mmap
 import os
 import signal
@@ -22,6 +20,7 @@ from types import FrameType
 
 from swarm.config import PeerConfig
 from swarm.errors import ConfigError, NotAdmitted
+from swarm.host.program import import_quickly
 from swarm.session.peer_signals import STOPS, on_stop_signals
 
 PRELOADED_MODULES = ("swarm.participant.participant", "swarm.evaluation.validator")
@@ -99,16 +98,7 @@ def supervise(config: PeerConfig, live: PeerMain) -> int:
 
 
 def load_libraries() -> None:
-    """Import what training needs, without the garbage collector, which would scan their million objects repeatedly."""
-    if all(name in sys.modules for name in PRELOADED_MODULES):
-        return
-    gc.disable()
-    try:
-        for name in PRELOADED_MODULES:
-            importlib.import_module(name)
-        gc.freeze()
-    finally:
-        gc.enable()
+    import_quickly(PRELOADED_MODULES)
 
 
 def restart_delay_s(code: int, *, was_ready: bool, early: int) -> float | None:

@@ -4,6 +4,8 @@ import dataclasses
 import json
 import shlex
 import stat
+import subprocess
+import sys
 import time
 
 import pytest
@@ -47,6 +49,12 @@ def invited(capsys, folder, *options):
 def refused(capsys, command, *arguments):
     assert command.main([str(argument) for argument in arguments]) != 0
     return capsys.readouterr().err
+
+
+def test_the_command_does_not_wait_for_torch(tmp_path):
+    command = [sys.executable, "-X", "importtime", "-m", "swarm", "invite", "--home", str(make_home(tmp_path)[0])]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert done.stdout.startswith("swarm join") and "torch" not in done.stderr.split()
 
 
 def test_an_invitation_is_a_whole_command(tmp_path, capsys):

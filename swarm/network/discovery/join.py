@@ -12,14 +12,13 @@ import logging
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import Field
 
 from swarm.config import RunConfig, canonical_json, run_from_json
 from swarm.errors import ConfigError, JoinError, NetworkError, NobodyAnswers, NotAdmitted
 from swarm.network.access.membership import NOT_ADMITTED, REMOVED
-from swarm.network.discovery.dht import Dht
 from swarm.network.nat.forwarded_links import FORWARDING_FAILED
 from swarm.network.transport.direct_streams import WRONG_PROTOCOL
 from swarm.network.transport.endpoint import BACKOFF, SAME_IDENTITY, Endpoint
@@ -28,6 +27,9 @@ from swarm.network.transport.link import Link
 from swarm.network.wire.call_rates import CallRate
 from swarm.network.wire.maddr import is_forwarded, peer_id_of
 from swarm.network.wire.records import PeerIdText, Strict, parse
+
+if TYPE_CHECKING:  # it imports torch, for which `swarm invite` should not wait
+    from swarm.network.discovery.dht import Dht
 
 MAX_SKEW_S = 3.0
 RETRY_S = 1.0
