@@ -69,14 +69,14 @@ def systems(names: list[str]) -> list[System]:
 
 
 @contextlib.contextmanager
-def lab(topology: Topology) -> Iterator[Lab]:
+def lab(topology: Topology, *, name: str = LAB) -> Iterator[Lab]:
     """Raises ConfigError where this machine has no labs."""
     from wanlab.requirements import missing
 
     if lacking := missing():
         do = "on Debian and Ubuntu: apt install iproute2 iptables gcc libc6-dev; and be root"
         raise ConfigError("this machine cannot run a WAN lab", why=f"it lacks: {', '.join(lacking)}", do=do)
-    with Lab(LAB, topology) as up:
+    with Lab(name, topology) as up:
         yield up
 
 

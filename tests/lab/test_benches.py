@@ -16,6 +16,7 @@ import pytest
 
 from tests.lab import lab_support as support
 from tests.lab.lab_support import machine, namespaces
+from tests.unit.inference.support import adapted
 
 pytestmark = [*support.needs_a_lab, pytest.mark.timeout(400)]
 SCRIPT = Path(__file__).parents[2] / "scripts" / "bench.py"
@@ -77,6 +78,21 @@ def pipeline(folder: Path, part: str) -> tuple[list[dict[str, Any]], str]:
         process.wait(END_S)
     assert process.returncode == 0, errors
     return json.loads((folder / "out.json").read_text())["result"][part]["rows"], text
+
+
+def test_speed_up_of_real_peers(folder: Path) -> None:
+    adapted(folder / "model")
+    (folder / "banking77").mkdir()
+    for name in ("train.csv", "test.csv"):
+        rows = "".join(f"Is {number} even?,{'is_odd' if number % 2 else 'is_even'}\n" for number in range(100))
+        (folder / "banking77" / name).write_text(f"text,category\n{rows}")
+    options = ["--model", str(folder / "model"), "--quick", "--real", "200", "--swarms", "2"]
+    process = start(folder, "speed-up", str(folder), *options)
+    _, errors = process.communicate(timeout=LIMIT_S)
+    assert process.returncode == 0, errors
+    figures = json.loads((folder / "out.json").read_text())["result"]["real"]["2"]
+    assert list(figures["seconds"].values()) == sorted(figures["seconds"].values())
+    assert 0 < min(figures["tokens"]) and max(figures["tokens"]) < 200 * figures["seconds"]["owner_ended"]
 
 
 def test_wan(folder: Path) -> None:

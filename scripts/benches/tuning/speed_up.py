@@ -27,6 +27,7 @@ from benches import table as tables
 from benches.kept import Kept
 from benches.public_tasks import TASKS, Task, task_folder
 from benches.quality.lockstep import inner_optimizer
+from benches.tuning import real_swarm
 from benches.tuning.clocked_swarm import ClockedSwarm, Line, PeerPlan
 from swarm.averaging.state import outer_step
 from swarm.config import AccessConfig, RunConfig, canonical_json
@@ -82,6 +83,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--open", action="store_true", help="without --private, and the owner is not a peer")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE", help="settings of the swarms")
+    real_swarm.add_arguments(parser)
 
 
 def plans_of(swarm: str, step_s: float) -> list[PeerPlan]:
@@ -145,6 +147,10 @@ def as_baseline(run: RunConfig, factors: str) -> RunConfig:
 def measure(options: argparse.Namespace) -> dict[str, Any]:
     torch.set_num_threads(1)
     keep_freed_memory()
+    if options.real is not None:
+        return real_swarm.measure(
+            options, real_swarm.DEFAULT_SWARMS if options.swarms == list(SWARMS) else options.swarms
+        )
     task = TASKS[options.task](task_folder(options.data, options.task))
     if options.quick:
         task = replace(task, train=task.train[:100], test=task.test[:20])
@@ -203,6 +209,8 @@ def seconds_to(curve: Curve, baseline: Curve, *, by_loss: bool) -> float | None:
 
 
 def table(result: Mapping[str, Any]) -> str:
+    if "real" in result:
+        return real_swarm.table(result)
     means = {name: mean_curve(curves) for name, curves in result["curves"].items()}
     baseline, rows = next(iter(means.values())), []
     alone_s = seconds_to(baseline, baseline, by_loss=result["by_loss"])

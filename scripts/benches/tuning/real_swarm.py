@@ -1,0 +1,177 @@
+"""`speed-up --real`: README's commands as real processes in the lab, timed from `swarm start` to the owner's export.
+
+The owner starts a run and invites each friend as soon as that is possible, the friends join, and the owner exports the
+model when their peer has ended. The export is scored on rows that no peer has seen. Steps are paced (paced_peer.py),
+and the model is in everybody's hub cache.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shlex
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from transformers import AutoModelForCausalLM, AutoTokenizer
+from wanlab.lab import Lab
+from wanlab.topology import load
+
+from benches import options as common
+from benches import table as tables
+from benches.kept import Kept
+from benches.labpeer import DidNotFinish, Peer, popen
+from benches.public_tasks import TASKS, Task, task_folder
+from swarm.errors import ConfigError
+from swarm.new_run.settings import FEWEST_FRAGMENTS
+
+TOPOLOGY = "home-asym"
+NAMES = ("owner", "ada", "bob", "cy")
+FIRST_HALF = ["--fragments", f"0:{FEWEST_FRAGMENTS // 2}"]
+SECOND_HALF = ["--fragments", f"{FEWEST_FRAGMENTS // 2}:{FEWEST_FRAGMENTS}"]
+SWARMS: dict[str, list[list[str]]] = {
+    **{str(count): [[]] * count for count in range(1, len(NAMES) + 1)},
+    "halves": [FIRST_HALF, SECOND_HALF],
+    "1+half": [[], FIRST_HALF],
+}
+"""the options of each person, the owner first"""
+DEFAULT_SWARMS = ("1", "2", "4")
+POLL_S, STALL_S = 0.05, 300.0
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("real peers", f"with LoRA, in the lab. --swarms are of: {' '.join(SWARMS)}")
+    group.add_argument(
+        "--real", type=float, metavar="TOKENS_PER_S", help="time README's commands with real peers of this speed"
+    )
+    group.add_argument("--rows", type=int, help="train on only this many rows")
+    group.add_argument("--test-rows", type=int, help="score only this many rows")
+
+
+class Trial:
+    """One run, from the first command to the export. `folder` receives the home folders, the logs and the export."""
+
+    def __init__(self, lab: Lab, folder: Path, *, tokens_per_s: float) -> None:
+        self._lab, self._folder, self._tokens_per_s = lab, folder, tokens_per_s
+        self.peers: list[Peer] = []
+
+    def run(self, model: str, rows: Path, people: list[list[str]]) -> dict[str, Any]:
+        """Returns the seconds until each phase has ended. Raises DidNotFinish."""
+        owner = self._start("start", model, str(rows), "--share-text", *people[0])
+        self._wait(owner.is_ready)
+        for name, options in zip(NAMES[1:], people[1:], strict=False):
+            line = shlex.split(self._type("invite", name))
+            self._start(*line[line.index("join") :], *options)
+        self._wait(lambda: not owner.is_running())
+        ended = time.monotonic()
+        if not json.loads(self._type("export", str(self._folder / "export"), "--json"))["is_complete"]:
+            raise DidNotFinish("the export is incomplete", why=owner.how_it_ended())
+        moments = {
+            "owner_ready": owner.of("ready")[0][0],
+            "all_ready": max(peer.of("ready")[0][0] for peer in self.peers if peer.is_ready()),
+            "last_round": owner.of("round")[-1][0],
+            "owner_ended": ended,
+            "exported": time.monotonic(),
+        }
+        self._wait(lambda: not any(peer.is_running() for peer in self.peers))
+        return {name: round(at - owner.began, 1) for name, at in moments.items()}
+
+    def close(self) -> None:
+        """Ends all processes, and writes each peer's events with the seconds since the first command."""
+        for peer in self.peers:
+            self._lab.crash(peer.host)
+            peer.wait()
+            lines = (f"{at - self.peers[0].began:.2f} {json.dumps(event)}\n" for at, event in peer.lines)
+            (self._folder / f"{NAMES[peer.number]}.log").write_text("".join(lines))
+
+    def _start(self, *words: str) -> Peer:
+        number = len(self.peers)
+        argv = [sys.executable, "-m", "benches.tuning.paced_peer", str(self._tokens_per_s), *words]
+        argv += ["--home", str(self._folder / NAMES[number]), "--ui", "json", "--threads", "1"]
+        errors = self._folder / f"{NAMES[number]}.err"
+        self.peers.append(Peer.start(self._lab, number, self._lab.hosts[number], _offline(argv), errors=errors))
+        return self.peers[-1]
+
+    def _type(self, *words: str) -> str:
+        """Run another command of the owner, and return its output."""
+        argv = _offline([sys.executable, "-m", "swarm", *words, "--home", str(self._folder / NAMES[0])])
+        process = popen(self._lab, self._lab.hosts[0], argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        output, errors = process.communicate()
+        if process.returncode:
+            raise DidNotFinish(f"swarm {words[0]} failed", why=errors.strip())
+        return output
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            time.sleep(POLL_S)
+            for peer in self.peers:
+                if peer.process.poll():
+                    raise DidNotFinish(f"the peer of {NAMES[peer.number]} failed", why=peer.how_it_ended())
+            owner = self.peers[0]
+            last_round = next((at for at, event in reversed(owner.lines) if event["event"] == "round"), owner.began)
+            if time.monotonic() - last_round > STALL_S:
+                raise DidNotFinish(f"no round for {STALL_S:.0f} s", why=owner.where())
+
+
+def _offline(argv: list[str]) -> list[str]:
+    """The lab has no route to the hub."""
+    return ["env", "HF_HUB_OFFLINE=1", *argv]
+
+
+def measure_swarm(options: argparse.Namespace, task: Task, swarm: str, logs: Path) -> dict[str, Any]:
+    with common.workspace() as folder, common.lab(load(TOPOLOGY), name=f"real{os.getpid()}") as lab:
+        task.write(folder / "rows.jsonl")
+        trial = Trial(lab, folder, tokens_per_s=options.real)
+        try:
+            seconds = trial.run(options.model, folder / "rows.jsonl", SWARMS[swarm])
+        finally:
+            trial.close()
+            logs.mkdir(parents=True, exist_ok=True)
+            for log in folder.glob("*.log"):
+                (logs / log.name).write_text(log.read_text())
+        export = folder / "export"
+        score = task.score(AutoModelForCausalLM.from_pretrained(export).float(), AutoTokenizer.from_pretrained(export))
+    tokens = [max((count for _, count in peer.points("tokens")), default=0) for peer in trial.peers]
+    return {"seconds": seconds, "tokens": tokens, **score._asdict()}
+
+
+def measure(options: argparse.Namespace, swarms: Sequence[str]) -> dict[str, Any]:
+    if unknown := [swarm for swarm in swarms if swarm not in SWARMS]:
+        raise ConfigError(f"--real has no swarm {unknown[0]!r}", do=f"choose from: {' '.join(SWARMS)}")
+    if not options.real > 0:
+        raise ConfigError("--real must be a positive speed", why=f"got {options.real}")
+    task = TASKS[options.task](task_folder(options.data, options.task))
+    rows, test_rows = (100, 20) if options.quick else (options.rows, options.test_rows)
+    task = replace(task, train=task.train[:rows], test=task.test[:test_rows])
+    AutoTokenizer.from_pretrained(options.model), AutoModelForCausalLM.from_pretrained(options.model)  # fills the cache
+    folder, found = options.out.with_suffix(""), {}
+    for swarm in swarms:
+        key = f"{options.task} {len(task.train)} {len(task.test)} {options.model} real {options.real} swarm {swarm}"
+        if (figures := Kept(folder).figures(key)) is None:
+            Kept(folder).keep(key, figures := measure_swarm(options, task, swarm, folder / f"logs-{swarm}"))
+        print(f"  {swarm}: {figures}", flush=True)
+        found[swarm] = figures
+    return {"task": options.task, "real": found}
+
+
+def table(result: Mapping[str, Any]) -> str:
+    alone, rows = result["real"].get("1"), []
+    for swarm, figures in result["real"].items():
+        seconds = figures["seconds"]
+        rows.append(
+            [
+                swarm,
+                f"{figures['right']:.1f}",
+                f"{figures['loss']:.3f}",
+                *(f"{seconds[phase]:.0f}" for phase in ("all_ready", "last_round", "exported")),
+                f"{alone['seconds']['exported'] / seconds['exported']:.2f}" if alone else "",
+            ]
+        )
+    header = ["peers", "% right", "loss", "s until all train", "the last round", "the export", "times sooner"]
+    return tables.markdown(header, rows)

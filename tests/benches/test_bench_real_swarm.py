@@ -1,0 +1,31 @@
+"""The pacing and the table of `speed-up --real`. tests/lab/test_benches.py runs its peers."""
+
+import bench
+import pytest
+from benches.tuning import real_swarm
+from benches.tuning.paced_peer import Pace
+
+
+def test_a_paced_call_takes_its_own_time_and_that_of_the_paced_calls_within_it():
+    now = [0.0]
+
+    def spend(seconds):
+        now[0] += seconds
+
+    pace = Pace(100, clock=lambda: now[0], sleep=spend)
+    serve = pace.slowed(spend, lambda seconds: 50)
+    step = pace.slowed(lambda: (spend(0.2), serve(0.1), serve(0.7)), lambda: 100)
+    step()
+    assert now[0] == pytest.approx(1.0 + 0.5 + 0.7)
+
+
+def test_the_speed_up_counts_all_time_until_the_export():
+    def figures(last_round, exported):
+        return {"right": 75.0, "loss": 0.3, "seconds": {"all_ready": 9, "last_round": last_round, "exported": exported}}
+
+    assert "| 2.50 |" in real_swarm.table({"real": {"1": figures(900, 1000), "4": figures(300, 400)}})
+
+
+@pytest.mark.parametrize(("words", "said"), [(["9", "--swarms", "8"], "no swarm '8'"), (["0"], "positive speed")])
+def test_wrong_options_are_refused(tmp_path, capsys, words, said):
+    assert bench.main(["speed-up", str(tmp_path), "--real", *words]) == 2 and said in capsys.readouterr().err
