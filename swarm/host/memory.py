@@ -65,6 +65,18 @@ class BlockBytes:
 
 
 @dataclass(frozen=True)
+class StreamedBytes:
+    """The matrices of a frozen base that are streamed from main memory to the GPU."""
+
+    moved: int = 0
+    """their size, which the GPU saves"""
+    pinned: int = 0
+    """the main memory that they take"""
+    slots: int = 0
+    """the GPU memory that they are copied to"""
+
+
+@dataclass(frozen=True)
 class StageSize:
     """The size of a fragment, or of several consecutive ones."""
 
@@ -161,6 +173,9 @@ class Workload:
     """whether the global weights are validated: between two microbatches on a GPU, otherwise concurrently"""
     cache_values: int = 0
     """values in the key-value cache of the answers to one prompt; 0: nothing is sampled"""
+    panel_bytes: int = 0
+    """of a second copy of the frozen base, with which a CPU computes faster"""
+    streamed: StreamedBytes = StreamedBytes()
 
     @property
     def cache_bytes(self) -> int:
@@ -240,7 +255,8 @@ def plan_memory(size: StageSize, work: Workload, *, main_limit_bytes: int, gpu_l
     out."""
     rows = [*_training(size, work), *_averaging(size, work), *_validation(size, work)]
     # a base is loaded before anything else is allocated
-    unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in ("program", "frozen base"))
+    loaded = ("program", "frozen base", "frozen base, streamed")
+    unused = sum(row.num_bytes for row in rows if not row.on_gpu and row.what not in loaded)
     loading = size.loading_bytes + LOADER_BYTES if size.loading_bytes else 0
     rows.append(MemoryItem("extra while loading the base", max(0, loading - unused), False, shared=True))
     return MemoryPlan(tuple(row for row in rows if row.num_bytes), main_limit_bytes, gpu_limit_bytes)
@@ -263,7 +279,7 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
         casts = 0
     program_bytes = PROGRAM_BYTES + (EIGHT_BIT_BYTES if eight else 0) + (CUDA_BYTES if gpu else 0)
     heap = int(HEAP_SHARE * activations(size, work)) + HEAP_BYTES_KEPT
-    base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0)
+    base_bytes = size.base_bytes - (size.tied_bytes if work.batch_sequences else 0) - work.streamed.moved
     kind = ", bfloat16 and 8 further bits" if work.splits_weights else ""
     return [
         MemoryItem("program", program_bytes, False, shared=True),
@@ -272,6 +288,9 @@ def _training(size: StageSize, work: Workload) -> list[MemoryItem]:
             n * (BF16_BYTES + EXTRA_BITS_BYTES if work.splits_weights else FP32_BYTES), gpu),
         MemoryItem("weights in 16 bits", casts * n * BF16_BYTES, gpu),
         MemoryItem("frozen base", base_bytes + size.base_values * work.value_bytes, gpu),
+        MemoryItem("frozen base, streamed", work.streamed.pinned, False),
+        MemoryItem("two streamed layers", work.streamed.slots, gpu, shared=True),
+        MemoryItem("frozen base, arranged for the CPU", work.panel_bytes, False),
         MemoryItem("gradients", n * value if work.batch_sequences else 0, gpu),
         MemoryItem("AdamW, 8-bit" if eight else "AdamW", moments, gpu),
         MemoryItem("activations" + (f" of {many}" if not work.batch_sequences else ""), activations(size, work), gpu),

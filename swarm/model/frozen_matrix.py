@@ -13,7 +13,7 @@ the codes, and not a decoded copy for each layer.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +22,9 @@ from torch.nn import functional
 
 from swarm.errors import one_line
 from swarm.host.device import has_own_memory
+from swarm.model.base.cpu_panels import panels_of
 from swarm.model.base.nf4_kernel import decode_swapped, fused_product, swap_pairs
+from swarm.model.base.streaming import streamed_slices
 from swarm.model.compute.autocast import product_dtype
 from swarm.model.compute.split_bf16 import value_ranges
 
@@ -49,6 +51,8 @@ class Matrix(NamedTuple):
     scales: torch.Tensor | None
     """for NF4: bfloat16, one for each 64 consecutive weights"""
     shape: tuple[int, int]
+    fetch: Callable[[], Matrix] | None = None
+    """for a matrix that is streamed from main memory: returns it on the GPU, for immediate use (`base/streaming.py`)"""
 
     @property
     def num_bytes(self) -> int:
@@ -103,6 +107,11 @@ def linear(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None) -> t
 def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = None) -> torch.Tensor:
     """`inputs @ matrix.T + bias` in the type of `inputs`, for use outside of autograd."""
     bias = None if bias is None else bias.to(inputs)
+    matrix = matrix if matrix.fetch is None else matrix.fetch()
+    if inputs.dtype == torch.float32 and inputs.dim() > 1 and (slices := panels_of(matrix.values)):
+        parts = [panels.product(inputs) for panels in slices]
+        outputs = parts[0] if len(parts) == 1 else torch.cat(parts, dim=-1)
+        return outputs if bias is None else outputs.add_(bias)
     if _uses_kernel(matrix):
         has_few_rows = inputs.numel() <= FUSED_ROWS * matrix.shape[1] and matrix.shape[1] % WEIGHTS_PER_SCALE == 0
         if has_few_rows and has_fused_product(inputs.device, inputs.dtype):
@@ -112,21 +121,23 @@ def product(inputs: torch.Tensor, matrix: Matrix, bias: torch.Tensor | None = No
     if not _is_sliced(matrix, inputs.dtype):
         return functional.linear(inputs, values_of(matrix, inputs.dtype), bias)
     outputs = inputs.new_empty(*inputs.shape[:-1], matrix.shape[0])
-    for rows in _row_slices(matrix):
-        values = matrix.values[rows].to(inputs.dtype)
+    for rows, values in _row_slices(matrix, inputs.dtype):
         outputs[..., rows] = functional.linear(inputs, values, None if bias is None else bias[rows])
     return outputs
 
 
 def input_gradient(gradient: torch.Tensor, matrix: Matrix) -> torch.Tensor:
     """`gradient @ matrix` in the type of `gradient`: the backward pass of `product`."""
+    matrix = matrix if matrix.fetch is None else matrix.fetch()
+    if gradient.dtype == torch.float32 and gradient.dim() > 1 and len(slices := panels_of(matrix.values)) == 1:
+        return slices[0].input_gradient(gradient)
     if _uses_kernel(matrix):
         return swap_pairs(gradient @ _swapped_values(matrix, gradient.dtype))
     if not _is_sliced(matrix, gradient.dtype):
         return gradient @ values_of(matrix, gradient.dtype)
     total = gradient.new_zeros(*gradient.shape[:-1], matrix.shape[1], dtype=torch.float32)
-    for rows in _row_slices(matrix):
-        total += gradient[..., rows] @ matrix.values[rows].to(gradient.dtype)
+    for rows, values in _row_slices(matrix, gradient.dtype):
+        total += gradient[..., rows] @ values
     return total.to(gradient.dtype)
 
 
@@ -197,12 +208,18 @@ def _fused_product(inputs: torch.Tensor, matrix: Matrix) -> torch.Tensor:
 
 
 def _is_sliced(matrix: Matrix, dtype: torch.dtype) -> bool:
-    return matrix.scales is None and matrix.values.dtype != dtype and matrix.values.numel() >= LARGE_MATRIX_WEIGHTS
+    is_large = matrix.scales is None and matrix.values.numel() >= LARGE_MATRIX_WEIGHTS
+    return (is_large and matrix.values.dtype != dtype) or bool(streamed_slices(matrix.values))
 
 
-def _row_slices(matrix: Matrix) -> Iterator[slice]:
-    step = max(1, CONVERTED_WEIGHTS // matrix.shape[1])
-    return (slice(start, start + step) for start in range(0, matrix.shape[0], step))
+def _row_slices(matrix: Matrix, dtype: torch.dtype) -> Iterator[tuple[slice, torch.Tensor]]:
+    """(rows, their values in this type). Those of a streamed matrix are valid until the next are taken."""
+    start, fetchers = 0, streamed_slices(matrix.values)
+    for stored in (fetch()[0] for fetch in fetchers) if fetchers else [matrix.values]:
+        step = len(stored) if stored.dtype == dtype else max(1, CONVERTED_WEIGHTS // matrix.shape[1])
+        for values in torch.split(stored, step):
+            yield slice(start, start + len(values)), values.to(dtype)
+            start += len(values)
 
 
 def _encode(flat: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

@@ -129,9 +129,12 @@ def _sample(run: RunConfig, config: PeerConfig, sampler: RolloutSampler, batch: 
     device, _ = choose_device(config.device, config.threads)
     plan = plan_holding(run, config, device=device, statuses={}, peer_id="")
     with contextlib.closing(sampler):
-        model = build_held_model(run, weights_from=config.base).model
+        mode = plan.planner.memory_mode
+        model = build_held_model(
+            run, weights_from=config.base, device=device, streamed_layers=mode.streamed_layers
+        ).model
         torch.nn.Module.to(model, device)
-        plan.planner.memory_mode.prepare_model(model)
+        mode.prepare_model(model)
         prompts, generator = sampler.read_prompts(batch.records or ()), torch.Generator(device).manual_seed(run.seed)
         return sampler.sample(model, prompts, generator=generator, at_once=plan.prompts_at_once)
 

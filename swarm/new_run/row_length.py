@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import psutil
+
 from swarm.config import RunConfig
 from swarm.forecast.needs import MachineMemory, fewest_machines
 from swarm.host.device import total_gpu_bytes
@@ -35,7 +37,8 @@ def _fits(run: RunConfig, length: int, memory_bytes: int) -> bool:
         return False
     run = replace(run, train=replace(run.train, sequence_length=length, batch_sequences=1))
     on_gpu = total_gpu_bytes() > 0
-    machine = MachineMemory("", 2**60, memory_bytes) if on_gpu else MachineMemory("", memory_bytes)
+    main_bytes = 2**60 if run.model.lora is None else psutil.virtual_memory().total  # a frozen base may be streamed
+    machine = MachineMemory("", main_bytes, memory_bytes) if on_gpu else MachineMemory("", memory_bytes)
     planner = planner_of(run, on_gpu=on_gpu, main_bytes=machine.main_bytes, gpu_bytes=machine.gpu_bytes)
     needed = fewest_machines(planner, machine)
     return len(needed.holding_plans) == 1 and not needed.too_large

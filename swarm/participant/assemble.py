@@ -72,7 +72,12 @@ class PartBuilder:
             )
             network.run(self.fetch_base(range(*part)))
             held = build_held_model(
-                entry.run, part=part, weights_from=entry.base_folder, device=device, cache=self.base_cache
+                entry.run,
+                part=part,
+                weights_from=entry.base_folder,
+                device=device,
+                cache=self.base_cache,
+                streamed_layers=plan.planner.memory_mode.streamed_layers,
             )
         if note := slow_base_note(entry.run, device):
             self._say(note)

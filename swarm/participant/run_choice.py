@@ -103,7 +103,8 @@ def choose_run(
     config = dataclasses.replace(config, base=draft.base_folder)
     plan = plan_part(draft.run, config, device, statuses={}, peer_id=peer_id)
     cache = BaseCache(home.path, say=lambda text: emit(Check("model", text, 0.0)))
-    run, held = complete_run(draft, part=plan.fragment_span, device=device, cache=cache)
+    streamed = plan.planner.memory_mode.streamed_layers
+    run, held = complete_run(draft, part=plan.fragment_span, device=device, cache=cache, streamed_layers=streamed)
     run = as_started_here(run, home, file=run_file(config.run), peer_id=peer_id)
     files = LocalFiles() if config.data is None else FilesBelow(run, Path(config.data))
     run = prepare_shared_text(run, home, files, emit)
@@ -154,10 +155,15 @@ def draft_run(file: str | None, base: str | None = None, *, home: Path | None = 
 
 
 def complete_run(
-    draft: RunDraft, *, part: tuple[int, int] | None = None, device: torch.device = CPU, cache: BaseCache | None = None
+    draft: RunDraft,
+    *,
+    part: tuple[int, int] | None = None,
+    device: torch.device = CPU,
+    cache: BaseCache | None = None,
+    streamed_layers: int = 0,
 ) -> tuple[RunConfig, HeldModel]:
     """The run config with the digests of its initial weights, ready to be published, and the model that this peer
-    holds: the fragments [first, end) of `part`, or all of them. `device` and `cache` are for a frozen base. Raises
+    holds: the fragments [first, end) of `part`, or all of them. The other options are for a frozen base. Raises
     ConfigError."""
     run, folder = draft.run, draft.weights_from
     if part not in (None, (0, run.fragments)) and folder is not None and run.model.lora is None:
@@ -166,7 +172,9 @@ def complete_run(
             why=f"no other peer could read the other fragments' weights from {folder}",
             do="start it on a machine that fits it whole, without --fragments, or name a model of the hub",
         )
-    held = build_held_model(run, part=part, weights_from=folder, device=device, cache=cache)
+    held = build_held_model(
+        run, part=part, weights_from=folder, device=device, cache=cache, streamed_layers=streamed_layers
+    )
     digests = {index: state.digest for index, state in held.states.items()}
     base_digests = dict(held.base_digests)
     for index in range(run.fragments):  # one at a time, because together they may not fit into memory

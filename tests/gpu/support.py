@@ -10,6 +10,7 @@ from swarm.data.base.batch import Batch
 from swarm.evaluation.final_exam import FinalExam
 from swarm.evaluation.validator import Validator
 from swarm.events import Round, Validation, Warning
+from swarm.model.lora import is_frozen_matrix_name
 from swarm.train.holding.held_model import build_held_model
 from swarm.train.holding.memory_modes import memory_modes
 from swarm.train.optim.inner import InnerOptimizer
@@ -76,12 +77,13 @@ def wait_for_rounds(peer, count):
     wait_until(is_done, timeout_s=200, what=f"{count} rounds")
 
 
-def train_alone(folder, device, *, lora):
+def train_alone(folder, device, *, lora, is_streamed=False):
     """Start, train, validate, leave, score, and resume. Returns the first peer's events."""
     with peers_in_process() as make:
         peer = make(folder / "home", new_swarm=True, run=run_file(folder, lora=lora), device=device)
         peer.participant.join()
-        assert all(tensor.device.type == device for tensor in peer.participant.tensors(0).values())
+        for name, tensor in peer.participant.tensors(0).items():
+            assert tensor.device.type == ("cpu" if is_streamed and is_frozen_matrix_name(name) else device)
         peer.participant.start()
         with contextlib.closing(Validator(peer.participant)):
             wait_until(lambda: events_of(peer, Validation), timeout_s=200, what="a validation")

@@ -35,8 +35,7 @@ class LoraStack(FrozenLayer):
         )
 
     def matrix(self, expert: int) -> Matrix:
-        scales = None if self.base_scales is None else self.base_scales[expert]
-        return Matrix(self.base[expert], scales, (self.out_features, self.in_features))
+        return self._matrix(expert)
 
     def factors(self) -> Factors:
         """(A, B) of each expert. Uses `unbind`, since indexing would give each expert a full-size gradient."""

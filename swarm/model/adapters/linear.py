@@ -12,6 +12,7 @@ from transformers.pytorch_utils import Conv1D
 from swarm.config import LoraConfig
 from swarm.model import frozen_matrix
 from swarm.model.adapters.fused_product import fused_product
+from swarm.model.base.streaming import StreamableModule, fetcher_of
 from swarm.model.frozen_matrix import Matrix
 
 EQUIVALENT_CLASSES = ("FalconLinear",)
@@ -38,7 +39,7 @@ def is_linear(module: nn.Module) -> bool:
     return kind.forward in (nn.Linear.forward, Conv1D.forward) or kind.__name__ in EQUIVALENT_CLASSES
 
 
-class FrozenLayer(nn.Module):
+class FrozenLayer(StreamableModule):
     """One or several frozen matrices [out_features, in_features], each with an adapter unless `rank` is 0."""
 
     base: torch.Tensor
@@ -82,6 +83,15 @@ class FrozenLayer(nn.Module):
         """W + scale * B A in the layout of the original parameter, fp32 on the CPU."""
         raise NotImplementedError
 
+    def _matrix(self, expert: int | None = None) -> Matrix:
+        def select(values: torch.Tensor, scales: torch.Tensor | None) -> Matrix:
+            if expert is not None:
+                values, scales = values[expert], None if scales is None else scales[expert]
+            return Matrix(values, scales, (self.out_features, self.in_features))
+
+        stored, fetch = select(self.base, self.base_scales), fetcher_of(self.base)
+        return stored if fetch is None else stored._replace(fetch=lambda: select(*fetch()))
+
     def _merged(self, matrix: Matrix, a: torch.Tensor | None, b: torch.Tensor | None) -> torch.Tensor:
         values = frozen_matrix.values_of(matrix, torch.float32).to("cpu")
         if a is not None and b is not None:
@@ -109,14 +119,18 @@ class LoraLinear(FrozenLayer):
 
     @property
     def matrix(self) -> Matrix:
-        return Matrix(self.base, self.base_scales, (self.out_features, self.in_features))
+        return self._matrix()
 
     @property
     def weight(self) -> torch.Tensor:
         """The adapted matrix, for models that read it instead of calling the layer (Mamba). It is computed on every
         access, and gradients reach the adapter through it."""
         like = self.lora_a if self.lora_a is not None else self.bias
-        values = frozen_matrix.values_of(self.matrix, torch.float32 if like is None else like.dtype)
+        matrix, dtype = self.matrix, torch.float32 if like is None else like.dtype
+        if matrix.fetch is None:
+            values = frozen_matrix.values_of(matrix, dtype)
+        else:  # a graph may keep the values for longer than their slot does
+            values = frozen_matrix.values_of(matrix.fetch(), dtype).clone()
         if self.is_enabled and self.lora_a is not None and self.lora_b is not None:
             values = values + (self.lora_b @ self.lora_a) * self.scale
         return values.T if self.is_transposed else values

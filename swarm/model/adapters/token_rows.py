@@ -40,7 +40,8 @@ def logit_shift(lm_head: Any, hidden: torch.Tensor) -> tuple[torch.Tensor | None
     if (trained := trained_rows(lm_head)) is None:
         return None, None
     ids, rows = trained
-    return ids, functional.linear(hidden, (rows - lm_head.weight[ids]).to(hidden.dtype))
+    frozen = lm_head.weight[ids.to(lm_head.weight.device)].to(rows.device)  # a streamed head is in main memory
+    return ids, functional.linear(hidden, (rows - frozen).to(hidden.dtype))
 
 
 def reset_token_rows(layer: Any) -> None:

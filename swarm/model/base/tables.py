@@ -16,6 +16,7 @@ from torch import nn
 from torch.nn import functional
 
 from swarm.model import frozen_matrix
+from swarm.model.base.streaming import StreamableModule
 from swarm.model.compute.split_bf16 import value_ranges
 from swarm.model.fragments import find_blocks
 
@@ -103,7 +104,7 @@ def _compact_class(kind: type) -> type:
     return type(kind.__name__, (_CompactLmHead if issubclass(kind, nn.Linear) else _CompactEmbedding, kind), {})
 
 
-class _CompactLmHead(nn.Module):
+class _CompactLmHead(StreamableModule):
     weight: torch.Tensor
 
     def forward(self: Any, hidden: torch.Tensor) -> Any:

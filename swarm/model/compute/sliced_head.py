@@ -8,23 +8,29 @@ converted as a whole.
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn import functional
 
+from swarm.model.base.cpu_panels import Panels, panels_of
 from swarm.model.compute.autocast import product_dtype
 
 SLICE_ROWS = 2000
 """not a power of two, with which the rows of the logits would compete for the same cache lines"""
+LOG2_E = math.log2(math.e)
+
+
+def is_frozen_head(lm_head: nn.Module) -> bool:
+    """False also for a frozen head with some trained rows."""
+    return all(name in ("weight", "bias") and not one.requires_grad for name, one in lm_head.named_parameters())
 
 
 def has_sliced_lm_head(lm_head: nn.Module, hidden: torch.Tensor) -> bool:
     """Whether the head is frozen, has no trained rows, and is computed in fp32 on a CPU. In 16 bits the gradient of a
     confident prediction, a difference of two nearly equal vectors, would be noise."""
-    is_plain = all(name in ("weight", "bias") and not one.requires_grad for name, one in lm_head.named_parameters())
-    return is_plain and hidden.is_cpu and product_dtype(hidden) == torch.float32
+    return is_frozen_head(lm_head) and hidden.is_cpu and product_dtype(hidden) == torch.float32
 
 
 def sliced_log_probs(lm_head: Any, hidden: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
@@ -34,6 +40,19 @@ def sliced_log_probs(lm_head: Any, hidden: torch.Tensor, ids: torch.Tensor) -> t
     return found
 
 
+class _Rows:
+    """A slice of a head without panels, with the methods of `Panels`."""
+
+    def __init__(self, rows: torch.Tensor) -> None:
+        self._rows = rows.float()
+
+    def product(self, inputs: torch.Tensor) -> torch.Tensor:
+        return inputs @ self._rows.T
+
+    def input_gradient(self, gradient: torch.Tensor) -> torch.Tensor:
+        return gradient @ self._rows
+
+
 class _LogProbs(torch.autograd.Function):
     @staticmethod
     def forward(
@@ -41,21 +60,25 @@ class _LogProbs(torch.autograd.Function):
     ) -> torch.Tensor:
         largest = hidden.new_full((len(ids), 1), torch.finfo(hidden.dtype).min)
         total, expected, right = torch.zeros_like(largest), torch.zeros_like(hidden), torch.zeros_like(largest)
-        for start in range(0, len(weight), SLICE_ROWS):
+        # logits are in bits, because torch's exp2 is almost twice as fast as its exp
+        scaled, panels = hidden * LOG2_E, panels_of(weight)
+        for number, start in enumerate(range(0, len(weight), SLICE_ROWS)):
             span = slice(start, start + SLICE_ROWS)
-            rows = weight[span].float()
-            logits = functional.linear(hidden, rows, None if bias is None else bias[span].float())
+            rows: Panels | _Rows = panels[number] if panels else _Rows(weight[span])
+            logits = rows.product(scaled)
+            if bias is not None:
+                logits.add_(bias[span], alpha=LOG2_E)
             # the last slice that begins at or before an id is the one that has it
             own = ids[:, None] - start
-            right = torch.where(own >= 0, logits.gather(1, own.clamp(0, len(rows) - 1)), right)
+            right = torch.where(own >= 0, logits.gather(1, own.clamp(0, logits.shape[1] - 1)), right)
             before, largest = largest, torch.maximum(largest, logits.amax(1, keepdim=True))
-            shrink, chances = (before - largest).exp_(), logits.sub_(largest).exp_()
+            shrink, chances = (before - largest).exp2_(), logits.sub_(largest).exp2_()
             total.mul_(shrink).add_(chances.sum(1, keepdim=True))
             if learns:
-                expected.mul_(shrink).addmm_(chances, rows)
+                expected.mul_(shrink).add_(rows.input_gradient(chances))
         if learns:
             ctx.save_for_backward(weight.index_select(0, ids).float() - expected.div_(total))
-        return (right - largest - total.log())[:, 0]
+        return ((right - largest) / LOG2_E - total.log())[:, 0]
 
     @staticmethod
     def backward(ctx: Any, *gradients: torch.Tensor) -> tuple[torch.Tensor | None, ...]:

@@ -17,6 +17,7 @@ from safetensors import SafetensorError, safe_open
 from swarm.config import RunConfig
 from swarm.errors import ConfigError, StateError, one_line
 from swarm.host.device import is_single_threaded
+from swarm.model.base.streaming import pinned_copy
 from swarm.model.base.tables import have_equal_values, table_names
 from swarm.model.fragments import FragmentSpec, block_of_each, frozen_counts
 from swarm.model.lora import base_digest, frozen_tensors
@@ -27,6 +28,7 @@ from swarm.model.skeleton import named_tensors
 from swarm.model.stage import Stage
 from swarm.model.stage_builder import build_stage, build_stage_on_base, join_stages, read_buffers
 from swarm.train.holding.base_cache import BaseCache, source_key
+from swarm.train.holding.base_placement import stream_layers, streamed_names
 
 SOURCE_VALUES_AT_ONCE = 2**27
 """weights that are read from the source together, unless one block has more"""
@@ -47,8 +49,10 @@ class BaseLoader:
         weights_from: str | None,
         device: torch.device,
         cache: BaseCache | None,
+        streamed_layers: int = 0,
     ) -> None:
-        """`weights_from`: the folder of the model, or that of what peers have sent."""
+        """`weights_from`: the folder of the model, or that of what peers have sent. `streamed_layers`: this many
+        stay in main memory (base_placement.py)."""
         assert run.model.lora is not None
         self._run, self._device = run, device
         self._received = Path(weights_from) if weights_from is not None and is_received(weights_from) else None
@@ -56,7 +60,8 @@ class BaseLoader:
         self._frozen, self._block_of = dict(frozen_tensors(skeleton)), block_of_each(skeleton)
         self._counts, self._tables = frozen_counts(skeleton), table_names(skeleton)
         self._embedding: torch.Tensor | None = None
-        self._cache = cache
+        self._cache, self._streamed_layers = cache, streamed_layers
+        self._streamed = streamed_names(skeleton, streamed_layers)
         is_slow = run.model.lora.base == "nf4" and sum(self._counts.values()) >= MIN_CACHED_WEIGHTS
         # only the training thread may use Apple's GPU, so newcomers get the base from a file (model_sharing.py)
         self._stores = is_slow or (is_single_threaded(device) and run.model.source is None)
@@ -83,7 +88,10 @@ class BaseLoader:
                     SafetensorsCheckpoint(source, revision=self._run.model.revision).download()
                 for fragment, _ in group:
                     values |= self._read_source(fragment)
-        return join_stages(self._run, _blocks(fragments), values)
+        whole = join_stages(self._run, _blocks(fragments), values)
+        if self._streamed_layers:
+            stream_layers(whole.model, self._streamed_layers, self._device)
+        return whole
 
     def _read_stored(self, fragment: FragmentSpec) -> Tensors:
         """The fragment's frozen tensors from a file in the home folder; empty if there is none."""
@@ -149,12 +157,13 @@ class BaseLoader:
         yield start, fragment.blocks[1]
 
     def _place(self, name: str, tensor: torch.Tensor) -> torch.Tensor:
-        """A frozen tensor on the device. A head with the values of the embedding shares its memory."""
+        """A frozen tensor on the device, unless it is streamed. A head with the values of the embedding shares its
+        memory."""
         embedding, lm_head = self._tables or ("", "")
         tensor = tensor.to(self._frozen[name].dtype)
         if name == lm_head and self._embedding is not None and have_equal_values(self._embedding, tensor):
             return self._embedding
-        placed = tensor.to(self._device)
+        placed = pinned_copy(tensor) if name in self._streamed else tensor.to(self._device)
         if name == embedding:
             self._embedding = placed
         return placed

@@ -55,12 +55,15 @@ def build_held_model(
     weights_from: str | None = None,
     device: torch.device = CPU,
     cache: BaseCache | None = None,
+    streamed_layers: int = 0,
 ) -> HeldModel:
     """Build the fragments [first, end) of `part`, or the whole model without it.
 
     `weights_from`: folder with the initial weights. A frozen base is loaded straight to `device`, and through `cache`
     if there is one; trained weights are on the CPU until the caller moves the model. Raises ConfigError if the run has
-    no such fragments, or if this computer has another frozen base model than the run."""
+    no such fragments, or if this computer has another frozen base model than the run.
+
+    `streamed_layers`: that of the `MemoryMode`, for the whole model."""
     part, digests = part or (0, run.fragments), dict[int, str]()
     folder = None if is_received(weights_from) else weights_from
     if part == (0, run.fragments) and run.model.lora is None:
@@ -80,7 +83,9 @@ def build_held_model(
         if run.model.lora is None:
             stage = build_stage(run, (held[0].blocks[0], held[-1].blocks[1]), weights_from=folder)
         else:
-            loader = BaseLoader(run, skeleton, weights_from=weights_from, device=device, cache=cache)
+            loader = BaseLoader(
+                run, skeleton, weights_from=weights_from, device=device, cache=cache, streamed_layers=streamed_layers
+            )
             stage, digests = loader.load(held), loader.digests
     if folder is None:
         restore_buffers(stage.model, run, weights_from)

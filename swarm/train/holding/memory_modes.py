@@ -1,8 +1,8 @@
 """How a peer uses its memory: precision of weights and optimizer, how many old states it keeps, how much it recomputes.
 
 Each peer chooses for itself; the others notice only how fast it is. It takes the fastest mode that fits: fewer
-sequences at once cost the least speed, then fewer bits, then recomputation. Adapters and their moments are small, so
-they stay in fp32.
+sequences at once cost the least speed, then fewer bits, then recomputation, and last streaming a frozen base from main
+memory (planner.py). Adapters and their moments are small, so they stay in fp32.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from swarm.model.fragments import find_blocks
 from swarm.model.lora import cast_frozen_parameters, is_adapted
 from swarm.model.model_builder import CausalModel
 from swarm.model.recompute import BlockForward, plain_forward, recompute_blocks, train_blocks_with
+from swarm.train.holding.base_placement import add_base_panels
 from swarm.train.holding.microbatches import forward_sizes, microbatch_sequences
 from swarm.train.optim.moments import eight_bit_problem
 from swarm.train.optim.optimizers import OptimizerSet
@@ -67,6 +68,10 @@ class MemoryMode:
     """the run trains adapters"""
     may_use_eight_bits: bool = False
     """the peer may switch to 8-bit moments when memory runs out"""
+    has_panels: bool = False
+    """a CPU keeps a second copy of the frozen base, in the layout of its matrix kernel"""
+    streamed_layers: int = 0
+    """layers of the frozen base that stay in main memory (base_placement.py). `build_held_model` must know it"""
 
     def prepare_model(self, model: CausalModel) -> None:
         """Convert the weights. The model must be on its device, and its initial state must have been copied."""
@@ -74,6 +79,8 @@ class MemoryMode:
             cast_frozen_parameters(model, torch.bfloat16)
         elif self.uses_bf16:
             split_bf16.split_parameters(parameter for parameter in model.parameters() if parameter.requires_grad)
+        if self.has_panels:
+            add_base_panels(model)
         self.prepare_blocks(model)
 
     def prepare_blocks(self, model: CausalModel) -> None:
@@ -98,6 +105,7 @@ class MemoryMode:
             [
                 f", products in {products}" if self.autocast and not self.uses_bf16 else "",
                 ", activation recomputation" if self.recompute else "",
+                f", {self.streamed_layers} layers streamed from main memory" if self.streamed_layers else "",
                 f", {self.forward_sequences} sequence{'' if self.forward_sequences == 1 else 's'} at once"
                 if self.forward_sequences
                 else "",

@@ -5,16 +5,18 @@ The plan counts all that training and averaging keep in memory. A peer with the 
 validation first, and gives what is left to the microbatches of other peers. If a stage is too large, the peer plans for
 fewer microbatches at once, down to one, then for a mode that takes less memory (memory_modes.py), and last for fewer
 fragments. A GPU gives up its room for four microbatches last, and takes fewer fragments for it only if others hold the
-whole model.
+whole model. Before a peer gives up the whole model, it streams as few layers of a frozen base as it must.
 """
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import count, groupby
+from typing import Any
 
 import torch
 
@@ -25,6 +27,7 @@ from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory, sampling_bytes
 from swarm.host.retention import MINIMAL_RETENTION
+from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.autocast import has_fast_bf16
 from swarm.model.compute.sliced_head import SLICE_ROWS
@@ -37,6 +40,7 @@ from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
 from swarm.placement.placement_snapshot import NO_STAGE, FragmentCosts, PlacedPeer
 from swarm.train.holding import peer_snapshot
+from swarm.train.holding.base_placement import BaseSizes
 from swarm.train.holding.block_memory import BlockMeter, BlockSetting
 from swarm.train.holding.fragment_sizes import fragment_sizes
 from swarm.train.holding.memory_modes import MemoryMode, memory_modes
@@ -172,6 +176,9 @@ class MemoryModeSelector:
         round_bytes = _result_bytes(run, largest)
         self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
         self._known: list[MemoryPlanner] = []
+        # the compiler can trace neither streaming nor panels, and Apple's GPU has no memory of its own to save
+        self._may_stream = device.type in ("cuda", "xpu") and bool(planner.base.blocks) and not config.compile
+        self._may_add_panels = device.type == "cpu" and bool(planner.base.panel_bytes) and not config.compile
 
     def best(self, part: tuple[int, int], why: str) -> HoldingPlan:
         """The plan for these fragments in the first mode in which they fit, or in the last one if they fit in none."""
@@ -179,6 +186,9 @@ class MemoryModeSelector:
         for planner, least in self._for_whole_model() if is_whole else self._for_stage():
             if planner.memory_of(range(*part), least).fits:
                 break
+        if is_whole and self._may_add_panels and not planner.memory_mode.uses_bf16 and has_panel_kernel():
+            faster = planner.with_mode(has_panels=True)
+            planner = faster if faster.memory_of(range(*part), least).fits else planner
         return planner.plan_span(part, why, least=least)
 
     def most_compact(self) -> MemoryPlanner:
@@ -201,8 +211,20 @@ class MemoryModeSelector:
         for level in self._levels():
             yield from ((planner, 1) for planner in level if planner.fills_device())
             yield from ((planner, 0) for planner in level)
+        yield from self._streaming(validates=self._planner.validates)
         if self._planner.validates:
             yield from ((replace(planner, validates=False), 0) for planner in self._all())
+            yield from self._streaming(validates=False)
+
+    def _streaming(self, *, validates: bool) -> Iterator[tuple[MemoryPlanner, int]]:
+        """Only planners that fit. They use recomputation, which needs no further copies and saves more memory."""
+        everything = range(len(self._planner.sizes))
+        for least in (1, 0) if self._planner.is_needed else (0,):
+            for planner in self._all() if self._may_stream else ():
+                if planner.memory_mode.recompute:
+                    streaming = replace(planner, validates=validates).with_fewest_streamed(least)
+                    if streaming.memory_of(everything, least).fits:
+                        yield streaming, least
 
     def _levels(self) -> Iterator[list[MemoryPlanner]]:
         """All planners, grouped by precision and recomputation. Those of one group are about equally fast."""
@@ -244,6 +266,20 @@ class MemoryPlanner:
     device_type: str = "cpu"
     has_flash_attention: bool = False
     block_meter: BlockMeter | None = None
+    base: BaseSizes = field(default_factory=BaseSizes)
+
+    def with_mode(self, **changes: Any) -> MemoryPlanner:
+        return replace(self, memory_mode=replace(self.memory_mode, **changes))
+
+    def with_fewest_streamed(self, in_flight: int) -> MemoryPlanner:
+        """Streams the fewest layers with which the whole model fits into the GPU, or all of them."""
+
+        def fits(layers: int) -> bool:
+            plan = self.with_mode(streamed_layers=layers).memory_of(range(len(self.sizes)), in_flight)
+            return plan.gpu_bytes <= plan.gpu_limit_bytes
+
+        counts = range(1, self.base.streamable_layers + 1)
+        return self.with_mode(streamed_layers=counts[bisect.bisect_left(counts[:-1], True, key=fits)])
 
     def plan_span(self, part: tuple[int, int], why: str, *, least: int = 1) -> HoldingPlan:
         """Plan the fragments [first, end) of `part`, with as many microbatches in flight as fit, but at least `least`.
@@ -326,6 +362,8 @@ class MemoryPlanner:
             uses_fp16=mode.uses_fp16,
             lm_head_slice=SLICE_ROWS if is_sliced else 0,
             spare_values=max(size.num_parameters for size in self.sizes) if spares else 0,
+            panel_bytes=self.base.panel_bytes if mode.has_panels and is_whole else 0,
+            streamed=self.base.streamed(mode.streamed_layers if is_whole else 0),
         )
         size = sum(sizes[1:], start=sizes[0])
         return plan_memory(size, work, main_limit_bytes=self.main_bytes, gpu_limit_bytes=self.gpu_bytes)
@@ -372,7 +410,10 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         cache_values=sampled_tokens and sampled_tokens * cache_values(whole.config),
     )
     sizes = fragment_sizes(run, whole, fragments)
-    return MemoryPlanner(sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole))
+    base = BaseSizes.of(whole, is_tied=bool(sizes[-1].tied_bytes))
+    return MemoryPlanner(
+        sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole), base=base
+    )
 
 
 def _result_bytes(run: RunConfig, values: int) -> int:

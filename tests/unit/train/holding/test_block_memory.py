@@ -88,8 +88,8 @@ def test_no_attention_scores_are_planned_on_a_card_without_flash_attention():
     assert flash < t4 < 1.1 * flash and unfused > 2 * t4
 
 
-def plan_on_gpu(config, *, gpu_bytes, main_bytes):
-    run = run_of(config, lora=True, length=1024, fragments=config["num_hidden_layers"])
+def plan_on_gpu(config, *, gpu_bytes, main_bytes, length=1024):
+    run = run_of(config, lora=True, length=length, fragments=config["num_hidden_layers"])
     planner = planner_of(run, on_gpu=True, main_bytes=main_bytes, gpu_bytes=int(gpu_bytes * (1 - GPU_RESERVE)))
     planner = dataclasses.replace(planner, work=dataclasses.replace(planner.work, masked=True))
     modes = MemoryModeSelector(
@@ -108,3 +108,17 @@ def test_a_small_model_on_a_large_card_gets_the_fastest_mode():
 def test_llama_3_8b_with_adapters_fits_8_gb_of_gpu_and_8_gb_of_main_memory():
     plan = plan_on_gpu(llama(32, 4096, 14336, 32, 8, 128256), gpu_bytes=8e9, main_bytes=7 * 10**9)
     assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
+    assert not plan.planner.memory_mode.streamed_layers
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("gpu_bytes, length", [(4e9, 1024), (3.3e9, 1024), (8e9, 4096)])
+def test_llama_3_8b_streams_as_few_layers_as_a_small_card_needs(gpu_bytes, length):
+    config = llama(32, 4096, 14336, 32, 8, 128256)
+    plan = plan_on_gpu(config, gpu_bytes=gpu_bytes, main_bytes=12 * 10**9, length=length)
+    assert plan.memory_plan.fits and plan.planner.validates, plan.memory_plan.table()
+    blocks = plan.planner.memory_mode.streamed_layers
+    assert f"{blocks} layers streamed from main memory" in plan.description
+    assert not plan.planner.with_mode(streamed_layers=blocks - 1).memory_of(range(32), 0).fits
+    without_room = plan_on_gpu(config, gpu_bytes=gpu_bytes, main_bytes=3 * 10**9, length=length)
+    assert not without_room.memory_plan.fits and not without_room.planner.memory_mode.streamed_layers

@@ -1,0 +1,76 @@
+"""Frozen matrices in the layout of the CPU's matrix kernel, for a peer that has memory to spare.
+
+BLAS rearranges a matrix into panels in every product, and a bfloat16 matrix must be converted before that. With the few
+hundred tokens of a step on a CPU, that is a fifth of the product's time. FBGEMM, which is part of torch on x86, keeps
+the panels in float16 and computes in fp32. A frozen matrix needs two sets of them, one for each pass.
+
+The panels are an attribute of the tensor, so every model that shares the tensor uses them.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import NamedTuple
+
+import torch
+
+PANEL_BYTES = 4
+"""for each weight"""
+NARROWEST = 256
+"""BLAS is as fast for a matrix with fewer rows or columns"""
+TOLERANCE = 2.0**-25
+"""float16 rounds bfloat16 values below 2^-17 by at most this much, which is as little as fp32 rounds a sum"""
+
+
+class Panels(NamedTuple):
+    """A matrix [rows, columns]. Operands and results are fp32."""
+
+    plain: torch.ScriptObject
+    transposed: torch.ScriptObject
+
+    def product(self, inputs: torch.Tensor) -> torch.Tensor:
+        """`inputs @ matrix.T`"""
+        return _multiply(inputs, self.plain)
+
+    def input_gradient(self, gradient: torch.Tensor) -> torch.Tensor:
+        """`gradient @ matrix`"""
+        return _multiply(gradient, self.transposed)
+
+
+def gains_from_panels(values: torch.Tensor) -> bool:
+    """It depends only on the shape and type, so `values` can be on the meta device."""
+    return values.dim() == 2 and values.is_floating_point() and min(values.shape) >= NARROWEST
+
+
+def add_panels(values: torch.Tensor, rows: int | None = None) -> None:
+    """Make panels of a frozen matrix, or of each slice with this many rows, unless float16 would change its values."""
+    parts = values.detach().split(rows or len(values))  # type: ignore[no-untyped-call]
+    if all(float(part.half().float().sub_(part).abs_().max()) <= TOLERANCE for part in parts):
+        vars(values)["panels"] = [_panels(part) for part in parts]
+
+
+def panels_of(values: torch.Tensor) -> list[Panels]:
+    """Those of each slice; empty if the matrix has none."""
+    return getattr(values, "panels", [])
+
+
+@functools.cache
+def has_panel_kernel() -> bool:
+    """Whether this build of torch has the kernel, and it is correct on this CPU."""
+    if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
+        return False
+    matrix, inputs = torch.arange(35.0).view(5, 7), torch.arange(21.0).view(3, 7)
+    try:
+        return torch.equal(_panels(matrix).product(inputs), inputs @ matrix.T)
+    except (AttributeError, RuntimeError):
+        return False
+
+
+def _panels(values: torch.Tensor) -> Panels:
+    both = (values, values.T.contiguous())
+    return Panels(*(torch.ops.quantized.linear_prepack_fp16(one.float(), None) for one in both))
+
+
+def _multiply(inputs: torch.Tensor, panels: torch.ScriptObject) -> torch.Tensor:
+    outputs: torch.Tensor = torch.ops.quantized.linear_dynamic_fp16(inputs, panels)
+    return outputs

@@ -1,0 +1,106 @@
+"""A frozen base that is streamed from main memory."""
+
+import dataclasses
+import weakref
+
+import pytest
+import torch
+
+from swarm.config import PeerConfig
+from swarm.events import Check
+from swarm.model.base import streaming, tables
+from swarm.model.lora import adapters_off, frozen_tensors
+from swarm.train.holding import planner
+from swarm.train.holding.held_model import build_held_model
+from swarm.train.holding.memory_modes import memory_modes
+from swarm.train.optim.inner import InnerOptimizer
+from tests.gpu.support import BATCH, LLAMA, error, gradient_of, tiny_run, train_alone
+
+GPU = torch.device("cuda")
+MIXTRAL = {**LLAMA, "model_type": "mixtral", "num_local_experts": 2}
+
+
+def prepared(streamed_layers, *, config=LLAMA, base="nf4", tokens=()):
+    run = tiny_run(lora=True, config={**config, "num_hidden_layers": 4})
+    lora = dataclasses.replace(
+        run.model.lora, base=base, tokens=list(tokens), expert_rank=2 if config is MIXTRAL else None
+    )
+    run = dataclasses.replace(run, model=dataclasses.replace(run.model, lora=lora), format=3)
+    mode = next(mode for mode in memory_modes(run, PeerConfig(), GPU, round_bytes=0) if mode.recompute)
+    held = build_held_model(run, device=GPU, streamed_layers=streamed_layers)
+    held.model.to(GPU)
+    mode.prepare_model(held.model)
+    return held, InnerOptimizer(held.model, held.fragments, run, autocast=mode.autocast)
+
+
+@pytest.mark.parametrize(
+    "config, base, blocks", [(LLAMA, "bf16", 3), pytest.param(MIXTRAL, "nf4", 4, marks=pytest.mark.slow)]
+)
+def test_training_and_inference_give_the_same_bits(config, base, blocks):
+    found = []
+    for streamed_layers in (0, blocks):
+        held, inner = prepared(streamed_layers, config=config, base=base)
+        on_host = {name.split(".")[2] for name, tensor in frozen_tensors(held.model) if tensor.is_cpu}
+        assert on_host == set("0123"[4 - streamed_layers :])
+        gradient_of(inner)
+        inner.step(0.01)
+        with torch.no_grad(), adapters_off(held.model):
+            logits = held.model(input_ids=BATCH.tokens.to(GPU)).logits.cpu()
+        weight = held.model.model.layers[3].self_attn.q_proj.weight
+        found.append((gradient_of(inner), logits, weight.cpu()))
+    torch.testing.assert_close(*found, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_tied", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_the_head_is_streamed_last_unless_it_is_the_embedding(monkeypatch, is_tied):
+    monkeypatch.setattr(tables, "COMPACT_TABLE_VALUES", 0)
+    found = []
+    for layers in (0, 5):
+        held, inner = prepared(layers, config={**LLAMA, "tie_word_embeddings": is_tied}, tokens=[3, 700])
+        assert held.model.lm_head.weight.is_cpu == (layers == 5 and not is_tied) and held.model.device.type == "cuda"
+        with torch.no_grad():
+            logits = held.model(input_ids=BATCH.tokens.to(GPU)).logits.cpu()
+        found.append((inner.forward_backward(BATCH), logits, gradient_of(inner)))
+    torch.testing.assert_close(found[0][:2], found[1][:2], rtol=0, atol=0)
+    assert error(found[1][2], found[0][2]) < 0.02  # the slices' gradients are rounded to bfloat16 one by one
+
+
+def test_each_block_is_copied_ahead_of_its_use_and_streams_wait_for_each_other(monkeypatch):
+    held, inner = prepared(4)
+    streamer, log = held.model.model.layers[0].mlp.up_proj.base.fetch.func.__self__, []
+    gradient_of(inner)
+
+    def wait(stream, other):
+        log.append("copy" if stream is streamer._copies else f"compute with {streamer._in_slot}")
+
+    monkeypatch.setattr(torch.cuda.Stream, "wait_stream", wait)
+    gradient_of(inner)
+    forward = ["compute with [0, 1]", "copy", "compute with [2, 1]", "copy", "compute with [2, 3]"]
+    backward = ["compute with [2, 3]", "copy", "compute with [2, 1]", "copy", "compute with [0, 1]"]
+    assert log == forward + backward
+
+
+def test_the_slots_are_freed_with_the_tensors_and_pinning_may_fail(meter, monkeypatch):
+    values = torch.arange(1024.0)
+    with monkeypatch.context() as patched:
+        patched.setattr(torch, "empty", lambda *_, **__: torch.ones(-1))
+        assert streaming.pinned_copy(values) is values
+    before = meter.allocated_bytes
+    streaming.stream_blocks([[(values, None)], [(torch.ones(3), None)]], None, GPU)
+    assert torch.equal(streaming.fetcher_of(values)()[0].cpu(), values)
+    assert meter.allocated_bytes - before == 2 * values.nbytes
+    alive = weakref.ref(values)
+    del values
+    assert alive() is None and meter.allocated_bytes == before
+
+
+@pytest.mark.slow
+def test_a_peer_trains_validates_is_scored_and_resumes(tmp_path, monkeypatch):
+    def only_streaming(selector):
+        yield next(one for one in selector._all() if one.memory_mode.recompute).with_mode(streamed_layers=2), 0
+
+    counts, stream_blocks = [], streaming.stream_blocks
+    monkeypatch.setattr(streaming, "stream_blocks", lambda *args: counts.append(len(args[0])) or stream_blocks(*args))
+    monkeypatch.setattr(planner.MemoryModeSelector, "_for_whole_model", only_streaming)
+    events = train_alone(tmp_path, "cuda", lora=True, is_streamed=True)
+    assert counts == [2, 2] and any("2 layers streamed" in one.text for one in events if isinstance(one, Check))
