@@ -150,6 +150,8 @@ class Workload:
     """sequences in one forward; 0: all of a microbatch, or of the batch of a whole model"""
     masked: bool = False
     """whether rows hold several texts, so that each row has its own attention mask"""
+    mask_keys: int = 0
+    """the most values for each token in the masks of a long row; 0: they are square"""
     spare_values: int = 0
     """parameters of the largest fragment that this peer may keep a spare copy of; 0: it keeps none"""
     autocast: bool = False
@@ -411,7 +413,8 @@ def _masks(work: Workload) -> int:
     """Bytes of the attention masks. Each row of each graph has one, for all blocks. While masks are made, they take
     three more bytes for each pair of tokens: for causality, for segments, and for both together."""
     at_once, graphs = _graphs(work)
-    return (graphs * work.value_bytes + 3 * at_once) * work.sequence_length**2 if work.masked else 0
+    keys = min(work.sequence_length, work.mask_keys or work.sequence_length)
+    return (graphs * work.value_bytes + 3 * at_once) * work.sequence_length * keys if work.masked else 0
 
 
 def sampling_bytes(plan: MemoryPlan, *, on_gpu: bool) -> int:

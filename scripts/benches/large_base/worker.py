@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
 import sys
 import threading
@@ -17,7 +18,7 @@ import psutil
 import torch
 import yaml
 
-from benches.large_base.bench import LIMIT_BYTES
+from benches.large_base.bench import UNLIMITED_BYTES
 from swarm import chat, export
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.data.text.tokenizer import byte_tokenizer
@@ -59,11 +60,10 @@ class _Done(Exception):
 class Job:
     folder: Path
     blocks: int
+    tokens: int
     is_quick: bool
-
-    @property
-    def tokens(self) -> int:
-        return 32 if self.is_quick else 1024
+    gpu_limit_bytes: int
+    main_limit_bytes: int
 
     def config(self, blocks: int) -> dict[str, Any]:
         return {**LLAMA_3_8B, **(QUICK if self.is_quick else {}), "num_hidden_layers": blocks}
@@ -146,20 +146,28 @@ def load(job: Job) -> dict[str, Any]:
     return row | {"more_gpu_bytes": job.missing_bytes(lambda _: True), "more_main_bytes": job.missing_state_bytes()}
 
 
-def train(job: Job) -> dict[str, Any]:
-    """One step of a real peer, in the memory mode that it would choose for all blocks."""
+def train(job: Job, *, may_stream: bool = True) -> dict[str, Any]:
+    """One step of a real peer, in the memory mode that it would choose for all blocks. With `may_stream` false, the
+    layers that it would stream stay on the GPU."""
     config = PeerConfig(
         new_swarm=True,
         run=job.real_run_file(),
-        home=str(job.folder / "home"),
+        home=str(job.folder / ("home" if may_stream else "home-not-streamed")),
         device="cuda",
-        max_memory=LIMIT_BYTES,
+        max_memory=job.main_limit_bytes,
+        max_gpu_memory=job.gpu_limit_bytes,
         listen=["/ip4/127.0.0.1/tcp/0"],
     )
     full = planner.plan_holding(job.full_run(), config, device=GPU, statuses={}, peer_id="nobody")
     if full.fragment_span != (0, BLOCKS):
         raise SwarmError("the whole model does not fit by the plan", why=full.description)
     mode, losses = full.planner.memory_mode, []
+    if not may_stream:
+        meter.total_bytes, config = UNLIMITED_BYTES, dataclasses.replace(config, max_gpu_memory=UNLIMITED_BYTES)
+        mode = dataclasses.replace(mode, streamed_layers=0)
+        full = dataclasses.replace(full, planner=dataclasses.replace(full.planner, memory_mode=mode))
+    elif mode.streamed_layers:
+        mode = dataclasses.replace(mode, streamed_layers=job.blocks + (mode.streamed_layers > BLOCKS))
 
     def on_step(loss: float, tokens: int) -> None:
         losses.append(loss)
@@ -186,7 +194,7 @@ def train(job: Job) -> dict[str, Any]:
         "more_main_bytes": full.needed.main_bytes - real.main_bytes,
         "planned_main_bytes": real.main_bytes,
         "loss": losses[0],
-        "plan": f"{full.description}\n{full.needed.table()}",
+        "plan": f"{full.planner.memory_mode.description}\n{full.needed.table()}",
     }
 
 
@@ -214,10 +222,11 @@ TASKS = {
     "first start": load,
     "resume": load,
     "train": train,
+    "train, not streamed": functools.partial(train, may_stream=False),
     "chat": answer,
     "export": write_export,
 }
 
 if __name__ == "__main__":
-    task, folder, blocks, size = sys.argv[1:]
-    print(json.dumps(TASKS[task](Job(Path(folder), int(blocks), size == "quick"))))
+    task, folder, settings = sys.argv[1:]
+    print(json.dumps(TASKS[task](Job(Path(folder), **json.loads(settings)))))

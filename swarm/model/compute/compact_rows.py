@@ -15,7 +15,8 @@ import torch
 from torch import nn
 
 from swarm.model.base.tables import activation_dtype
-from swarm.model.compute.segment_attention import Segments
+from swarm.model.compute.packed_mask import MASK_KEYS
+from swarm.model.compute.segment_attention import Segments, has_forks
 from swarm.model.compute.token_tree import TokenTree, build_token_tree
 from swarm.model.compute.tree_attention import tree_mask
 from swarm.model.fragments import find_blocks
@@ -67,10 +68,17 @@ def compact_hidden_states(
     if model.device.type != "cpu":
         multiple = METAL_LENGTH_MULTIPLE if model.device.type == "mps" else GPU_LENGTH_MULTIPLE
         longest = min(length, longest + -longest % multiple)
-    return _hidden_states(model, trees, longest)
+    # the plan has room for square masks of forks. Full rows without them need none, however long they are
+    keys = length if has_forks(segments) or not avoids_square_masks(model) else min(length, MASK_KEYS)
+    return _hidden_states(model, trees, longest, mask_values=tokens.numel() * keys)
 
 
-def _hidden_states(model: Any, trees: list[TokenTree], length: int) -> torch.Tensor:
+def avoids_square_masks(model: Any) -> bool:
+    """Whether the model passes a `PackedMask` to its attention as it is, for packed rows within its window."""
+    return model.config.model_type in TREE_FAMILIES and model.config._attn_implementation == "sdpa"
+
+
+def _hidden_states(model: Any, trees: list[TokenTree], length: int, *, mask_values: int) -> torch.Tensor | None:
     def on_device(values: list[Any]) -> torch.Tensor:
         return torch.tensor(values).to(model.device, non_blocking=True)
 
@@ -78,7 +86,9 @@ def _hidden_states(model: Any, trees: list[TokenTree], length: int) -> torch.Ten
     ids, depths, ends = on_device([[getattr(tree, key) for tree in padded] for key in ("ids", "depths", "ends")])
     inputs = {}
     if not all(tree.is_chain for tree in trees):
-        inputs = {"attention_mask": tree_mask(padded, ends, activation_dtype(model)), "position_ids": depths}
+        if (mask := tree_mask(padded, ends, activation_dtype(model), most_values=mask_values)) is None:
+            return None
+        inputs = {"attention_mask": mask, "position_ids": depths}
     nodes = [row * length + node for row, tree in enumerate(trees) for node in tree.nodes]
     block = model.get_submodule(find_blocks(model)[0])[-1]
     # a block that is recomputed would run again in the backward pass, without the hooks

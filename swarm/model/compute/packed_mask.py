@@ -22,6 +22,8 @@ MEAN_TEXT, GPU_MEAN_TEXT = 32, 512
 """minimum mean text length in tokens; with shorter texts the extra calls cost more than they save"""
 GROUP_TOKENS, FEWEST_GROUPS = 512, 4
 """in rows of at least this many groups, shorter texts and forks are attended in groups, each under a mask of its own"""
+MASK_KEYS = FEWEST_GROUPS * GROUP_TOKENS
+"""the masks of a row without forks have at most this many values for each token, which the memory plan relies on"""
 _METADATA = {
     *(getattr(torch.Tensor, name).__get__ for name in ("shape", "ndim", "dtype", "device", "requires_grad")),
     torch.Tensor.size,
@@ -46,8 +48,8 @@ def packed_mask(
         attend = functools.partial(_attend, [(text[0][0], _tokens(text)) for text in texts])
     elif length >= FEWEST_GROUPS * GROUP_TOKENS:
         groups = [group for row in segments for group in _group_texts(row)]
-        masks = [None if _is_causal(group) else mask_of([group]) for group in groups]
-        attend = functools.partial(_attend_in_groups, list(map(_tokens, groups)), masks)
+        attends = [_attention_of(group, mask_of) for group in groups]
+        attend = functools.partial(_attend_in_groups, list(map(_tokens, groups)), attends)
     else:
         return mask_of(segments)
     return lazy_mask((rows, length), dtype, device, functools.partial(mask_of, segments), attend)
@@ -92,8 +94,15 @@ def _tokens(row: Row) -> int:
     return sum(length for _, length in row)
 
 
-def _is_causal(group: Row) -> bool:
-    return group[0][0] <= 1 and all(prefix < 0 for prefix, _ in group[1:])
+def _attention_of(group: Row, mask_of: Callable[[Sequence[Row]], torch.Tensor]) -> Attend:
+    """A single text without forks needs no mask. That includes padding, which may fill most of a row."""
+    prefix, is_one_text = group[0][0], all(prefix < 0 for prefix, _ in group[1:])
+    if is_one_text and prefix > 1:
+        return functools.partial(_attend, [(prefix, _tokens(group))])
+    mask = None if is_one_text else mask_of([group])
+    return lambda tensors, options: scaled_dot_product_attention(
+        tensors[0], tensors[1], tensors[2], attn_mask=mask, is_causal=mask is None, **options
+    )
 
 
 def _split_texts(row: Row) -> list[Row]:
@@ -116,16 +125,11 @@ def _group_texts(row: Row) -> Iterator[Row]:
 
 
 def _attend_in_groups(
-    lengths: list[int], masks: list[torch.Tensor | None], tensors: Sequence[torch.Tensor], options: dict[str, Any]
+    lengths: list[int], attends: list[Attend], tensors: Sequence[torch.Tensor], options: dict[str, Any]
 ) -> torch.Tensor:
-    """`masks`: None for a causal group. `tensors`: queries, keys and values [rows, heads, length, size]."""
+    """`attends`: one for each group. `tensors`: queries, keys and values [rows, heads, length, size]."""
     by_group = (torch.split(one.transpose(1, 2).flatten(0, 1)[None].transpose(1, 2), lengths, dim=2) for one in tensors)
-    found = [
-        scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None, **options).transpose(
-            1, 2
-        )
-        for mask, query, key, value in zip(masks, *by_group, strict=True)
-    ]
+    found = [attend(group, options).transpose(1, 2) for attend, *group in zip(attends, *by_group, strict=True)]
     return torch.unflatten(torch.cat(found, dim=1).squeeze(0), 0, (len(tensors[0]), -1)).transpose(1, 2)
 
 

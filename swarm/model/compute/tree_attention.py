@@ -32,9 +32,11 @@ class _Block(NamedTuple):
     is_chain: bool
 
 
-def tree_mask(trees: Sequence[TokenTree], ends: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+def tree_mask(
+    trees: Sequence[TokenTree], ends: torch.Tensor, dtype: torch.dtype, *, most_values: int
+) -> torch.Tensor | None:
     """The additive mask [rows, 1, length, length] of trees of one length. `ends`: theirs [rows, length], on the device
-    of the model."""
+    of the model. None if it would take more than `most_values`, both as a square and in blocks."""
     length = ends.shape[1]
     order = torch.arange(length, device=ends.device)
 
@@ -45,8 +47,12 @@ def tree_mask(trees: Sequence[TokenTree], ends: torch.Tensor, dtype: torch.dtype
     blocks = [block for row, tree in enumerate(trees) for block in _blocks(tree, row * length, fewest)]
     keys = [sum(map(len, block.keys)) for block in blocks]
     pairs = sum(len(block.queries) * count for block, count in zip(blocks, keys, strict=True))
-    if pairs > MAX_PAIRS_SHARE * length * ends.numel() or sum(keys) > MAX_KEY_COPIES * ends.numel():
+    masked = sum(len(block.queries) * count for block, count in zip(blocks, keys, strict=True) if not block.is_chain)
+    square, has_few_keys = length * ends.numel(), sum(keys) <= MAX_KEY_COPIES * ends.numel()
+    if square <= most_values and (pairs > MAX_PAIRS_SHARE * square or not has_few_keys):
         return square_mask()
+    if masked > most_values or not has_few_keys:
+        return None
 
     def mask_of(block: _Block) -> torch.Tensor:
         row = block.queries.start // length

@@ -23,6 +23,7 @@ import torch
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.policy import max_bits
 from swarm.config import PeerConfig, RunConfig
+from swarm.config.data import OBJECTIVES
 from swarm.errors import ConfigError, SwarmError
 from swarm.host.device import GPU_RESERVE, available_bytes, free_device_bytes, has_own_memory
 from swarm.host.memory import BlockBytes, MemoryPlan, StageSize, Workload, check_fits, plan_memory, sampling_bytes
@@ -30,11 +31,14 @@ from swarm.host.retention import MINIMAL_RETENTION
 from swarm.model.base.cpu_panels import has_panel_kernel
 from swarm.model.chunked_loss import CHUNK_TARGETS, has_chunked_loss
 from swarm.model.compute.autocast import has_fast_bf16
+from swarm.model.compute.compact_rows import avoids_square_masks
+from swarm.model.compute.packed_mask import MASK_KEYS
 from swarm.model.compute.sliced_head import SLICE_ROWS
 from swarm.model.fragments import fragments_of
 from swarm.model.lora import is_adapted
 from swarm.model.objectives.sampling import cache_values
 from swarm.model.recompute import BlockForward
+from swarm.model.segment_support import longest_packed_row
 from swarm.model.skeleton import build_skeleton
 from swarm.network.wire.records import Status
 from swarm.placement.placement import choose_stage
@@ -171,7 +175,8 @@ class MemoryModeSelector:
     ) -> None:
         """`planner`: its own memory mode does not matter. `problem`, `fast_bf16`: as in `memory_modes`."""
         run, has_flash = planner.run, has_fast_bf16(device) if fast_bf16 is None else fast_bf16
-        self._planner = replace(planner, device_type=device.type, has_flash_attention=has_flash)
+        work = replace(planner.work, mask_keys=0) if config.compile else planner.work
+        self._planner = replace(planner, work=work, device_type=device.type, has_flash_attention=has_flash)
         largest = max(size.num_parameters for size in planner.sizes)
         round_bytes = _result_bytes(run, largest)
         self._modes = memory_modes(run, config, device, round_bytes=round_bytes, problem=problem, fast_bf16=fast_bf16)
@@ -404,6 +409,7 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
         is_sync=not run.averaging.method.has_inner_steps,
         on_gpu=on_gpu,
         masked=run.is_mixture,
+        mask_keys=0 if _needs_square_masks(run, whole) else MASK_KEYS,
         muon_values=max(map(largest_stack, hidden)) if run.train.optimizer == "muon" else 0,
         loss_tokens=CHUNK_TARGETS if has_chunked_loss(whole) else 0,
         adapters=is_adapted(whole),
@@ -414,6 +420,12 @@ def planner_of(run: RunConfig, *, on_gpu: bool, main_bytes: int, gpu_bytes: int)
     return MemoryPlanner(
         sizes, work, run, main_bytes, gpu_bytes, MemoryMode(), block_meter=BlockMeter(whole), base=base
     )
+
+
+def _needs_square_masks(run: RunConfig, skeleton: Any) -> bool:
+    has_forks = any(phase.objective not in OBJECTIVES for phase in run.all_phases())
+    window = longest_packed_row(skeleton.config)
+    return has_forks or not avoids_square_masks(skeleton) or (window is not None and window < run.train.sequence_length)
 
 
 def _result_bytes(run: RunConfig, values: int) -> int:

@@ -60,7 +60,9 @@ def test_other_uses_of_the_mask_see_its_values():
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("text", [((1, 16),), ((1, 2048),), ((1, 64), (32, 0), (-1, 64))])
+@pytest.mark.parametrize(
+    "text", [((1, 16),), ((1, 2048),), ((1, 64), (32, 0), (-1, 64)), (*((1, 8),) * 2048, (2**14, 2**14))]
+)
 def test_a_row_of_32k_tokens_allocates_a_small_part_of_its_square(text):
     row = text * (2**15 // sum(length for _, length in text))
     with torch.profiler.profile(profile_memory=True) as profile:

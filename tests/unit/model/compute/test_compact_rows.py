@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from torch.nn import functional
 from transformers import AutoConfig, AutoModelForCausalLM
 
-from swarm.model.compute import tree_attention
+from swarm.model.compute import compact_rows, packed_mask, tree_attention
 from swarm.model.compute.compact_rows import TREE_FAMILIES, compact_hidden_states
 from swarm.model.compute.segment_attention import IGNORED, model_inputs, targets_of
 from swarm.model.compute.token_tree import build_token_tree
@@ -194,3 +194,21 @@ def test_attention_in_blocks_builds_no_square_mask(family, in_blocks, monkeypatc
     monkeypatch.setattr(tree_attention, "lazy_mask", lambda *args: masks.append(lazy_mask(*args)) or masks[-1])
     check_against_full_rows(small(family), *CHATS)
     assert in_blocks and [mask.build.cache_info().currsize for mask in masks] == [0]
+
+
+def test_a_tree_whose_masks_exceed_the_plan_gives_way_to_full_rows(monkeypatch, in_blocks):
+    model = small("llama")
+    monkeypatch.setattr(compact_rows, "MASK_KEYS", 2)
+    check_against_full_rows(model, *CHATS)
+    assert in_blocks
+    monkeypatch.setattr(compact_rows, "MASK_KEYS", 0)
+    assert compact_hidden_states(model, *CHATS, positions_of(*CHATS)) is None
+
+
+@pytest.mark.parametrize("family", sorted(TREE_FAMILIES))
+def test_families_that_the_plan_gives_no_square_mask_build_none(family, monkeypatch):
+    monkeypatch.setattr(packed_mask, "GROUP_TOKENS", 8)
+    model, (tokens, segments) = small(family), CHATS
+    inputs = model_inputs(model, segments)
+    model(input_ids=tokens, use_cache=False, **inputs)
+    assert compact_rows.avoids_square_masks(model) == (not inputs["attention_mask"].build.cache_info().currsize)

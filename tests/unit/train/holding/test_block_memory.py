@@ -98,6 +98,14 @@ def plan_on_gpu(config, *, gpu_bytes, main_bytes, length=1024):
     return modes.best((0, run.fragments), "")
 
 
+@pytest.mark.parametrize(("changes", "keys"), [({}, 2048), ({"model_type": "mistral", "sliding_window": 512}, 8192)])
+def test_long_packed_rows_have_square_masks_only_beyond_a_window(changes, keys):
+    plan = plan_on_gpu(llama(1, 64, 64, 2, 2, 1024) | changes, gpu_bytes=1e12, main_bytes=10**12, length=8192)
+    planner = plan.planner.with_mode(forward_sequences=1)
+    (masks,) = [row.num_bytes for row in planner.memory_of([0], 0).rows if row.what == "attention masks"]
+    assert masks == (2 + 3) * 8192 * keys
+
+
 def test_a_small_model_on_a_large_card_gets_the_fastest_mode():
     plan = plan_on_gpu(llama(30, 576, 1536, 9, 3, 49152), gpu_bytes=24e9, main_bytes=16 * 10**9)
     assert plan.planner.memory_mode.description == "fp32 adapters on bfloat16, 32-bit moments"
