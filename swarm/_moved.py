@@ -21,6 +21,9 @@ _MOVED = {  # (old package, new package): modules
     ("", "config"): "hours",
     ("", "host"): "hub_answer installation pasted program",
     ("", "session"): "every_gpu peer_options peer_session peer_signals restart",
+    ("averaging.sync", "averaging.catch_up"): (
+        "amendment_exchange ask_credit departure download reconcile state_sync tips"
+    ),
     ("control", "session"): "service_files steering",
     ("data", "data.base"): "batch sample seeded_rng text_stream",
     ("data", "data.examples"): "chat_examples denoising example_maker few_shot objectives row_packing",
@@ -63,7 +66,7 @@ _MOVED = {  # (old package, new package): modules
 _RENAMED = {
     "averaging.reduce.pace": "averaging.reduce.trust",
     "averaging.round.patience": "averaging.round.deadlines",
-    "averaging.sync.heads": "averaging.sync.tips",
+    "averaging.sync.heads": "averaging.catch_up.tips",
     "config_access": "config.access",
     "config_data": "config.data",
     "config_lora": "config.lora",
@@ -91,7 +94,7 @@ NEW_NAMES = {
     for (old, new), modules in _MOVED.items()
     for module in modules.split()
 } | {f"swarm.{old}": f"swarm.{new}" for old, new in _RENAMED.items()}
-_REMOVED_PACKAGES = ("swarm.control", "swarm.train.life")
+_REMOVED_PACKAGES = ("swarm.averaging.sync", "swarm.control", "swarm.train.life")
 _ATTRIBUTES = {  # module: {old name: new name, preceded by its module if that is another one}
     "cli": {
         "EXAMPLE_PEER": "session.option_checks.EXAMPLE_PEER",

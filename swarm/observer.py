@@ -18,11 +18,11 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.averaging.catch_up.ask_credit import SwarmCredit
+from swarm.averaging.catch_up.download import DownloadTarget, download
+from swarm.averaging.catch_up.tips import ASK_S, choose_tip
 from swarm.averaging.state.credit import Credit
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.sync.ask_credit import SwarmCredit
-from swarm.averaging.sync.download import DownloadTarget, download
-from swarm.averaging.sync.tips import ASK_S, choose_tip
 from swarm.config import RunConfig
 from swarm.errors import NetworkError, NotAdmitted, StateError
 from swarm.host.program import default_home

@@ -13,6 +13,9 @@ from contextlib import AbstractContextManager, nullcontext
 
 import torch
 
+from swarm.averaging.catch_up.amendment_exchange import AmendmentExchange
+from swarm.averaging.catch_up.state_sync import Synchroniser
+from swarm.averaging.catch_up.tips import SwarmTokenCounter
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import Follower
@@ -27,9 +30,6 @@ from swarm.averaging.state.course import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.sync.amendment_exchange import AmendmentExchange
-from swarm.averaging.sync.state_sync import Synchroniser
-from swarm.averaging.sync.tips import SwarmTokenCounter
 from swarm.network.wire.records import Status, Tip
 
 TOKENS_REFRESH_S = 1.0

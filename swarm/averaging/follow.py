@@ -11,9 +11,9 @@ import logging
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.context import Context
 from swarm.averaging.fragment import FragmentAverager
-from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.errors import NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Tip
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 
 import torch
 
+from swarm.averaging.catch_up.download import Donor
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
@@ -17,7 +18,6 @@ from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
 from swarm.averaging.state.outer_step import outer_optimizer
-from swarm.averaging.sync.download import Donor
 
 
 class Lifecycle(enum.Enum):

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from swarm.averaging.catch_up.download import Donor
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.commits.messages import Commit, Invitation, RoundProposal
@@ -18,7 +19,6 @@ from swarm.averaging.round.deadlines import MIN_REPLY_S
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.credit import split_credit
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.sync.download import Donor
 from swarm.errors import BadMessage, NetworkError, PeerRefused
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link

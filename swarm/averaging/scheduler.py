@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from swarm.averaging.catch_up.download import LEASE_S
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.follow import STATE_ROUNDS, Follower
@@ -25,7 +26,6 @@ from swarm.averaging.round import admission
 from swarm.averaging.seats.standby import Standby
 from swarm.averaging.state import policy, scaling
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.sync.download import LEASE_S
 from swarm.errors import NetworkError, StateError
 from swarm.network.wire.records import Status
 

@@ -87,7 +87,7 @@ def summary(
     """What --json prints. Its keys are a contract; `tokens` are those in committed rounds. A peer's `versions` and
     `digests` have an entry for each fragment, null for those that it does not hold. `contributors` are all peers that
     have trained, also those that have left. Without `size`, the peers that answer are counted."""
-    from swarm.averaging.sync.tips import rank_tips
+    from swarm.averaging.catch_up.tips import rank_tips
     from swarm.ui.contributors import contributor_rows
     from swarm.ui.peer_summary import mean_reported_loss, summarise_peer
 

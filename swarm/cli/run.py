@@ -227,7 +227,7 @@ def _is_running(home: Home) -> bool:
 
 def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float) -> int:
     """The tokens trained so far. The swarm is asked if it may have continued without the owner's peer."""
-    from swarm.averaging.sync.tips import attested_tokens
+    from swarm.averaging.catch_up.tips import attested_tokens
     from swarm.observer import Observer
     from swarm.train.storage.amendment_file import kept_versions
     from swarm.ui.journal import last_progress
@@ -250,7 +250,7 @@ def _progress(home: Home, config: RunConfig, changes: Changes, timeout_s: float)
 
 def _tell_peers(home: Home, config: RunConfig, amendment: Amendment, timeout_s: float) -> _Told | None:
     """Send the amendment to all live peers. None if no peer has received it."""
-    from swarm.averaging.sync.tips import attested_tokens
+    from swarm.averaging.catch_up.tips import attested_tokens
     from swarm.observer import Observer
 
     async def tell(observer: Observer, peer_id: str) -> bool:

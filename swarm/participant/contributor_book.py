@@ -13,8 +13,8 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.sync.ask_credit import SwarmCredit
 from swarm.errors import HomeError
 from swarm.host.home import atomic_write
 from swarm.network.network import Network

@@ -23,9 +23,9 @@ from pathlib import Path
 from typing import Any
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.sync.tips import attested_tokens
 from swarm.config import SPOKEN_FORMATS, PeerConfig, RunConfig
 from swarm.errors import NetworkError
 from swarm.events import Activity, Bus, Check, Warning

@@ -20,7 +20,7 @@ EXAMPLE_PEER = "/p2p/12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"
 MIN_MEMORY_BYTES = 750_000_000
 """the size of the program itself; see host/memory.py"""
 MIN_UPLOAD_BYTES_PER_S = 50_000
-"""a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/sync/download.py)"""
+"""a newcomer requests four chunks of 256 KiB at a time, each with a timeout of 30 s (averaging/catch_up/download.py)"""
 _RANGES = {"rank": (1, 1024), "sequence_length": (8, 2**20), "batch_size": (1, 2**16), "seed": (0, 2**31 - 1)}
 
 

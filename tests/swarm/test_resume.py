@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from swarm.averaging.sync import state_sync
+from swarm.averaging.catch_up import state_sync
 from swarm.session.local_swarm import LocalPeer
 from tests.seeds import slow
 from tests.swarm.support import QUICK, InProcessPeer, Swarm, peers_in_process, wait_until, write_run
@@ -205,7 +205,7 @@ def test_a_donor_is_killed_in_the_middle_of_a_download(
 ) -> None:
     run = write_run(folder)
     run.write_text(run.read_text().replace("n_embd: 48", "n_embd: 256"))  # 54 chunks instead of 4
-    caplog.set_level(logging.INFO, logger="swarm.averaging.sync.download")
+    caplog.set_level(logging.INFO, logger="swarm.averaging.catch_up.download")
     with Swarm(folder) as swarm, peers_in_process() as make:
         victim = swarm.start_peer("--new-swarm", "--run", str(run))
         swarm.wait_for(lambda: "ready" in victim.newest, timeout_s=60, what="the first donor")

@@ -13,7 +13,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from swarm.averaging.sync.tips import rank_tips
+from swarm.averaging.catch_up.tips import rank_tips
 from swarm.cli import demo, export, monitor
 from swarm.host.home import Home
 from swarm.network.discovery import join

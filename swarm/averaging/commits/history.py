@@ -74,7 +74,7 @@ class ResultStore:
 @dataclass(frozen=True)
 class Reconciliation:
     """Which of a peer's own contributions are in another history, to which it is about to switch. Contributions are
-    named by the id of their proposal. Made by averaging/sync/reconcile.py."""
+    named by the id of their proposal. Made by averaging/catch_up/reconcile.py."""
 
     known: frozenset[str] = frozenset()
     """all contributions in this peer's own history when the two were compared; later ones were not looked at"""

@@ -10,7 +10,7 @@ the living peers on each side.
 - From format 3 on, keys that have trained next to nothing count on neither side.
 
 The two sides never both decide to move. Both stay if the winning side consists mostly of peers that joined after the
-fork; the user is then told (sync/departure.py).
+fork; the user is then told (catch_up/departure.py).
 """
 
 from __future__ import annotations

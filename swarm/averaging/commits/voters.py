@@ -57,7 +57,7 @@ class Voters:
         self._away_until = -math.inf
         """until then it may have missed versions: because it was asleep, or alone, or in another history"""
         self.is_newcomer = True
-        """this peer has not taken part yet: it follows those that it has joined (averaging/sync/tips.py)"""
+        """this peer has not taken part yet: it follows those that it has joined (averaging/catch_up/tips.py)"""
         self.sees_committee = True
         """this peer would have heard of each member of its roster's committee that is alive"""
         self.newest_committee: Collection[str] = ()

@@ -21,6 +21,8 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import TypeVar
 
+from swarm.averaging.catch_up.download import StateShape
+from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
@@ -31,8 +33,6 @@ from swarm.averaging.state.drift import NoDrift
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.sync.download import StateShape
-from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.codec import compress
 from swarm.errors import NetworkError, StateError
 from swarm.host.write_budget import WriteBudget

@@ -21,14 +21,14 @@ from collections.abc import Callable, Mapping, Sequence
 
 import torch
 
+from swarm.averaging.catch_up.download import StateShape
+from swarm.averaging.catch_up.state_sync import Synchroniser
+from swarm.averaging.catch_up.tips import attested_tokens
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
-from swarm.averaging.sync.download import StateShape
-from swarm.averaging.sync.state_sync import Synchroniser
-from swarm.averaging.sync.tips import attested_tokens
 from swarm.events import Warning
 from swarm.model.specs import FragmentSpec
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Protocol
 
+from swarm.averaging.catch_up.download import Donor
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.sync.download import Donor
 from swarm.errors import PeerRefused
 from swarm.network.wire.records import MAX_SPARES, Spare, Tip
 

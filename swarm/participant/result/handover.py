@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from swarm.averaging.catch_up.download import DownloadTarget, download
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.sync.download import DownloadTarget, download
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.events import Check, Warning

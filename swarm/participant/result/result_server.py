@@ -9,11 +9,11 @@ import asyncio
 from collections.abc import Sequence
 
 from swarm.averaging.averager import Averager
+from swarm.averaging.catch_up.download import Donor
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import CommitHistory
 from swarm.averaging.spares.serving import SpareCopies
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.sync.download import Donor
 from swarm.network.wire.records import Spare
 from swarm.train.storage.checkpoint import Checkpoint
 

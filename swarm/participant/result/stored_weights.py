@@ -7,11 +7,11 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+from swarm.averaging.catch_up.download import DownloadTarget
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state import outer_step
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import fragment_layout
-from swarm.averaging.sync.download import DownloadTarget
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.model.fragments import fragments_of

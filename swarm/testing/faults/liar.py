@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from swarm.averaging.catch_up.download import Donor
 from swarm.averaging.commits.apply import CLAIM_LIMIT
 from swarm.averaging.commits.messages import (
     Contributor,
@@ -27,7 +28,6 @@ from swarm.averaging.commits.messages import (
 )
 from swarm.averaging.state import policy
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.sync.download import Donor
 from swarm.codec import compress
 from swarm.codec.quantise import BLOCK_VALUES
 from swarm.config import SPOKEN_FORMATS

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from swarm.averaging.catch_up.departure import Departures
 from swarm.averaging.commits import apply, long_forks
 from swarm.averaging.commits.amendments import amended_state
 from swarm.averaging.commits.colleagues import Colleagues
@@ -16,7 +17,6 @@ from swarm.averaging.commits.voters import Voters
 from swarm.averaging.round.member import Member
 from swarm.averaging.state import finality, policy, rules, staleness, standing
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.sync.departure import Departures
 
 _adopt, _distrusts, _view_of, _branch = Ledger.adopt, Member._distrusts, Voters.view_of, Voters._branch
 

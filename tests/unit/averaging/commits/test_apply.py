@@ -12,6 +12,8 @@ from typing import Any
 import pytest
 import torch
 
+from swarm.averaging.catch_up.download import Donor
+from swarm.averaging.catch_up.state_sync import Synchroniser
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import (
@@ -30,8 +32,6 @@ from swarm.averaging.state.drift import Drift
 from swarm.averaging.state.global_state import initial_state
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.sync.download import Donor
-from swarm.averaging.sync.state_sync import Synchroniser
 from swarm.codec import compress
 from swarm.codec.quantise import QuantisedVector
 from swarm.config import RunConfig

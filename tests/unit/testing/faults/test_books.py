@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import torch
 
+from swarm.averaging.catch_up import state_sync
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
@@ -20,7 +21,6 @@ from swarm.averaging.round.opener import Opener
 from swarm.averaging.scheduler import RoundScheduler
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.ledger import Ledger
-from swarm.averaging.sync import state_sync
 from swarm.testing.faults.schedule import Crash, Cut, Schedule
 from swarm.testing.faults.story import outcome_of
 

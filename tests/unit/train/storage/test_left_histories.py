@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 import torch
 
+from swarm.averaging.catch_up.departure import APART_S, Departures, abandoned_tokens
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.commits.stale_work import DiscardReport
 from swarm.averaging.state.global_state import GlobalState
-from swarm.averaging.sync.departure import APART_S, Departures, abandoned_tokens
 from swarm.errors import DiskFull
 from swarm.network.wire.records import Tip
 from swarm.testing.simulated_swarm import play

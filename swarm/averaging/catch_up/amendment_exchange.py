@@ -13,11 +13,11 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from swarm.averaging.catch_up.download import DownloadTarget, download
 from swarm.averaging.commits.context import Context
 from swarm.averaging.state.course import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.sync.download import DownloadTarget, download
 from swarm.errors import NetworkError, PeerRefused, StateError
 from swarm.network.transport.incoming_requests import Answer
 from swarm.network.transport.link import Link

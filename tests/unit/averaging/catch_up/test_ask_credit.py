@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from swarm.averaging.sync import ask_credit
-from swarm.averaging.sync.ask_credit import SwarmCredit
+from swarm.averaging.catch_up import ask_credit
+from swarm.averaging.catch_up.ask_credit import SwarmCredit
 from swarm.config import RunConfig
 from swarm.errors import PeerRefused
 from swarm.network.wire.keys import Keypair

@@ -17,13 +17,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from swarm.averaging.catch_up.tips import MAX_TIP_QUERIES, peers_with_tip
 from swarm.averaging.commits import history
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.staleness import STALE_VERSIONS
-from swarm.averaging.sync.tips import MAX_TIP_QUERIES, peers_with_tip
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 

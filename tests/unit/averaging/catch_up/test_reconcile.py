@@ -9,10 +9,10 @@ from unittest import mock
 
 import pytest
 
+from swarm.averaging.catch_up.reconcile import ABSENT_RETRY_S, UNANSWERED_RETRY_S, _may_hold, reconcile_with
+from swarm.averaging.catch_up.state_sync import SWITCHING_S
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.fragment import FragmentAverager
-from swarm.averaging.sync.reconcile import ABSENT_RETRY_S, UNANSWERED_RETRY_S, _may_hold, reconcile_with
-from swarm.averaging.sync.state_sync import SWITCHING_S
 from swarm.errors import BadMessage, PeerGone, PeerRefused, StateError
 from swarm.network.wire.records import Status, Tip
 from swarm.testing.simulated_swarm import Peer

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.averaging.sync.tips import (
+from swarm.averaging.catch_up.tips import (
     ASK_S,
     MAX_TIP_QUERIES,
     AttestedTip,
@@ -109,7 +109,7 @@ def test_one_holder_is_enough_where_there_is_no_other() -> None:
 
 
 def test_a_tip_that_one_of_several_knows_is_taken_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.averaging.sync.tips.ATTEST_S", 0.0)
+    monkeypatch.setattr("swarm.averaging.catch_up.tips.ATTEST_S", 0.0)
     assert choose({"a": TIP, "b": None}, {"b": {"known": False}}) == AttestedTip(TIP, ["a"], 2)
     assert choose({}, {}) is None and choose({"a": None}, {}) is None
 

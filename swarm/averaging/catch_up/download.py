@@ -18,12 +18,12 @@ from typing import Any
 
 import torch
 
+from swarm.averaging.catch_up.ask_credit import ask_credit
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import ContributorHistory
 from swarm.averaging.state.course import NO_COURSE, ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
-from swarm.averaging.sync.ask_credit import ask_credit
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
 from swarm.network.transport.endpoint import Endpoint
 from swarm.network.wire import records

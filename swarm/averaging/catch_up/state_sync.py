@@ -12,15 +12,15 @@ import statistics
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 
+from swarm.averaging.catch_up.departure import Departures
+from swarm.averaging.catch_up.download import DownloadTarget, StateShape, download, newest_manifest
+from swarm.averaging.catch_up.reconcile import UNANSWERED_RETRY_S, reconcile_with
+from swarm.averaging.catch_up.tips import ATTEST_S, TIP_RETRY_S, choose_tip
 from swarm.averaging.commits.apply import Applier
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.history import Reconciliation
 from swarm.averaging.state.global_state import GlobalState, Manifest, Ranked, outranks
 from swarm.averaging.state.rules import rules_of
-from swarm.averaging.sync.departure import Departures
-from swarm.averaging.sync.download import DownloadTarget, StateShape, download, newest_manifest
-from swarm.averaging.sync.reconcile import UNANSWERED_RETRY_S, reconcile_with
-from swarm.averaging.sync.tips import ATTEST_S, TIP_RETRY_S, choose_tip
 from swarm.errors import NetworkError, StateError
 from swarm.events import Warning
 from swarm.network.wire.records import Tip

@@ -7,9 +7,9 @@ import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 
+from swarm.averaging.catch_up.tips import ASK_S
 from swarm.averaging.state import credit
 from swarm.averaging.state.credit import Credit
-from swarm.averaging.sync.tips import ASK_S
 from swarm.errors import NetworkError, PeerGone
 from swarm.network.discovery.peer_directory import PeerDirectory
 from swarm.network.transport.endpoint import Endpoint

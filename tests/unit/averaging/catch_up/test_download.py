@@ -15,11 +15,11 @@ from typing import Any
 import pytest
 import torch
 
+from swarm.averaging.catch_up import download as module
+from swarm.averaging.catch_up.download import ASKED_S, LEASE_S, MAX_LEASES, Donor, DownloadTarget, download
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import Entry
 from swarm.averaging.state.global_state import STATE_CHUNK_BYTES, GlobalState
-from swarm.averaging.sync import download as module
-from swarm.averaging.sync.download import ASKED_S, LEASE_S, MAX_LEASES, Donor, DownloadTarget, download
 from swarm.errors import BadMessage, NetworkError, PeerGone, PeerRefused, StateError
 from swarm.network.wire.keys import Keypair
 
