@@ -121,7 +121,7 @@ class RequestHandlers:
 
     async def _on_open(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         invitation = records.parse(Invitation, header)
-        proposal = invitation.opening
+        proposal = invitation.proposal
         fragment = self._fragment({"fragment": proposal.fragment})
         proposal.check(fragment.applier.layout.num_blocks)
         if proposal.opener != link.peer_id or self._context.keypair.peer_id not in proposal.members:
@@ -139,7 +139,7 @@ class RequestHandlers:
             await self._context.tell(proposal.opener, "coming", header, b"", COMING_S)
 
     async def _take_part(self, fragment: FragmentAverager, invitation: Invitation, link: Link) -> dict[str, Any]:
-        proposal, directory, opener = invitation.opening, self._context.directory, link.peer_id
+        proposal, directory, opener = invitation.proposal, self._context.directory, link.peer_id
         if opener not in directory.alive():  # in a crowd no peer knows all others, and only holders may open rounds
             directory.add_gossip([Contact(peer_id=opener, maddrs=[])], source=opener)
             await directory.exchange_status(opener)
@@ -182,8 +182,8 @@ class RequestHandlers:
 
     async def _on_commit(self, link: Link, header: dict[str, Any], body: bytes) -> Answer:
         commit = records.parse(Commit, header.get("commit"))
-        fragment = self._fragment({"fragment": commit.opening.fragment})
-        if commit.opening.version - fragment.ledger.state.version in (0, 1):  # others are not worth their signatures
+        fragment = self._fragment({"fragment": commit.proposal.fragment})
+        if commit.proposal.version - fragment.ledger.state.version in (0, 1):  # others are not worth their signatures
             self._context.spawn(self._consider(fragment, commit, link.peer_id))
         return {}, b""
 

@@ -95,7 +95,7 @@ class RoundScheduler:
 
     def on_status(self, peer_id: str, status: Status) -> None:
         """Handle a status from another peer."""
-        if len(status.heads) == len(status.pending) == self._context.run.fragments:
+        if len(status.tips) == len(status.pending) == self._context.run.fragments:
             for fragment in list(self._fragments.values()):
                 self._heard(fragment, peer_id, status)
 
@@ -104,7 +104,7 @@ class RoundScheduler:
         fragment.applier.voters.is_newcomer = False
         self._schedule(fragment).last_commit_at = asyncio.get_running_loop().time()
         for peer_id, status in self._context.directory.alive().items():
-            if len(status.heads) == len(status.pending) == self._context.run.fragments:
+            if len(status.tips) == len(status.pending) == self._context.run.fragments:
                 self._heard(fragment, peer_id, status)
 
     def on_commit(self, fragment: FragmentAverager, commit: Commit) -> None:
@@ -179,7 +179,7 @@ class RoundScheduler:
         return schedule
 
     def _heard(self, fragment: FragmentAverager, peer_id: str, status: Status) -> None:
-        tip, progress = status.heads[fragment.index], self._schedule(fragment).progress
+        tip, progress = status.tips[fragment.index], self._schedule(fragment).progress
         if tip is None:
             progress.forget(peer_id)
             spare = status.spare(fragment.index)
@@ -358,7 +358,7 @@ class RoundScheduler:
         """Whether every peer holds all fragments. Only then does a peer's first status after a `sync` step count all of
         its tokens."""
         return len(self._fragments) == self._context.run.fragments and not any(
-            None in status.heads for status in self._context.directory.alive().values()
+            None in status.tips for status in self._context.directory.alive().values()
         )
 
     def _select_members(self, fragment: FragmentAverager, holders: list[str]) -> list[str]:
@@ -415,4 +415,4 @@ class RoundScheduler:
 
 def _fragment_speed(status: Status) -> float:
     """Tokens per second of each fragment that a peer holds. Its status counts tokens that passed all fragments."""
-    return status.tokens_per_s * len(status.heads) / max(1, len(status.held()))
+    return status.tokens_per_s * len(status.tips) / max(1, len(status.held()))

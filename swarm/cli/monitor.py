@@ -120,8 +120,8 @@ def summary(
                 **summarise_peer(peer.status),
                 "tokens": peer.status.tokens,
                 "heard_s_ago": round(peer.heard_s_ago, 1),
-                "versions": [tip.version if tip else None for tip in peer.status.heads],
-                "digests": [tip.digest if tip else None for tip in peer.status.heads],
+                "versions": [tip.version if tip else None for tip in peer.status.tips],
+                "digests": [tip.digest if tip else None for tip in peer.status.tips],
             }
             for peer in alive
         ],

@@ -61,7 +61,7 @@ def needs_us(status: Status, tips: list[Tip | None]) -> bool:
         return False  # it has no seat, and does not follow the rounds
     both = [
         (theirs.tokens, ours.tokens, pending)
-        for theirs, ours, pending in zip(status.heads, tips, status.pending, strict=False)
+        for theirs, ours, pending in zip(status.tips, tips, status.pending, strict=False)
         if theirs is not None and ours is not None
     ]
     behind, ahead = any(theirs < ours for theirs, ours, _ in both), any(theirs > ours for theirs, ours, _ in both)

@@ -98,7 +98,7 @@ def with_outlook(
     progress, which grows more slowly than the tokens of several peers."""
     committed, pending = Counter[int](), defaultdict[int, list[int]](list)
     for status in statuses:
-        for index, (tip, tokens) in enumerate(zip(status.heads, status.pending, strict=False)):
+        for index, (tip, tokens) in enumerate(zip(status.tips, status.pending, strict=False)):
             if tip is not None:
                 committed[index] = max(committed[index], tip.tokens)
                 pending[index].append(tokens)

@@ -181,7 +181,7 @@ def page_data(
     """The data that the page shows. `blocks`: the block range of each fragment, if known. A pure function."""
     now, ready = status.progress, status.ready
     held = [set(peer.held()) for peer in statuses.values()]
-    fragments = len(blocks) or max((len(peer.heads) for peer in statuses.values()), default=0)
+    fragments = len(blocks) or max((len(peer.tips) for peer in statuses.values()), default=0)
 
     def layers(indices: Iterable[int]) -> str:
         found = [block for index in indices if index < len(blocks) for block in range(*blocks[index])]

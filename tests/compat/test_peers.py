@@ -160,7 +160,7 @@ def test_two_of_each_train_together_and_the_new_ones_go_on_in_the_new_format(rel
         def formats(of_fragment: list[Commit]) -> tuple[list[int], list[int]]:
             """Of the rounds up to the last one with a released peer, and of those after it."""
             last = max(n for n, commit in enumerate(of_fragment) if released_ids & commit.contributions.keys())
-            found = [commit.opening.format for commit in of_fragment]
+            found = [commit.proposal.format for commit in of_fragment]
             return found[: last + 1], found[last + 1 :]
 
         today.wait_for(

@@ -85,7 +85,7 @@ def train_together(folder: Path, run_file: Path, stages: list[str]) -> Together:
             peer.participant.start_averaging()
         wait_until(
             lambda: all(
-                sum(bool(s.heads) for s in p.participant.network.directory.alive().values()) == len(stages) - 1
+                sum(bool(s.tips) for s in p.participant.network.directory.alive().values()) == len(stages) - 1
                 for p in peers
             ),
             timeout_s=30,

@@ -25,7 +25,7 @@ def at_once(steps: list[Callable[[], None]]) -> None:
 
 def holders_known_to(peer: InProcessPeer) -> set[str]:
     alive = peer.participant.network.directory.alive()
-    return {peer_id for peer_id, status in alive.items() if status.heads}
+    return {peer_id for peer_id, status in alive.items() if status.tips}
 
 
 def all_know_all(peers: list[InProcessPeer]) -> bool:

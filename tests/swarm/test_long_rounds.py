@@ -40,7 +40,7 @@ def test_peers_agree_and_what_they_measure_and_export_has_learnt(tmp_path: Path)
         for peer in peers:
             peer.participant.start_averaging()
         wait_until(
-            lambda: all(any(s.heads for s in p.participant.network.directory.alive().values()) for p in peers),
+            lambda: all(any(s.tips for s in p.participant.network.directory.alive().values()) for p in peers),
             timeout_s=30,
             what="both to know each other",
         )

@@ -54,7 +54,7 @@ def test_trainers_meet_at_a_rendezvous_peer_that_never_contributes(tmp_path: Pat
 
         for peer in (rendezvous, second):
             status = peer.participant.status()
-            assert (status.role, status.heads, status.pending, status.tokens) == ("rendezvous", [], [], 0)
+            assert (status.role, status.tips, status.pending, status.tokens) == ("rendezvous", [], [], 0)
             assert not rounds(peer) and peer.participant.leave_reason() is None
             peer.participant.leave()
         assert max(rounds(one) + rounds(two) + rounds(newcomer)) == 2, "it is never a contributor"

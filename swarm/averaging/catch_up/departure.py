@@ -30,7 +30,7 @@ def abandoned_tokens(left: GlobalState, new: GlobalState, found: Reconciliation)
     if found.common == left.version:
         return 0
     missing = sum(max(0, tokens - new.credit.get(p, 0)) for p, tokens in left.credit.items() if p != OTHERS)
-    is_fork = found.common is not None or any(one.opening.version <= left.version + 1 for one in found.commits)
+    is_fork = found.common is not None or any(one.proposal.version <= left.version + 1 for one in found.commits)
     return max(missing, left.tokens - new.tokens, is_fork)
 
 

@@ -60,15 +60,15 @@ async def reconcile_with(
                 )
             found = found or applier.history.noted(version, digest)
             applier.history.note(found, digest)
-            commits |= {commit.opening.version: commit for commit in found}
+            commits |= {commit.proposal.version: commit for commit in found}
             can_tell = bool(found)
         if can_tell:
-            version, digest = version - 1, commits[version].opening.base
+            version, digest = version - 1, commits[version].proposal.base
     me = context.keypair.peer_id
 
     def has(proposal_id: str, version: int) -> bool:
         commit = commits.get(version)
-        return commit is not None and me in commit.contributions and commit.contributions[me].opening == proposal_id
+        return commit is not None and me in commit.contributions and commit.contributions[me].proposal_id == proposal_id
 
     absorbed = [key for key, made in outstanding.items() if made > version and has(key, made)]
     kept = {key: commits[outstanding[key]].kept_of(me) for key in absorbed}
@@ -156,4 +156,4 @@ async def _leading_to(
 
 def _may_hold(status: Status, fragment: int) -> bool:
     """Whether a silent peer with this last status may hold the fragment. One that was joining may have it by now."""
-    return not status.leaving and (not status.heads or status.tip(fragment) is not None)
+    return not status.leaving and (not status.tips or status.tip(fragment) is not None)

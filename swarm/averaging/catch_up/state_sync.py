@@ -223,7 +223,7 @@ class Synchroniser:
             return self._known_tips(tips)
         alive = self._context.directory.alive()
         trusted = [alive[peer_id] for peer_id in self._context.trusted if peer_id in alive]
-        if self._context.trusted and not any(status.heads or status.role == "rendezvous" for status in trusted):
+        if self._context.trusted and not any(status.tips or status.role == "rendezvous" for status in trusted):
             return {}  # they are gone, or join at this moment as well: only strangers are left
         middle = statistics.median_high(tip.tokens for tip in tips.values())
         return {peer_id: tip for peer_id, tip in tips.items() if tip.tokens <= middle}

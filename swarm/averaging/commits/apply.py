@@ -155,7 +155,7 @@ class Applier:
     def _supporters(self, commit: Commit) -> set[str]:
         """The signers, and this peer if it contributed through a subgroup."""
         share = commit.contributions.get(self._context.keypair.peer_id)
-        is_mine = share is not None and share.opening in self.ledger.outstanding()
+        is_mine = share is not None and share.proposal_id in self.ledger.outstanding()
         return set(commit.signers) | ({self._context.keypair.peer_id} if is_mine else set())
 
     async def try_apply(
@@ -190,7 +190,7 @@ class Applier:
             if self._refused[0] == commit.hash and self._refused[1] >= asked_at:
                 raise PeerRefused("nobody had its results a moment ago")  # else each task that waits asks again
             state, previous = self.ledger.state, self.ledger.previous
-            version, base = commit.opening.version, commit.opening.base
+            version, base = commit.proposal.version, commit.proposal.base
             mine = self.history.commit(version)
             if mine is not None and mine.hash == commit.hash:
                 return True
@@ -207,18 +207,18 @@ class Applier:
             ):
                 log.info("fragment %d: version %d has no majority of its contributors", self.fragment, version)
                 return False
-            if finality.is_final(self._context.run, state, commit.opening.amendment) and (
+            if finality.is_final(self._context.run, state, commit.proposal.amendment) and (
                 self._progress_of(commit, state) >= finality.max_closing_tokens(self._context.run, state)
             ):
                 return False
-            if not commit.opening.has_right_bits(self.run_at(state), state.tokens):
+            if not commit.proposal.has_right_bits(self.run_at(state), state.tokens):
                 raise BadMessage("a commit of a round with other bits a value")
-            if not commit.opening.has_right_seating(self._context.run, state):
+            if not commit.proposal.has_right_seating(self._context.run, state):
                 raise BadMessage("a commit of a round with another roster")
-            self._context.amendments.check_proposal(commit.opening, state)
+            self._context.amendments.check_proposal(commit.proposal, state)
             async with self._context.applying:
                 try:
-                    earlier = await self._context.amendments.rollback_target(commit.opening, state, source)
+                    earlier = await self._context.amendments.rollback_target(commit.proposal, state, source)
                     average = await self._gather(commit, source)
                     new_state = await asyncio.to_thread(self._step, state, commit, average, earlier)
                 except PeerRefused:
@@ -259,7 +259,7 @@ class Applier:
         """Whether the `other` commit that follows `base` may be better than this peer's newest one. As in
         fork_choice.py, votes undo neither a rollback nor the end of the run."""
         state, tokens = self.ledger.state, base.tokens + self._progress_of(other, base)
-        changes = other.opening.amendment.changes if other.opening.amendment else base.course.changes
+        changes = other.proposal.amendment.changes if other.proposal.amendment else base.course.changes
         total = finality.total_tokens(self._context.run, self._context.amendments.newest_changes([state]))
         if (changes.rollback_number, tokens >= total) < (state.course.changes.rollback_number, state.tokens >= total):
             return False
@@ -278,7 +278,7 @@ class Applier:
         def move() -> int:
             if replaces:
                 self.ledger.undo_commit()
-            proposal_id = commit.opening.id if share is None else share.opening
+            proposal_id = commit.proposal.id if share is None else share.proposal_id
             self.ledger.apply(state, proposal_id, included=bool(kept), kept=taken)
             return self._drift_age.on_commit(run, took_part=bool(kept) or me in commit.signers, replaces=replaces)
 
@@ -295,7 +295,7 @@ class Applier:
 
     async def _gather(self, commit: Commit, source: str) -> torch.Tensor:
         """The average of all parts, fp32 [numel], from the bytes that the reducers have signed for."""
-        proposal, me = commit.opening, self._context.keypair.peer_id
+        proposal, me = commit.proposal, self._context.keypair.peer_id
         if self._gets_results_pushed(proposal.id):
             # reducers send them to all members at once: what is still missing after that was lost on its way
             size = sum(self.part_bytes(proposal, part) for part in proposal.parts)
@@ -382,8 +382,8 @@ class Applier:
         new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
         if (roster := commit.roster_after(run, state.course.roster)) is not new.course.roster:
             new = replace(new, course=new.course.model_copy(update={"roster": roster}))
-        if commit.opening.amendment is not None:
-            new = amended_state(new, commit.opening.amendment, base=state, earlier=earlier)
+        if commit.proposal.amendment is not None:
+            new = amended_state(new, commit.proposal.amendment, base=state, earlier=earlier)
         new.digest  # noqa: B018 - hash here, in a worker thread
         return new
 
@@ -409,10 +409,10 @@ class Applier:
         Returns False if its newest commit did not become part of this peer's history, so that a download is needed."""
         is_there = False
         commits = await self.fetch_commits(peer_id, {"since": max(0, self.ledger.state.version - 1)})
-        bases = [commit.opening.base for commit in commits[1:]]
+        bases = [commit.proposal.base for commit in commits[1:]]
         status = self._context.directory.alive().get(peer_id)
         tip = status.tip(self.fragment) if status is not None else None
-        if commits and tip is not None and tip.version == commits[-1].opening.version:
+        if commits and tip is not None and tip.version == commits[-1].proposal.version:
             bases.append(tip.digest)
         for number, commit in enumerate(commits):
             signers = {peer_id for later in commits[number + 1 :] for peer_id in later.signers}
@@ -424,7 +424,7 @@ class Applier:
         """Commits of a peer's history, up to the one that made `tip`. Empty where it has none of them. Raises
         NetworkError."""
         commits = await self.fetch_commits(peer_id, {"to": tip.version, "digest": tip.digest})
-        if commits and commits[-1].opening.version != tip.version:
+        if commits and commits[-1].proposal.version != tip.version:
             raise BadMessage("commits that lead somewhere else")
         return commits
 
@@ -501,7 +501,7 @@ class Applier:
         self._context.emit(
             Round(
                 fragment=self.fragment,
-                version=commit.opening.version,
+                version=commit.proposal.version,
                 digest=self.ledger.state.digest,
                 contributors=len(commit.contributions),
                 tokens=commit.tokens,

@@ -121,10 +121,10 @@ class CommitHistory:
         return other
 
     def add(self, commit: Commit, digest: str) -> None:
-        self._commits[commit.opening.version] = commit
-        self.saw(commit.opening.version, digest)
-        if isinstance(older := self._commits.get(commit.opening.version - COMMITS_AT_ONCE), Commit):
-            self._commits[older.opening.version] = _Packed(older)
+        self._commits[commit.proposal.version] = commit
+        self.saw(commit.proposal.version, digest)
+        if isinstance(older := self._commits.get(commit.proposal.version - COMMITS_AT_ONCE), Commit):
+            self._commits[older.proposal.version] = _Packed(older)
         while len(self._commits) > KEPT_COMMITS:
             self._commits.popitem(last=False)
 
@@ -159,9 +159,9 @@ class CommitHistory:
     def noted(self, version: int, digest: str) -> list[Commit]:
         """The commits given to `note` that lead to this state, oldest first."""
         commits: list[Commit] = []
-        while digest in self._seen and (commit := self._seen[digest].unpack()).opening.version == version:
+        while digest in self._seen and (commit := self._seen[digest].unpack()).proposal.version == version:
             commits.insert(0, commit)
-            version, digest = version - 1, commit.opening.base
+            version, digest = version - 1, commit.proposal.base
         return commits
 
     def has_contributor(self, peer_id: str) -> bool:
@@ -200,12 +200,12 @@ class CommitHistory:
             if commit is None:
                 break
             commits.insert(0, commit)
-            version, digest = version - 1, commit.opening.base
+            version, digest = version - 1, commit.proposal.base
         return commits
 
     def remember(self, commits: Sequence[Commit], version: int, digest: str) -> None:
         """Take back what `leading_to` returned before a restart; ignored if it does not lead to this state."""
-        if [commit.opening.version for commit in commits] == list(range(version - len(commits) + 1, version + 1)):
+        if [commit.proposal.version for commit in commits] == list(range(version - len(commits) + 1, version + 1)):
             self._follow(commits, digest)
 
     def answer(self, asked: Mapping[str, Any], *, newest_format: int = SPOKEN_FORMATS[1]) -> bytes:
@@ -219,7 +219,7 @@ class CommitHistory:
             commits = self.leading_to(to, digest, include_reported=True)
         else:
             raise BadMessage("a request for commits that does not say which ones")
-        if any(commit.opening.format > newest_format for commit in commits):
+        if any(commit.proposal.format > newest_format for commit in commits):
             raise PeerRefused("these commits are of a newer format")
         return json.dumps({"commits": [commit.document for commit in commits]}, separators=(",", ":")).encode()
 
@@ -233,7 +233,7 @@ class CommitHistory:
         self._digests = OrderedDict((key, known) for key, known in self._digests.items() if key <= common)
         self._reported = {key for key in self._reported if key <= common}
         self._follow(found.commits, digest)
-        self._reported |= {commit.opening.version for commit in found.commits}
+        self._reported |= {commit.proposal.version for commit in found.commits}
         self.saw(version, digest)
 
     def _follow(self, commits: Sequence[Commit], digest: str) -> None:
@@ -244,4 +244,4 @@ class CommitHistory:
 
 def _with_digests(commits: Sequence[Commit], last: str) -> Iterator[tuple[Commit, str]]:
     """Consecutive commits, each with the digest that it made."""
-    return zip(commits, [*(commit.opening.base for commit in commits[1:]), last], strict=False)  # there may be none
+    return zip(commits, [*(commit.proposal.base for commit in commits[1:]), last], strict=False)  # there may be none

@@ -68,7 +68,7 @@ def idle_keys(run: RunConfig, state: GlobalState, found: history.Reconciliation,
         return set()
     versions = min(contributor_history.KEPT_VERSIONS, history.KEPT_COMMITS)
     tokens = _used_tokens(found.commits[-versions:])
-    forgotten_there = min(found.common or 0, found.commits[-1].opening.version - versions) if found.commits else 0
+    forgotten_there = min(found.common or 0, found.commits[-1].proposal.version - versions) if found.commits else 0
     for entry in state.contributor_history:
         if entry.version > max(state.version - versions, forgotten_there):
             tokens[entry.peer_id] = max(entry.tokens, tokens.get(entry.peer_id, 0))

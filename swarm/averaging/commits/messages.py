@@ -3,7 +3,8 @@
 A commit proves itself: the opener signs it, the reducer of each part has signed the part's result, and it names the
 digest of the version that it builds on. So any peer can pass it on.
 
-Field names are part of the wire format. There, `opening` is a proposal, `owner` a reducer and `party` a subgroup.
+Field names are part of the wire format. Code reads `opening`, `owner` and `party` through the properties `proposal`,
+`reducer` and `subgroup`.
 """
 
 from __future__ import annotations
@@ -45,6 +46,10 @@ class Part(Hashed):
     start: Block
     end: Block
     owner: MemberIndex
+
+    @property
+    def reducer(self) -> int:
+        return self.owner
 
 
 class Seating(Hashed):
@@ -122,7 +127,7 @@ class RoundProposal(Hashed):
         return self.bits == round_bits(run, tokens, crowded=self.crowded, alone=len(self.members) == 1)
 
     def reducer_of(self, part: Part) -> str:
-        return self.members[part.owner]
+        return self.members[part.reducer]
 
     @property
     def opener(self) -> str:
@@ -136,13 +141,13 @@ class RoundProposal(Hashed):
         """Raises BadMessage unless the parts cover the fragment exactly and all members are valid."""
         edges = [0, *(part.end for part in self.parts)]
         if len(set(self.members)) != len(self.members):
-            raise BadMessage("an opening names a member twice")
+            raise BadMessage("a proposal names a member twice")
         if self.seating is not None and len(set(self.seating.applicants)) != len(self.seating.applicants):
-            raise BadMessage("an opening names an applicant twice")
+            raise BadMessage("a proposal names an applicant twice")
         starts = [part.start for part in self.parts]
         if starts != edges[:-1] or edges[-1] != num_blocks or any(part.start >= part.end for part in self.parts):
-            raise BadMessage("the parts of an opening do not tile the fragment")
-        if any(part.owner >= len(self.members) for part in self.parts):
+            raise BadMessage("the parts of a proposal do not tile the fragment")
+        if any(part.reducer >= len(self.members) for part in self.parts):
             raise BadMessage("a part whose reducer is not a member")
 
 
@@ -152,6 +157,10 @@ class Invitation(Strict):
     opening: RoundProposal
     contacts: Annotated[list[Contact], Field(max_length=MAX_MEMBERS)] = []
 
+    @property
+    def proposal(self) -> RoundProposal:
+        return self.opening
+
 
 class Subgroup(Hashed):
     """Peers whose average one member contributed to a crowded round, the member included if it had trained."""
@@ -160,6 +169,10 @@ class Subgroup(Hashed):
     """id of the subgroup's own proposal"""
     tokens: Annotated[dict[PeerIdText, Tokens], Field(min_length=1, max_length=MAX_SUBGROUP_PEERS)]
 
+    @property
+    def proposal_id(self) -> str:
+        return self.opening
+
 
 class Contributor(Hashed):
     member: MemberIndex
@@ -167,11 +180,15 @@ class Contributor(Hashed):
     """of its whole subgroup, if it brings one"""
     party: Subgroup | None = None
 
+    @property
+    def subgroup(self) -> Subgroup | None:
+        return self.party
+
 
 class CommittedContribution(NamedTuple):
     """What one peer contributed to a commit."""
 
-    opening: str
+    proposal_id: str
     """id of the proposal that it contributed to: the round's or its subgroup's"""
     tokens: int
 
@@ -212,13 +229,17 @@ class Commit(Hashed):
     """of each member, signed with its tokens (`RoundProposal.is_endorsement`). Empty if no member endorses anybody"""
 
     @property
+    def proposal(self) -> RoundProposal:
+        return self.opening
+
+    @property
     def tokens(self) -> int:
         return sum(contributor.tokens for contributor in self.contributors)
 
     @cached_property
     def signers(self) -> frozenset[str]:
         """The members that have signed that they took part. In format 1 these are the opener and the reducers."""
-        proposal = self.opening
+        proposal = self.proposal
         if not proposal.rules.signs_work:
             return frozenset({proposal.opener, *(proposal.reducer_of(part) for part in proposal.parts)})
         return frozenset(
@@ -234,28 +255,29 @@ class Commit(Hashed):
         """By peer id, for every peer whose contribution is included, also through a subgroup."""
         found = {}
         for one in self.contributors:
-            if one.party is None:
-                found[self.opening.members[one.member]] = CommittedContribution(self.opening.id, one.tokens)
+            if one.subgroup is None:
+                found[self.proposal.members[one.member]] = CommittedContribution(self.proposal.id, one.tokens)
             else:
                 found |= {
-                    peer: CommittedContribution(one.party.opening, tokens) for peer, tokens in one.party.tokens.items()
+                    peer: CommittedContribution(one.subgroup.proposal_id, tokens)
+                    for peer, tokens in one.subgroup.tokens.items()
                 }
         return found
 
     def subgroup_with(self, peer_id: str) -> tuple[str, Subgroup] | None:
         """(the member that contributed for this peer, their subgroup); None: it contributed by itself or not at all."""
         for one in self.contributors:
-            if one.party is not None and peer_id in one.party.tokens:
-                return self.opening.members[one.member], one.party
+            if one.subgroup is not None and peer_id in one.subgroup.tokens:
+                return self.proposal.members[one.member], one.subgroup
         return None
 
     def kept_of(self, peer_id: str) -> KeptShares:
         """The share of this contributor's drift that is in each part of the result."""
         leader, _ = self.subgroup_with(peer_id) or (peer_id, None)
-        place = sorted(one.member for one in self.contributors).index(self.opening.members.index(leader))
+        place = sorted(one.member for one in self.contributors).index(self.proposal.members.index(leader))
         return tuple(
             KeptShare(part.start, part.end, result.kept[place] / 100 if result.kept else 1.0)
-            for part, result in zip(self.opening.parts, self.results, strict=True)
+            for part, result in zip(self.proposal.parts, self.results, strict=True)
         )
 
     @cached_property
@@ -268,7 +290,7 @@ class Commit(Hashed):
             peer_id
             for place, one in enumerate(in_order)
             if any(result.kept[place] for result in self.results)
-            for peer_id in (one.party.tokens if one.party is not None else [self.opening.members[one.member]])
+            for peer_id in (one.subgroup.tokens if one.subgroup is not None else [self.proposal.members[one.member]])
         )
 
     def counted_tokens(self, run: RunConfig, base: GlobalState) -> dict[str, int]:
@@ -282,7 +304,7 @@ class Commit(Hashed):
             return None
         used = {peer_id: self.contributions[peer_id].tokens for peer_id in self.used}
         workers = used.keys() - standing.negligible(used, run.averaging.tokens_per_round)
-        proposal = self.opening
+        proposal = self.proposal
         voters = roster.committee if roster is not None else [p for p in proposal.members if p in workers]
         votes = [bits for p, bits in zip(proposal.members, self.endorsements, strict=False) if p in voters]
         endorsed = [
@@ -294,7 +316,7 @@ class Commit(Hashed):
 
     def check(self, num_blocks: int, *, max_claim: int) -> None:
         """Check form, limits and all signatures, but not the base. Raises BadMessage."""
-        proposal = self.opening
+        proposal = self.proposal
         proposal.check(num_blocks)
         if proposal.party_of:
             raise BadMessage("a commit of a subgroup instead of a round")
@@ -313,12 +335,12 @@ class Commit(Hashed):
     @cached_property
     def _is_signed(self) -> Literal[True]:
         """Raises BadMessage if a signature is missing or wrong."""
-        proposal = self.opening
+        proposal = self.proposal
         for index, (result, part) in enumerate(zip(self.results, proposal.parts, strict=True)):
             if not result.fits(proposal, len(self.contributors)):
                 raise BadMessage("a commit with a result whose kept shares do not match its contributors")
             message = result.message(proposal.id, index, self.contributors)
-            if not verify(proposal.members[part.owner], message, bytes.fromhex(result.signature)):
+            if not verify(proposal.members[part.reducer], message, bytes.fromhex(result.signature)):
                 raise BadMessage("a commit with a result that its reducer did not sign")
         if proposal.rules.signs_work:
             self._check_signatures()
@@ -329,21 +351,21 @@ class Commit(Hashed):
 
     def _check_signatures(self) -> None:
         tokens = {contributor.member: contributor.tokens for contributor in self.contributors}
-        if len(self.signatures) != len(self.opening.members) or not all(self.signatures[member] for member in tokens):
+        if len(self.signatures) != len(self.proposal.members) or not all(self.signatures[member] for member in tokens):
             raise BadMessage("a commit without the signature of each contributor")
         endorsements = self.endorsements or [0] * len(self.signatures)
-        if len(endorsements) != len(self.signatures) or not all(map(self.opening.is_endorsement, endorsements)):
+        if len(endorsements) != len(self.signatures) or not all(map(self.proposal.is_endorsement, endorsements)):
             raise BadMessage("a commit with endorsements that do not match its members and applicants")
         for member, (signature, endorsed) in enumerate(zip(self.signatures, endorsements, strict=True)):
             if endorsed and not signature:
                 raise BadMessage("a commit with an endorsement that nobody signed")
-            message = member_message(self.opening.id, tokens.get(member, 0), endorsed)
-            if signature and not verify(self.opening.members[member], message, bytes.fromhex(signature)):
+            message = member_message(self.proposal.id, tokens.get(member, 0), endorsed)
+            if signature and not verify(self.proposal.members[member], message, bytes.fromhex(signature)):
                 raise BadMessage("a commit with a contribution that its member did not sign")
 
     def _check_subgroups(self) -> None:
-        subgroups = [(one.tokens, one.party.tokens) for one in self.contributors if one.party is not None]
-        if subgroups and not self.opening.has_subgroups:
+        subgroups = [(one.tokens, one.subgroup.tokens) for one in self.contributors if one.subgroup is not None]
+        if subgroups and not self.proposal.has_subgroups:
             raise BadMessage("a commit with a subgroup, although the round had a place for every peer")
         if any(sum(by_peer.values()) != tokens for tokens, by_peer in subgroups):
             raise BadMessage("a commit with a subgroup whose tokens do not add up")

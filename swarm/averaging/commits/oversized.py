@@ -24,7 +24,7 @@ class OversizedResult(BadMessage):
 
 def check_sizes(run: RunConfig, base: GlobalState, commit: Commit, average: torch.Tensor) -> None:
     """Raises OversizedResult. `average`: the commit's results, fp32 [numel]."""
-    proposal, tokens = commit.opening, [contributor.tokens for contributor in commit.contributors]
+    proposal, tokens = commit.proposal, [contributor.tokens for contributor in commit.contributors]
     limit = result_size.TOLERATED * result_size.size_limit(run, base, tokens)
     if limit < math.inf and (
         reducers := {

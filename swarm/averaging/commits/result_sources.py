@@ -16,7 +16,7 @@ def sources_of_part(commit: Commit, part: int, *, me: str, source: str = "") -> 
     (averaging/round/subgroup.py) each part is fetched from the leader by one peer, and by the others from that one.
     Otherwise the leader would send the whole fragment to each of six peers.
     """
-    proposal = commit.opening
+    proposal = commit.proposal
     if not proposal.crowded or me in proposal.members:
         everybody = [proposal.reducer_of(proposal.parts[part]), *proposal.members, *([source] if source else [])]
         return everybody, ""

@@ -64,9 +64,9 @@ class DriftAge:
         tokens = left.tokens - _progress(run, abandoned)
         if found.absorbed and not found.lost:  # what remains was trained during the round that has absorbed the rest
             for number, commit in enumerate(found.commits, start=1):
-                if any(share.opening in found.absorbed for share in commit.contributions.values()):
+                if any(share.proposal_id in found.absorbed for share in commit.contributions.values()):
                     tokens += _progress(run, found.commits[:number])
-                    return Position(commit.opening.version, tokens, self._base.parallelism)
+                    return Position(commit.proposal.version, tokens, self._base.parallelism)
         return Position(min(self._base.version, found.common), min(self._base.tokens, tokens), self._base.parallelism)
 
 

@@ -229,7 +229,7 @@ class Voters:
 
     def _sides(self, own: CommitHistory, state: GlobalState, tip: Manifest, found: Reconciliation) -> long_forks.Sides:
         holders, common = self._holders(), found.common or 0
-        there = self.standing_at({tip.digest, *(commit.opening.base for commit in found.commits[1:])})
+        there = self.standing_at({tip.digest, *(commit.proposal.base for commit in found.commits[1:])})
         here = {
             peer_id
             for peer_id, status in holders.items()

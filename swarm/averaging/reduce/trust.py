@@ -221,9 +221,9 @@ class Trust:
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied."""
-        members = commit.opening.members
+        members = commit.proposal.members
         tokens = {members[contributor.member]: contributor.tokens for contributor in commit.contributors}
-        self.record(tokens, version=commit.opening.version)
+        self.record(tokens, version=commit.proposal.version)
 
     def record(self, tokens: Mapping[str, int], *, version: int) -> None:
         """Remember the tokens that each peer claimed in the commit of `version`."""

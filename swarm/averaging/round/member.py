@@ -320,7 +320,7 @@ class Member:
         prepare = partial(contribution.to_encode, self._applier.run, self._layout)
         offered = await self._context.compute(prepare, num_values=self._layout.numel)
         encoded: dict[int, bytes] = {}
-        waves = policy.waves([part.owner for part in proposal.parts])
+        waves = policy.waves([part.reducer for part in proposal.parts])
         for wave in waves:
             if self._current is not current:
                 raise PeerRefused(OVER)
@@ -432,8 +432,8 @@ class Member:
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the round of its version."""
         self.reducer.on_commit(commit)
-        self._joined = {key: taken for key, taken in self._joined.items() if taken[0] > commit.opening.version}
-        if self._current is not None and self._current.proposal.version <= commit.opening.version:
+        self._joined = {key: taken for key, taken in self._joined.items() if taken[0] > commit.proposal.version}
+        if self._current is not None and self._current.proposal.version <= commit.proposal.version:
             self._leave_current()
             self.subgroup_leader.on_commit(commit)
-        self._patience.on_commit(commit.opening.opener, version=commit.opening.version)
+        self._patience.on_commit(commit.proposal.opener, version=commit.proposal.version)

@@ -80,7 +80,7 @@ class PartChecker:
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied. Call this before `trust` hears of it."""
-        before, proposal = self._applier.ledger.previous, commit.opening
+        before, proposal = self._applier.ledger.previous, commit.proposal
         is_busy = self._checking is not None and not self._checking.done()
         if is_busy or before is None or self._context.run.averaging.method.is_exact or not proposal.rules.signs_work:
             return
@@ -112,7 +112,7 @@ class PartChecker:
         return max(chosen)[-1] if chosen else None
 
     async def _check(self, commit: Commit, index: int, before: _Before) -> None:
-        reducer, reputation = commit.opening.reducer_of(commit.opening.parts[index]), self._context.reputation
+        reducer, reputation = commit.proposal.reducer_of(commit.proposal.parts[index]), self._context.reputation
         try:
             if await self._is_made_again(commit, index, before):
                 reputation.passed(reducer)
@@ -127,7 +127,7 @@ class PartChecker:
     async def _is_made_again(self, commit: Commit, index: int, before: _Before) -> bool:
         """Returns True if the recomputed result matches, and False if it cannot be checked. Raises WrongWork if it
         differs, and NetworkError if the reducer does not provide all inputs."""
-        proposal, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
+        proposal, part, result = commit.proposal, commit.proposal.parts[index], commit.results[index]
         data = self._context.results.get(result.hash)
         work = await self._fetch(commit, index) if data is not None else None
         if data is None or work is None:
@@ -165,7 +165,7 @@ class PartChecker:
 
     async def _fetch(self, commit: Commit, index: int) -> _Work | None:
         """All that a result was made from. None: this peer does not know where the feedback comes from."""
-        proposal, part, result = commit.opening, commit.opening.parts[index], commit.results[index]
+        proposal, part, result = commit.proposal, commit.proposal.parts[index], commit.results[index]
         reducer, num_blocks = proposal.reducer_of(part), part.end - part.start
 
         async def ask(item: str | int, *, size: int = 0, data_hash: str = "") -> Answer:
@@ -190,7 +190,7 @@ class PartChecker:
         header, _ = await ask("worksheet")
         worksheet = records.parse(Worksheet, header.get("worksheet"))
         contributors = contributors_of({one.member: one.tokens for one in commit.contributors})
-        if worksheet.hash != result.worksheet or (worksheet.opening, worksheet.part) != (proposal.id, index):
+        if worksheet.hash != result.worksheet or (worksheet.proposal_id, worksheet.part) != (proposal.id, index):
             raise WrongWork("its worksheet differs from the signed one")
         if not len(worksheet.contributions) == len(worksheet.believed) == len(contributors):
             raise WrongWork("its contributors differ from the commit's")

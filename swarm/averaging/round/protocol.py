@@ -76,7 +76,7 @@ class FragmentRounds:
 
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: end the rounds of its version."""
-        proposal = commit.opening
+        proposal = commit.proposal
         if (seconds := self.member.seconds_in(proposal.id)) is not None:
             self._recent_s.append(seconds)
             if proposal.has_roster and proposal.opener != self._me:  # a seat opens too few rounds to learn from its own

@@ -314,24 +314,24 @@ class PartReducer:
     def on_commit(self, commit: Commit) -> None:
         """A commit was applied: keep the feedback of this peer's parts in it, and drop all proposals of its version."""
         self.trust.on_commit(commit)
-        gathered = self._gathered.get(commit.opening.id)
+        gathered = self._gathered.get(commit.proposal.id)
         if gathered is not None:
             contributors = contributors_of({c.member: c.tokens for c in commit.contributors})
             made = {
                 (part.start, part.end): reduced
-                for index, part in enumerate(commit.opening.parts)
+                for index, part in enumerate(commit.proposal.parts)
                 if (reduced := gathered.results.get((index, contributors))) is not None
             }
             if made:
                 self._feedback = {
-                    span: Feedback(reduced.left, commit.opening.version, reduced.worksheet)
+                    span: Feedback(reduced.left, commit.proposal.version, reduced.worksheet)
                     for span, reduced in made.items()
                     if reduced.left is not None
                 }
-            self.archive.on_commit(commit.opening.id)
-        for key in [key for key, other in self._gathered.items() if other.proposal.version <= commit.opening.version]:
+            self.archive.on_commit(commit.proposal.id)
+        for key in [key for key, other in self._gathered.items() if other.proposal.version <= commit.proposal.version]:
             del self._gathered[key]
-            if key != commit.opening.id:
+            if key != commit.proposal.id:
                 self.archive.drop(key)
 
     async def _comes_to(self, condition: Callable[[], bool], limit_s: float) -> bool:

@@ -48,6 +48,10 @@ class Worksheet(Hashed):
     """of the quantisation error that this result leaves"""
 
     @property
+    def proposal_id(self) -> str:
+        return self.opening
+
+    @property
     def hash(self) -> str:
         return hashlib.sha256(canonical_bytes(self)).hexdigest()
 
@@ -91,8 +95,8 @@ def committed_result(
     return next(
         (
             result
-            for result, other in zip(commit.results, commit.opening.parts, strict=True)
-            if (other.start, other.end, commit.opening.reducer_of(other)) == (part.start, part.end, reducer)
+            for result, other in zip(commit.results, commit.proposal.parts, strict=True)
+            if (other.start, other.end, commit.proposal.reducer_of(other)) == (part.start, part.end, reducer)
             and result.worksheet == worksheet.hash
         ),
         None,
@@ -138,10 +142,10 @@ class WorkArchive:
 
     def drop(self, proposal_id: str) -> None:
         """Drop the work of a proposal that has failed or expired."""
-        self._works = {key: work for key, work in self._works.items() if work.worksheet.opening != proposal_id}
+        self._works = {key: work for key, work in self._works.items() if work.worksheet.proposal_id != proposal_id}
 
     def on_commit(self, proposal_id: str) -> None:
-        if any(work.worksheet.opening == proposal_id for work in self._works.values()):
+        if any(work.worksheet.proposal_id == proposal_id for work in self._works.values()):
             now = asyncio.get_running_loop().time()
             self._ends_at[proposal_id] = now + KEPT_S, now + LONGEST_KEPT_S
             self._context.spawn(self._drop_later(proposal_id))
@@ -158,7 +162,7 @@ class WorkArchive:
         work = self._works.get(str(header.get("worksheet")))
         if work is None:
             raise PeerRefused("this peer no longer has that worksheet")
-        if work.worksheet.opening in self._ends_at:
-            _, latest = self._ends_at[work.worksheet.opening]
-            self._ends_at[work.worksheet.opening] = asyncio.get_running_loop().time() + KEPT_S, latest
+        if work.worksheet.proposal_id in self._ends_at:
+            _, latest = self._ends_at[work.worksheet.proposal_id]
+            self._ends_at[work.worksheet.proposal_id] = asyncio.get_running_loop().time() + KEPT_S, latest
         return work.answer(header.get("item"))

@@ -100,7 +100,7 @@ class RosterWatch:
             heard_at=now,
             is_own=True,
             is_confirmed=not is_first,
-            patience_s=patience_s(self._context.run, commit.opening.push_s if commit is not None else 0.0),
+            patience_s=patience_s(self._context.run, commit.proposal.push_s if commit is not None else 0.0),
         )
         before = self.applier.roster_before
         if commit is not None and before is not None:

@@ -37,7 +37,7 @@ class RosterNotice(Strict):
 
     @property
     def version(self) -> int:
-        return self.commit.opening.version
+        return self.commit.proposal.version
 
     def encode(self) -> bytes:
         """Compressed, since it repeats peer ids and is most of what a waiting peer sends."""
@@ -53,7 +53,7 @@ class RosterNotice(Strict):
 
     def check(self, run: RunConfig, fragment: int) -> None:
         """Check form and signatures, but not who the signers are. Raises BadMessage."""
-        proposal = self.commit.opening
+        proposal = self.commit.proposal
         if proposal.fragment != fragment or proposal.seating is None or proposal.seating.roster != self.roster.hash:
             raise BadMessage("a notice whose commit was made for another fragment or under another roster")
         self.commit.check(proposal.parts[-1].end, max_claim=max_claimed_tokens(run))
@@ -104,7 +104,7 @@ def patience_s(run: RunConfig, push_s: float = 0.0) -> float:
 
 
 def view_of_notice(run: RunConfig, notice: RosterNotice, now: float) -> RosterView:
-    commit, proposal = notice.commit, notice.commit.opening
+    commit, proposal = notice.commit, notice.commit.proposal
     assert proposal.seating is not None
     after = commit.roster_after(run, notice.roster)
     claims = {peer_id: commit.contributions[peer_id].tokens for peer_id in commit.used}

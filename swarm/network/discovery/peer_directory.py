@@ -205,7 +205,7 @@ class PeerDirectory(PeerTable):
                 self.add_record(peer_id, status.maddrs, status.reach)
         self._endpoint.hints["depth"] = self._dht.peer_records(self._run_id).depth
         if self.is_crowded() and not (mine := self._my_status()).stands_by:
-            holders = await self._holders.find(fragments_to_look_up(mine.held(), len(mine.heads)))
+            holders = await self._holders.find(fragments_to_look_up(mine.held(), len(mine.tips)))
             self._listed_holders = {contact.peer_id for contact in holders}
             for contact in holders:
                 self.add_record(contact.peer_id, contact.maddrs, contact.reach)
@@ -288,7 +288,7 @@ class PeerDirectory(PeerTable):
         if self._kept is None:
             return
         mine, me = self._my_status(), self._endpoint.peer_id
-        wanted = set(fragments_to_look_up(mine.held(), len(mine.heads)))
+        wanted = set(fragments_to_look_up(mine.held(), len(mine.tips)))
         alive, candidates = self.alive(), self._known.keys() - self._kept
 
         def rank(peer_id: str) -> tuple[bool, bytes]:

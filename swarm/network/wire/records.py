@@ -124,6 +124,10 @@ class Spare(Strict):
     fragment: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]
     head: Tip
 
+    @property
+    def tip(self) -> Tip:
+        return self.head
+
 
 Formats = Annotated[list[Annotated[int, Field(ge=1, le=10_000)]], Field(min_length=2, max_length=2)]
 """the lowest and the highest format that a peer speaks"""
@@ -205,17 +209,22 @@ class Status(Strict):
         later = ("formats", "abstains", "caught", "text", "duty", "notices")
         return self.model_copy(update={key: Status.model_fields[key].default for key in later})
 
+    @property
+    def tips(self) -> list[Tip | None]:
+        """The tip of each fragment, or None. `heads` is its name on the wire."""
+        return self.heads
+
     def tip(self, fragment: int) -> Tip | None:
         """The tip of a fragment; None if this peer does not hold it."""
-        return self.heads[fragment] if fragment < len(self.heads) else None
+        return self.tips[fragment] if fragment < len(self.tips) else None
 
     def spare(self, fragment: int) -> Tip | None:
         """The tip of the spare copy of a fragment on this peer's disk; None if it has none."""
-        return next((spare.head for spare in self.spares if spare.fragment == fragment), None)
+        return next((spare.tip for spare in self.spares if spare.fragment == fragment), None)
 
     def held(self) -> dict[int, Tip]:
         """The fragments that this peer holds -> their tips."""
-        return {index: tip for index, tip in enumerate(self.heads) if tip is not None}
+        return {index: tip for index, tip in enumerate(self.tips) if tip is not None}
 
 
 class Contact(Strict):

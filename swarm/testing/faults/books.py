@@ -262,7 +262,7 @@ class InvariantChecker:
         )
         check_move(peer.around.run, name, left, new, peer.averager.changes())
         is_decided_by_owner = new.course.rollback_tokens != left.course.rollback_tokens or peer.averager.is_complete()
-        apart = sorted(ours, key=lambda commit: commit.opening.version)[1:]  # both sides may be in the first one
+        apart = sorted(ours, key=lambda commit: commit.proposal.version)[1:]  # both sides may be in the first one
         if (
             rules_of(peer.around.run).is_protected
             and len(ours) > SHORT_FORK_VERSIONS
@@ -276,7 +276,9 @@ class InvariantChecker:
         is_backed = any(commit.signers - self.liars for commit in theirs)  # by honest members that had no tokens
         if self._workers(ours) and theirs and not self._workers(theirs) and not is_backed:
             raise Broken(f"{name} leaves its history for one on which only liars have worked")
-        mine = [self.offers[share.opening, peer.id] for commit in ours if (share := commit.contributions.get(peer.id))]
+        mine = [
+            self.offers[share.proposal_id, peer.id] for commit in ours if (share := commit.contributions.get(peer.id))
+        ]
         # of a contribution that was used in part, that part of its quantised values returns to the drift
         peer.has_estimated_drift |= any(offer.held_back is not None for offer in mine)
         remembered = min(history.KEPT_COMMITS, history.COMMITS_AT_ONCE)
@@ -290,13 +292,13 @@ class InvariantChecker:
         is_forgotten = max(len(ours), len(theirs)) >= remembered or len(mine) > (ledger._absorbed.maxlen or 0)
         is_forgotten |= bool(mine) and peer.account != peer.process.name  # a pause keeps no committed contributions
         discarded_at = self.discarded_at.get((name, new.fragment), -1)
-        is_forgotten |= any(commit.opening.version <= discarded_at + 1 for commit in [*ours, *theirs])
+        is_forgotten |= any(commit.proposal.version <= discarded_at + 1 for commit in [*ours, *theirs])
         if is_forgotten or (name, new.fragment) in self.forgone:
             self._write_off(peer, ledger)
 
     def limited_members(self, commit: Commit) -> list[str]:
         """The honest contributors, besides the opener, of which only a part was used."""
-        others = sorted(commit.contributions.keys() - self.liars - {commit.opening.opener})
+        others = sorted(commit.contributions.keys() - self.liars - {commit.proposal.opener})
         return [peer_id for peer_id in others if any(0 < one.share < 1 for one in commit.kept_of(peer_id))]
 
     def _workers(self, commits: list[Commit]) -> set[str]:
@@ -314,32 +316,32 @@ class InvariantChecker:
         self.say(
             peer,
             (
-                f"applies {commit.opening.id[:6]}: version {commit.opening.version}, {commit.tokens} tokens of "
-                f"{len(commit.contributions)}, base {commit.opening.base[:6]} -> {state.digest[:6]}, "
+                f"applies {commit.proposal.id[:6]}: version {commit.proposal.version}, {commit.tokens} tokens of "
+                f"{len(commit.contributions)}, base {commit.proposal.base[:6]} -> {state.digest[:6]}, "
                 f"pending {applier.ledger.pending_tokens}"
             ),
         )
         if commit.used - self.liars - {peer.id}:
             self.accompanied.add(peer.id)
         share, key = commit.contributions.get(peer.id), (peer.account, applier.fragment)
-        is_discarded = share is not None and (share.opening, peer.id) in self.discarded_offers.get(key, ())
+        is_discarded = share is not None and (share.proposal_id, peer.id) in self.discarded_offers.get(key, ())
         if is_discarded or state.version <= self.discarded_at.get(key, -1) + 1:
             self._write_off(peer, applier.ledger)  # this commit, or one that it replaces, predates the discard
         self._check_kept(peer, commit)
         self.check(peer, applier.fragment)
 
     def _step(self, peer: Peer, commit: Commit, base: GlobalState, state: GlobalState) -> Step:
-        proposal = commit.opening
+        proposal = commit.proposal
         before = self.steps.get(proposal.base)
         own = dict(before.own) if before is not None else {}
         proposals = dict(before.proposals) if before is not None else {}
         offers = {}
         for peer_id, share in commit.contributions.items():
-            offer = self.offers.get((share.opening, peer_id))
+            offer = self.offers.get((share.proposal_id, peer_id))
             if offer is None or offer.tokens != share.tokens:
                 raise Broken(f"I2: version {proposal.version} has {share.tokens} tokens that nobody offered")
             own[offer.process] = own.get(offer.process, 0) + offer.tokens
-            proposals[offer.process] = (*proposals.get(offer.process, ()), share.opening)
+            proposals[offer.process] = (*proposals.get(offer.process, ()), share.proposal_id)
             offers[peer_id] = offer
         counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         if rules_of(peer.around.run).requires_standing:
@@ -358,7 +360,7 @@ class InvariantChecker:
 
     def _check_results(self, commit: Commit, offers: dict[str, Offer], trusted: list[str]) -> None:
         tokens = {peer_id: offer.tokens for peer_id, offer in offers.items()}
-        for part, result in zip(commit.opening.parts, commit.results, strict=True):
+        for part, result in zip(commit.proposal.parts, commit.results, strict=True):
             span = slice(part.start * BLOCK_VALUES, part.end * BLOCK_VALUES)
             values = {peer_id: offer.contribution.absorbed_values()[span] for peer_id, offer in offers.items()}
             data, _ = reduce_part(
@@ -370,7 +372,7 @@ class InvariantChecker:
                 weighting=robust.plain(policy.contribution_shares(tokens, {}, trusted)),
             )
             if hashlib.sha256(data).hexdigest() != result.hash:
-                raise Broken(f"I2: version {commit.opening.version} is not the average of what its members offered")
+                raise Broken(f"I2: version {commit.proposal.version} is not the average of what its members offered")
 
     def check(self, peer: Peer, fragment: int, *, weights: bool = False) -> None:
         """I2 of one process. Raises Broken."""
@@ -394,11 +396,11 @@ class InvariantChecker:
     def _check_kept(self, peer: Peer, commit: Commit) -> None:
         """What reducers did not use of a contribution is still in the drift, unless they used none for many rounds."""
         share = commit.contributions.get(peer.id)
-        offer = self.offers[share.opening, peer.id] if share is not None else None
+        offer = self.offers[share.proposal_id, peer.id] if share is not None else None
         if offer is not None and offer.process == peer.account and offer.kept is not None:
             used = {one for one in commit.kept_of(peer.id) if 0 < one.share < 1}
             if used != {one for one in offer.kept if 0 < one.share < 1}:
-                version = commit.opening.version
+                version = commit.proposal.version
                 raise Broken(f"I2: {offer.process} has taken more off its drift than version {version} has used")
 
     def _check_weights(self, peer: Peer, fragment: int, step: Step | None) -> None:

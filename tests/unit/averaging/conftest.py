@@ -111,7 +111,7 @@ def signed_commit() -> Callable[..., Commit]:
         ]
         results = []
         for index, (part, content) in enumerate(zip(parts, contents, strict=True)):
-            key = KEYS[members[part.owner] if result_keys is None else result_keys[index]]
+            key = KEYS[members[part.reducer] if result_keys is None else result_keys[index]]
             digest = hashlib.sha256(content).hexdigest()
             signature = key.sign(result_message(proposal.id, index, contributors, digest)).hex()
             results.append(PartResult(hash=digest, signature=signature))

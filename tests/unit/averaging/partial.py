@@ -96,7 +96,7 @@ def check_rounds(world: World) -> None:
             ids = {holder.id for holder in world.peers.values() if index in holder.ever_held}
             for version in range(1, fragment.ledger.state.version + 1):
                 commit = fragment.applier.history.commit(version)
-                assert commit is None or set(commit.opening.members) <= ids, (index, version)
+                assert commit is None or set(commit.proposal.members) <= ids, (index, version)
 
 
 async def settle(world: World, *, limit_s: float = 120.0) -> None:

@@ -136,7 +136,7 @@ def test_an_opener_that_believes_otherwise_gets_a_refusal_and_its_round_all_the_
             [peers[0].id, gone.id], [peers[0].id, gone.id, opener.id]
         )
         assert commit is not None and opener.id in commit.contributions and peers[0].id not in commit.contributions
-        assert all(commit.opening.reducer_of(part) != peers[0].id for part in commit.opening.parts)
+        assert all(commit.proposal.reducer_of(part) != peers[0].id for part in commit.proposal.parts)
         await asyncio.sleep(2)
         assert opener.tip_of(2) == gone.tip_of(2) and opener.averager.pending() == [0, 0, 0]
 
@@ -162,7 +162,7 @@ def test_peers_of_format_1_are_refused_commits_that_they_cannot_read(
 
     async def story(peers: list[Peer]) -> None:
         first, second = (signed_commit(fragment=0, version=version, base="b" * 64) for version in (1, 2))
-        newer = second.opening.model_copy(update={"format": 2})
+        newer = second.proposal.model_copy(update={"format": 2})
         history = fragment_of(peers[0], 0).applier.history
         history.add(first, "b" * 64)
         answer = peers[0].methods["commits"]
@@ -195,7 +195,7 @@ def test_statuses_have_an_entry_a_fragment_of_the_run(tell: Callable[[Story], No
     async def story(peers: list[Peer]) -> None:
         for peer, held in zip(peers, ({0}, {0, 1}, {1, 2}, {2}), strict=True):
             status = peer.status()
-            assert len(status.heads) == len(status.pending) == 3
+            assert len(status.tips) == len(status.pending) == 3
             assert set(status.held()) == held == set(peer.averager.held())
             assert [status.tip(i) is None for i in range(4)] == [i not in held for i in range(4)]
             assert [tokens > 0 for tokens in status.pending] == [i in held for i in range(3)]

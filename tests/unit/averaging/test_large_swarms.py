@@ -112,7 +112,7 @@ def test_a_small_fragment_with_few_reducers_gets_a_commit(
     async def story() -> None:
         commit = await one_round(make_swarm(dataclasses.replace(make_run(), format=format), count=count, values=values))
         assert commit is not None and len(commit.contributions) == count
-        assert 2 * len({part.owner for part in commit.opening.parts}) < count
+        assert 2 * len({part.reducer for part in commit.proposal.parts}) < count
 
     play(story())
 

@@ -31,7 +31,7 @@ def make_wrong(peer, monkeypatch):
 
 def reducers_since(peer, version):
     commits = applier_of(peer).history.since(version, limit=100)
-    return {commit.opening.reducer_of(part) for commit in commits for part in commit.opening.parts}
+    return {commit.proposal.reducer_of(part) for commit in commits for part in commit.proposal.parts}
 
 
 def test_a_key_without_tokens_reduces_nothing():

@@ -51,7 +51,7 @@ def own_only(peer: Peer, fragment: int, others: list[Peer]) -> int:
         for commit in mine
         if commit.hash not in known
         for c in commit.contributors
-        if commit.opening.members[c.member] == peer.id
+        if commit.proposal.members[c.member] == peer.id
     ]
     return peer.averager.pending()[fragment] + sum(unseen)
 

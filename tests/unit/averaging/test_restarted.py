@@ -64,7 +64,7 @@ def test_an_averager_goes_on_with_what_another_one_knew(tell: Tell) -> None:
         new._fragments[0].ledger.state = states[0]
         new.remember(old.commits(states))
         known = new._fragments[0].applier.history
-        assert [commit.opening.version for commit in known.since(0, limit=9)] == [1, 2]
+        assert [commit.proposal.version for commit in known.since(0, limit=9)] == [1, 2]
         assert known.commit(2) == old._fragments[0].applier.history.commit(2)
 
     tell(story)

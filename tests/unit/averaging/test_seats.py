@@ -220,7 +220,7 @@ def test_idle_keys_displace_nobody_and_do_not_keep_newcomers_out():
             tried.update(idle.intersection(roster.with_role("trainer")))
         assert tried and len(voters) >= 7
         for commit in applier_of(swarm.peers[0]).history.since(2, limit=99):
-            assert idle.isdisjoint(map(commit.opening.reducer_of, commit.opening.parts))
+            assert idle.isdisjoint(map(commit.proposal.reducer_of, commit.proposal.parts))
 
     BROKEN.clear()
     play(story, random.Random(0))
@@ -299,7 +299,7 @@ def test_a_minority_cannot_bring_in_its_friends():
         for _ in range(8):
             await swarm.advance(1)
             assert friend not in swarm.roster().peers
-        proposed = [c for c in applier_of(owner).history.since(1, limit=99) if friend in c.opening.seating.applicants]
+        proposed = [c for c in applier_of(owner).history.since(1, limit=99) if friend in c.proposal.seating.applicants]
         assert proposed and all(commit.endorsements[0] == 1 for commit in proposed)
 
     play_seats(story)

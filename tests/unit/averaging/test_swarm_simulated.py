@@ -87,7 +87,7 @@ def held_by(peer: Peer, others: list[Peer]) -> int:
         for version in versions
         if (commit := applier.history.commit(version)) is not None and commit.hash not in known
     ]
-    own = [c.tokens for commit in unseen for c in commit.contributors if commit.opening.members[c.member] == peer.id]
+    own = [c.tokens for commit in unseen for c in commit.contributors if commit.proposal.members[c.member] == peer.id]
     return peer.averager.pending()[0] + sum(own)
 
 
@@ -296,7 +296,7 @@ def test_who_has_no_place_in_a_round_comes_with_a_member(
         first = next(iter(world.peers.values()))
         history = first.averager._fragments[0].applier.history
         commits = [history.commit(version) for version in range(1, first.tip[0] + 1)]
-        assert len(commits) > 8 and all(commit is not None and len(commit.opening.members) <= 4 for commit in commits)
+        assert len(commits) > 8 and all(commit is not None and len(commit.proposal.members) <= 4 for commit in commits)
         turns = {
             peer: sum(commit is not None and peer in commit.contributions for commit in commits) for peer in world.peers
         }

@@ -155,7 +155,7 @@ def test_a_status_has_none_for_the_fragments_that_its_peer_does_not_hold():
     assert set(status.held()) == {1, 2} and status.held()[1] == status.tip(1) == parse(Tip, tip)
     assert [status.tip(index) for index in (0, 3, 4, 10**6)] == [None] * 4
     again = parse(Status, json.loads(json.dumps(status.model_dump(exclude_defaults=True))))
-    assert again == status and again.heads[0] is None, "as it travels"
+    assert again == status and again.tips[0] is None, "as it travels"
     assert parse(Status, SMALLEST).held() == parse(Status, {**SMALLEST, "heads": [None] * 4}).held() == {}
 
 

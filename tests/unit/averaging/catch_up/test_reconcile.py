@@ -85,7 +85,7 @@ def test_what_came_after_the_fork_is_lost_and_no_more(tell: Tell, together: int,
         assert set(found.lost) == {key for key, version in recent.items() if version > together}
         assert len(found.lost) == apart and not found.absorbed and found.known == recent.keys()
         assert found.common == together
-        assert [commit.opening.version for commit in found.commits] == list(range(together + 1, together + apart + 1))
+        assert [commit.proposal.version for commit in found.commits] == list(range(together + 1, together + apart + 1))
 
     tell(story)
 
@@ -417,10 +417,10 @@ def test_a_contribution_that_the_others_committed_after_the_cut_is_found(tell: T
         await asyncio.sleep(1)
         assert away.tip[0] == 0 and away.averager.pending() == [100]
         found = await fates(away, others[0], others)
-        assert found.absorbed == (commit.opening.id,) and not found.lost and found.common == 0
+        assert found.absorbed == (commit.proposal.id,) and not found.lost and found.common == 0
         assert await held(away).applier.adopt(held(others[0]).ledger.state, found)
         assert away.tip == others[0].tip and away.averager.pending() == [0]
-        assert held(away).ledger.recent() == {commit.opening.id: 1}
+        assert held(away).ledger.recent() == {commit.proposal.id: 1}
 
     tell(story)
 
@@ -435,9 +435,9 @@ def test_its_history_is_the_new_one_from_the_fork_on(tell: Tell) -> None:
         for version in range(1, 5):
             one, other = ours.commit(version), theirs.commit(version)
             assert one is not None and other is not None and one.hash == other.hash
-            assert version == 4 or ours.includes(version, theirs.since(version, limit=1)[0].opening.base)
-        assert ours.attests(4, many[0].tip[1]) and ours.attests(2, theirs.since(2, limit=1)[0].opening.base)
-        assert not ours.attests(3, theirs.since(3, limit=1)[0].opening.base), "it has not had that state itself"
+            assert version == 4 or ours.includes(version, theirs.since(version, limit=1)[0].proposal.base)
+        assert ours.attests(4, many[0].tip[1]) and ours.attests(2, theirs.since(2, limit=1)[0].proposal.base)
+        assert not ours.attests(3, theirs.since(3, limit=1)[0].proposal.base), "it has not had that state itself"
 
     tell(story)
 

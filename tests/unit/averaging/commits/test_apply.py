@@ -188,7 +188,7 @@ def play(scene: Coroutine[Any, Any, None]) -> None:
 async def consider(commit: Commit, *peers: Peer) -> list[bool]:
     """The peers hear only the members of that round meanwhile; others would vote against it."""
     for peer in peers:
-        peer.unheard = peer.swarm.keys() - commit.opening.members
+        peer.unheard = peer.swarm.keys() - commit.proposal.members
     applied = [await peer.applier.try_apply(commit) for peer in peers]
     for peer in peers:
         peer.unheard.clear()
@@ -228,7 +228,7 @@ def test_commits_that_lead_nowhere_are_left(peers: list[Peer]) -> None:
         forged = second.model_copy(update={"signature": first.signature})
         with pytest.raises(BadMessage):
             await b.applier.try_apply(forged)
-        claimed = make_commit(a.key, second.opening, [Contributor(member=0, tokens=10**6)], second.results)
+        claimed = make_commit(a.key, second.proposal, [Contributor(member=0, tokens=10**6)], second.results)
         with pytest.raises(BadMessage, match="too many tokens"):
             await b.applier.try_apply(claimed)
         assert b.tip[0] == 1

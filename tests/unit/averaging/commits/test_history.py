@@ -50,7 +50,7 @@ def test_who_is_started_again_remembers_what_led_to_its_state(signed_commit: Mak
     for version in range(1, 40):
         before.add(signed_commit(version=version, base=digests[version - 1]), digests[version])
     saved = before.leading_to(38, digests[38])
-    assert [commit.opening.version for commit in saved] == list(range(39 - COMMITS_AT_ONCE, 39))
+    assert [commit.proposal.version for commit in saved] == list(range(39 - COMMITS_AT_ONCE, 39))
     after.saw(38, digests[38])
     after.remember(saved, 38, digests[38])
     assert after.since(38 - COMMITS_AT_ONCE, limit=99) == saved == after.leading_to(38, digests[38])
@@ -79,7 +79,7 @@ def test_history_is_bounded_and_keeps_the_newest(signed_commit: MakeCommit) -> N
     history = CommitHistory()
     commit = signed_commit()
     for version in range(1, KEPT_COMMITS * 6):
-        proposal = commit.opening.model_copy(update={"version": version})
+        proposal = commit.proposal.model_copy(update={"version": version})
         history.add(commit.model_copy(update={"opening": proposal}), f"{version:064x}")
     last = KEPT_COMMITS * 6 - 1
     assert len(history.since(last - KEPT_COMMITS, limit=10**6)) == KEPT_COMMITS
@@ -102,7 +102,7 @@ def test_commits_of_other_histories_stay_within_their_bytes(signed_commit: MakeC
     history, commits = CommitHistory(), [signed_commit(version=n, base=f"{n}" * 64) for n in range(1, 6)]
     monkeypatch.setattr("swarm.averaging.commits.history.SEEN_BYTES", 2.5 * len(json.dumps(commits[0].document)))
     history.note(commits, "a" * 64)
-    assert [commit.opening.version for commit in history.noted(5, "a" * 64)] == [4, 5]
+    assert [commit.proposal.version for commit in history.noted(5, "a" * 64)] == [4, 5]
 
 
 def test_a_replaced_commit_is_forgotten(signed_commit: MakeCommit) -> None:
@@ -134,7 +134,7 @@ def test_what_is_common_to_both_is_still_attested_and_what_is_new_is_known(signe
     assert not history.attests(4, "a" * 64), "what others say of the way there is not attested"
     assert not history.copy().attests(4, "a" * 64)
     assert not history.includes(4, "4" * 64) and not history.attests(6, "6" * 64) and history.commit(6) is None
-    assert [commit.opening.version for commit in history.since(0, limit=9)] == [1, 2, 3, 4, 5]
+    assert [commit.proposal.version for commit in history.since(0, limit=9)] == [1, 2, 3, 4, 5]
     assert history.since(3, limit=9) == list(new)
 
 

@@ -42,24 +42,24 @@ def test_a_sound_commit_passes_and_survives_the_wire(signed_commit: MakeCommit, 
     for push_s in (7.25, 10.0, 1 / 3, 600.0):
         commit = signed_commit(push_s=push_s)
         again = received(over_the_wire(commit))
-        assert again == commit and again.hash == commit.hash and again.opening.id == commit.opening.id
+        assert again == commit and again.hash == commit.hash and again.proposal.id == commit.proposal.id
     assert commit.tokens == 150
     assert [key.peer_id in commit.contributions for key in keys[:4]] == [True, False, True, False]
-    assert commit.opening.opener == keys[0].peer_id
-    assert commit.opening.reducer_of(commit.opening.parts[1]) == keys[1].peer_id
+    assert commit.proposal.opener == keys[0].peer_id
+    assert commit.proposal.reducer_of(commit.proposal.parts[1]) == keys[1].peer_id
 
 
 def test_a_key_that_only_newer_peers_know_is_part_of_the_hash_and_passed_on(signed_commit: MakeCommit) -> None:
     document = json.loads(over_the_wire(signed_commit()))
     newer = {**document, "opening": {**document["opening"], "novelty": [1]}}
     known, unknown = parse(Commit, document), parse(Commit, newer)
-    assert unknown.opening == known.opening, "what it knows of it is the same"
-    assert unknown.opening.id != known.opening.id and unknown.hash != known.hash
+    assert unknown.proposal == known.proposal, "what it knows of it is the same"
+    assert unknown.proposal.id != known.proposal.id and unknown.hash != known.hash
     assert json.loads(over_the_wire(unknown)) == newer
 
 
 def test_a_round_of_format_1_has_the_hash_that_the_first_release_gives_it(signed_commit: MakeCommit) -> None:
-    proposal = signed_commit().opening
+    proposal = signed_commit().proposal
     assert proposal.format == 1 and "format" not in proposal.document
     newer = proposal.model_copy(update={"format": 2})
     assert newer.document == {**proposal.document, "format": 2} and newer.id != proposal.id
@@ -81,13 +81,13 @@ def test_parts_must_tile_the_fragment(
 ) -> None:
     commit = signed_commit(edges=edges, reducers=reducers, contents=(b"x",) * len(reducers))
     with pytest.raises(BadMessage, match="tile"):
-        commit.opening.check(NUM_BLOCKS)
+        commit.proposal.check(NUM_BLOCKS)
     with pytest.raises(BadMessage, match="tile"):
         check(commit)
 
 
 def proposal_with(commit: Commit, **changes: Any) -> RoundProposal:
-    return parse(RoundProposal, {**commit.opening.model_dump(), **changes})
+    return parse(RoundProposal, {**commit.proposal.model_dump(), **changes})
 
 
 def test_gaps_and_overlaps_are_no_tiles(signed_commit: MakeCommit) -> None:
@@ -255,7 +255,7 @@ def test_bytes_of_a_stranger_are_no_commit(data: bytes) -> None:
 
 
 def test_a_proposal_id_names_everything_in_it(signed_commit: MakeCommit) -> None:
-    proposal = signed_commit().opening
+    proposal = signed_commit().proposal
     others = [
         proposal_with(signed_commit(), **change)
         for change in (
@@ -279,14 +279,14 @@ def test_whoever_came_with_a_member_is_in_the_commit(signed_commit: MakeCommit, 
     commit = signed_commit(crowded=True, parties={2: party(k2=20, k5=30)})
     assert received(over_the_wire(commit)) == commit and commit.tokens == 150
     ids = [key.peer_id for key in keys]
-    assert commit.contributions == {ids[0]: (commit.opening.id, 100), ids[2]: ("e" * 64, 20), ids[5]: ("e" * 64, 30)}
+    assert commit.contributions == {ids[0]: (commit.proposal.id, 100), ids[2]: ("e" * 64, 20), ids[5]: ("e" * 64, 30)}
     assert commit.subgroup_with(ids[5]) == (ids[2], party(k2=20, k5=30)) and commit.subgroup_with(ids[0]) is None
 
 
 def test_what_a_party_has_learnt_is_no_round(signed_commit: MakeCommit) -> None:
     """Its reducers have signed for it as for a round's results: its guide could make a history of it."""
     commit = signed_commit(crowded=True)
-    proposal = proposal_with(commit, party_of=commit.opening.members[1])
+    proposal = proposal_with(commit, party_of=commit.proposal.members[1])
     with pytest.raises(BadMessage, match="instead of a round"):
         check(commit.model_copy(update={"opening": proposal}))
 
@@ -331,7 +331,7 @@ def test_the_largest_commit_fits_a_message(signed_commit: MakeCommit, keys: list
 
 
 def test_the_largest_invitation_fits_a_message(signed_commit: MakeCommit) -> None:
-    proposal = signed_commit().opening.model_dump()
+    proposal = signed_commit().proposal.model_dump()
     proposal["parts"] = [{"start": 2**40 - 1, "end": 2**40, "owner": 63}] * MAX_MEMBERS
     proposal["members"] = ["1" * 52] * MAX_MEMBERS
     contact = {"peer_id": "1" * 52, "maddrs": ["/ip6/" + "f" * 195] * MADDRS_PER_MEMBER, "reach": "public"}

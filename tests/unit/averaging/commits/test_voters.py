@@ -179,7 +179,7 @@ def test_in_a_run_that_admits_the_first_release_tokens_alone_decide() -> None:
 
 def commit_of(peers: list[str], *, version: int) -> Any:
     return SimpleNamespace(
-        opening=SimpleNamespace(version=version),
+        proposal=SimpleNamespace(version=version),
         signers=frozenset(peers),
         used=frozenset(peers),
         contributions=dict.fromkeys(peers, SimpleNamespace(tokens=100)),

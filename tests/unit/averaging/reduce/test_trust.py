@@ -50,7 +50,7 @@ def test_means_of_many_are_not_held_to_the_length_of_one() -> None:
 
 def test_commits_are_the_past_that_supports_a_claim(signed_commit: SIGNED) -> None:
     reducer = trust()
-    members = signed_commit().opening.members
+    members = signed_commit().proposal.members
     for version in range(1, 5):
         reducer.on_commit(signed_commit(tokens={0: 100, 1: 100, 2: 100}, version=version))
     claims = {members[0]: 100, members[1]: 100, members[2]: 5000}

@@ -30,7 +30,7 @@ async def rounds(peers: list[Peer], count: int, *, pause_s: float = 1.0) -> list
 
 
 def has(commit: Commit | None, peer: Peer) -> bool:
-    return commit is not None and peer.id in {commit.opening.members[c.member] for c in commit.contributors}
+    return commit is not None and peer.id in {commit.proposal.members[c.member] for c in commit.contributors}
 
 
 def have_long_microbatches(peer: Peer, seconds: float) -> None:

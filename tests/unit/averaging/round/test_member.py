@@ -185,7 +185,7 @@ def test_each_reducer_gets_its_first_part_before_anybody_gets_a_second(play: Cal
         await world.member.take_part(proposal)
         await world.all_sent(3)
         assert [index for _, index, _, _ in world.sent] == [0, 2, 1]
-        assert policy.waves([part.owner for part in proposal.parts]) == [[0, 2], [1]]
+        assert policy.waves([part.reducer for part in proposal.parts]) == [[0, 2], [1]]
 
     play(story)
 

@@ -17,11 +17,11 @@ from tests.unit.averaging.four_peers import Tell, meet, open_round, opener_of, s
 
 
 def contributors(commit: Commit) -> dict[str, int]:
-    return {commit.opening.members[c.member]: c.tokens for c in commit.contributors}
+    return {commit.proposal.members[c.member]: c.tokens for c in commit.contributors}
 
 
 def reducers(commit: Commit) -> set[str]:
-    return {commit.opening.reducer_of(part) for part in commit.opening.parts}
+    return {commit.proposal.reducer_of(part) for part in commit.proposal.parts}
 
 
 def test_all_that_was_learnt_is_in_the_commit_and_everybody_has_it(tell: Tell) -> None:

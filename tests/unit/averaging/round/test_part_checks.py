@@ -140,7 +140,7 @@ def test_who_invents_results_is_caught_and_not_invited_any_more(make_world, lies
         await rounds(world, 20)
         caught = [peer.averager.context.reputation.caught() for peer in honest]
         assert {peer_id for one in caught for peer_id in one} == {liar.id}
-        newest = [history(honest[0]).commit(honest[0].tip[0] - number).opening for number in range(4)]
+        newest = [history(honest[0]).commit(honest[0].tip[0] - number).proposal for number in range(4)]
         assert all(proposal.reducer_of(part) != liar.id for proposal in newest for part in proposal.parts)
         assert len({peer.tip[1] for peer in honest}) == 1
 
@@ -157,8 +157,8 @@ def test_work_is_dropped_after_a_while_however_often_somebody_looks(make_world, 
         commit, archive, answers = history(peer).commit(1), reducer_of(peer).archive, 0
         [wanted, *_] = [
             result.worksheet
-            for result, part in zip(commit.results, commit.opening.parts, strict=True)
-            if commit.opening.reducer_of(part) == peer.id
+            for result, part in zip(commit.results, commit.proposal.parts, strict=True)
+            if commit.proposal.reducer_of(part) == peer.id
         ]
         for other in world.peers.values():
             await other.stop_training()
@@ -182,7 +182,7 @@ def test_a_part_of_all_results_is_checked(make_world, monkeypatch):
             peer.averager.context.chance = random.Random(number)
         found = [checks(peer) for peer in peers]
         await rounds(world, 20)
-        parts = sum(len(history(peers[0]).commit(version).opening.parts) for version in range(1, 21))
+        parts = sum(len(history(peers[0]).commit(version).proposal.parts) for version in range(1, 21))
         assert 0.04 < sum(map(len, found)) / parts < 0.16
 
     play(story())
@@ -202,7 +202,7 @@ def test_a_liar_is_found_within_ten_times_as_many_results_as_it_takes_for_one_ch
         while not any(peer.averager.context.reputation.caught() for peer in honest):
             await asyncio.sleep(1.0)
             for version in range(seen + 1, honest[0].tip[0] + 1):
-                proposal, seen = history(honest[0]).commit(version).opening, version
+                proposal, seen = history(honest[0]).commit(version).proposal, version
                 made += sum(proposal.reducer_of(part) == liar.id for part in proposal.parts)
             assert made < 10 / part_checks.CHECKED
         assert {caught for peer in honest for caught in peer.averager.context.reputation.caught()} == {liar.id}

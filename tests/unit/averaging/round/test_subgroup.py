@@ -1,5 +1,5 @@
 """Rounds of more holders than places: who has none comes with a member, is named in the commit, and gets the results.
-Real peers on a made-up clock (simulation.py), and `plan.party`, `givers` by themselves."""
+Real peers on a made-up clock (simulation.py), and `plan.subgroup`, `givers` by themselves."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, 
     async def story(peers: list[Peer], open_round: Any) -> None:
         start = peers[0].averager.states()[0].weights.clone()
         commit = await open_round()
-        assert commit is not None and len(commit.opening.members) == 3 and len(commit.contributors) == 3
+        assert commit is not None and len(commit.proposal.members) == 3 and len(commit.contributors) == 3
         assert {p: share.tokens for p, share in commit.contributions.items()} == {
             peer.id: 100 * number for number, peer in enumerate(peers, start=1)
         }
@@ -114,7 +114,7 @@ def test_a_round_with_three_places_has_what_nine_have_learnt(make_run: MakeRun, 
         numbers = {peer.id: number for number, peer in enumerate(peers, start=1)}
         for member, share in policy.contribution_shares({str(c.member): c.tokens for c in commit.contributors}).items():
             [one] = [c for c in commit.contributors if str(c.member) == member]
-            brought = one.party.tokens if one.party else {commit.opening.members[one.member]: one.tokens}
+            brought = one.subgroup.tokens if one.subgroup else {commit.proposal.members[one.member]: one.tokens}
             mean += share * sum(0.1 * numbers[p] * weight for p, weight in policy.contribution_shares(brought).items())
         assert torch.allclose(moved[used], torch.full_like(moved[used], -mean), rtol=0.15)
 
@@ -139,8 +139,8 @@ def test_no_member_is_asked_for_everything_by_its_whole_party(make_run: MakeRun,
         parts = len(commit.results)
         assert sum(given_by.values()) == parts * 6, "each of six without a place has fetched each part once"
         for contributor in commit.contributors:
-            guide = commit.opening.members[contributor.member]
-            others = len(contributor.party.tokens) - 1 if contributor.party else 0
+            guide = commit.proposal.members[contributor.member]
+            others = len(contributor.subgroup.tokens) - 1 if contributor.subgroup else 0
             assert given_by[guide] <= parts + 1, f"its party of {others} has the rest of each other"
 
     crowd(make_run, layout, story)
@@ -168,7 +168,7 @@ def test_where_nothing_comes_of_a_party_its_guide_goes_alone(
             peer.methods["open"] = no
         commit = await open_round()
         assert commit is not None and set(commit.contributions) == {peer.id for peer in peers[:3]}
-        assert all(one.party is None or len(one.party.tokens) == 1 for one in commit.contributors)
+        assert all(one.subgroup is None or len(one.subgroup.tokens) == 1 for one in commit.contributors)
         assert [peer.averager.pending() for peer in peers[3:]] == [[100 * n] for n in range(4, 10)], "nothing is lost"
 
     crowd(make_run, layout, story)
@@ -197,7 +197,7 @@ def test_who_has_memory_for_one_round_only_brings_nobody(make_run: MakeRun, layo
             peer.averager.context.retention = MINIMAL_RETENTION
         commit = await open_round()
         assert commit is not None and set(commit.contributions) == {peer.id for peer in peers[:3]}
-        assert not any(one.party for one in commit.contributors)
+        assert not any(one.subgroup for one in commit.contributors)
 
     crowd(make_run, layout, story)
 
@@ -250,14 +250,14 @@ def test_where_there_is_room_for_all_nobody_is_led_away(make_run: MakeRun, layou
 def test_crowded_rounds_have_four_bits_at_least(make_run: MakeRun, layout: FragmentLayout) -> None:
     async def story(peers: list[Peer], open_round: Any) -> None:
         commit = await open_round()
-        assert commit is not None and commit.opening.bits == 4
+        assert commit is not None and commit.proposal.bits == 4
         for peer in peers:
             learn(peer, 0.1, 100)
         await level(peers)
         meet(peers)
         names = [peer.id for peer in peers]
         commit = await opener_of(peers[0]).open(names[1:], names)
-        assert commit is not None and commit.opening.bits == 1
+        assert commit is not None and commit.proposal.bits == 1
 
     crowd(make_run, layout, story, bits=1)
 
@@ -290,13 +290,13 @@ def test_more_than_parties_have_room_for_take_turns(
 
 def a_commit(signed_commit: Callable[..., Commit], **change: Any) -> Commit:
     commit = signed_commit()
-    proposal = RoundProposal(**{**commit.opening.model_dump(), "parts": commit.opening.parts, **change})
+    proposal = RoundProposal(**{**commit.proposal.model_dump(), "parts": commit.proposal.parts, **change})
     return commit.model_copy(update={"opening": proposal})
 
 
 def test_members_ask_the_reducer_first_and_who_told_them_last(signed_commit: Callable[..., Commit]) -> None:
     commit = a_commit(signed_commit)
-    proposal = commit.opening
+    proposal = commit.proposal
     found, relay = sources_of_part(commit, 0, me=proposal.members[1], source="somebody")
     assert found == [proposal.reducer_of(proposal.parts[0]), *proposal.members, "somebody"] and relay == ""
 
@@ -304,5 +304,5 @@ def test_members_ask_the_reducer_first_and_who_told_them_last(signed_commit: Cal
 def test_the_rest_of_a_crowd_does_not_ask_the_same_members(signed_commit: Callable[..., Commit]) -> None:
     commit = a_commit(signed_commit, crowded=True)
     first = Counter(sources_of_part(commit, 0, me=f"peer {number}")[0][0] for number in range(400))
-    assert set(first) == set(commit.opening.members)
+    assert set(first) == set(commit.proposal.members)
     assert max(first.values()) < 2 * 400 / len(first)

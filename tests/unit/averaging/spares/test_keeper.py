@@ -77,7 +77,7 @@ def copies(peer: Peer) -> SpareCopies:
 
 
 def spared(world: World, fragment: int) -> dict[str, Tip]:
-    found = {p.id: spare.head for p in alive(world) for spare in copies(p).announced() if spare.fragment == fragment}
+    found = {p.id: spare.tip for p in alive(world) for spare in copies(p).announced() if spare.fragment == fragment}
     return dict(sorted(found.items()))
 
 
@@ -135,7 +135,7 @@ def test_every_fragment_comes_to_be_on_two_disks_and_stays_fresh(
         for peer in peers:
             assert not {spare.fragment for spare in copies(peer).announced()} & set(peer.averager.held())
             for spare in copies(peer).announced():
-                assert states_of(peer, spare.fragment).digest == spare.head.digest
+                assert states_of(peer, spare.fragment).digest == spare.tip.digest
         check_truth(world)
 
     play(story())

@@ -77,7 +77,7 @@ def test_a_peer_that_was_only_behind_leaves_nothing() -> None:
     assert abandoned_tokens(old, new, Reconciliation(common=3)) == abandoned_tokens(old, new, Reconciliation()) == 0
     assert abandoned_tokens(old, new, Reconciliation(common=2)) > 0
     assert abandoned_tokens(old, replace(new, credit={ANN: 40, BOB: 89_960}), Reconciliation()) == 60
-    following: Any = SimpleNamespace(opening=SimpleNamespace(version=4))
+    following: Any = SimpleNamespace(proposal=SimpleNamespace(version=4))
     assert abandoned_tokens(old, new, Reconciliation(commits=(following,))) > 0, "its base would have been common"
 
 
