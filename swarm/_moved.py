@@ -58,7 +58,7 @@ _MOVED = {  # (old package, new package): modules
     ("pipeline", "placement"): "placement placement_snapshot stage_transition throughput",
     ("testing", "session"): "local_swarm",
     ("train.life", "participant"): (
-        "access_file amendment_keeper arrive assemble contributor_book first_part join_line leave mover "
+        "access_file amendment_keeper arrive assemble contributor_book first_part leave mover "
         "participant peer_text recovery report restore run_choice"
     ),
     ("train.life", "participant.text"): "shared_text text_exchange text_found text_origin text_watch",
@@ -82,9 +82,11 @@ _RENAMED = {
     "data.text_parts": "data.files.text_documents",
     "data.token_file": "data.stream.concatenated_stream",
     "network.places": "network.transport.connection_limits",
+    "participant.join_line": "participant.join_command",
     "pipeline.finished": "pipeline.admission",
     "plan_report": "forecast.report",
     "train.life.address_book": "participant.arrive",
+    "train.life.join_line": "participant.join_command",
     "train.life.lazy_text": "participant.text.training_text",
     "train.life.own_status": "participant.node",
     "train.life.text": "participant.text.training_text",

@@ -233,7 +233,9 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="DIR",
         help="home folder of a running or stopped peer, or one of its checkpoints (~/.swarm)",
     )
-    source.add_argument("--initial-peers", nargs="+", metavar="MADDR", help="peers of a live swarm: from a join line")
+    source.add_argument(
+        "--initial-peers", nargs="+", metavar="MADDR", help="peers of a live swarm: from a join command"
+    )
     parser.add_argument("--run-id", metavar="ID", help="which run, if there are several")
     parser.add_argument(
         "--base",

@@ -200,7 +200,7 @@ def make_parser() -> argparse.ArgumentParser:
         "--initial-peers",
         nargs="+",
         metavar="MADDR",
-        help="peers to connect to, from a join line (default: those that your peer knows)",
+        help="peers to connect to, from a join command (default: those that your peer knows)",
     )
     parser.add_home()
     parser.add_argument("--run-id", metavar="ID", help="which run, if several share one network")

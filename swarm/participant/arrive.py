@@ -286,7 +286,7 @@ class SwarmConnection:
         )
 
     async def trusted_by_others(self) -> list[str]:
-        """The peers that the initial peers trusted when they joined; none if there is no join line."""
+        """The peers that the initial peers trusted when they joined; none if there is no join command."""
         return await join.trusted_by(self._network.endpoint, self.named_that_answered())
 
     async def meet_peers(self, run: RunConfig, my_status: Callable[[], Status], trusted: Sequence[str]) -> Meeting:

@@ -42,7 +42,7 @@ from swarm.participant.alone import AloneWarning
 from swarm.participant.amendment_keeper import AmendmentKeeper
 from swarm.participant.arrive import SwarmEntry, enter_swarm
 from swarm.participant.contributor_book import ContributorBook
-from swarm.participant.join_line import JoinLine
+from swarm.participant.join_command import JoinCommand
 from swarm.participant.report import ProgressReporter, outdated_model_warning
 from swarm.participant.restore import LocalWeights, restore_state
 from swarm.participant.run_choice import RunChoice, noted_folder
@@ -86,7 +86,7 @@ class Node:
         """[first, end) of each fragment, if the model is made of blocks"""
         self._entry: SwarmEntry | None = None
         self._contributors: ContributorBook | None = None
-        self._join_line: JoinLine | None = None
+        self._join_command: JoinCommand | None = None
         self._amendments: AmendmentKeeper | None = None
         self._paused: PausedState | None = None
         self._saving, self._alone, self._reporter = Autosave(bus.emit), AloneWarning(bus.emit), ProgressReporter()
@@ -141,14 +141,14 @@ class Node:
         self.network.run(self._amendments.refresh())
 
     def start_averaging(self) -> None:
-        """Start answering other peers and opening rounds, and emit the join line."""
+        """Start answering other peers and opening rounds, and emit the join command."""
         if self._paused is not None:
             self._paused.mark_used()
         if self.averager is not None and not self.averager.is_serving:
             self.network.run(self._start_averager(self.averager))
-        line = JoinLine(self.entry, self.network, self.home, self.bus.emit)
-        line.tell()
-        self._join_line = line
+        command = JoinCommand(self.entry, self.network, self.home, self.bus.emit)
+        command.announce()
+        self._join_command = command
 
     async def _start_averager(self, averager: Averager) -> None:
         averager.start()
@@ -263,15 +263,16 @@ class Node:
         self._emit_progress()
 
     async def _stay_findable(self) -> None:
-        """Keep up with a network that changes: this peer's addresses, its join line, and the run config in the DHT."""
+        """Keep up with a network that changes: this peer's addresses, its join command, and the run config in the
+        DHT."""
         network, connection, published_at = self.network, self.entry.connection, time.monotonic()
         while True:
             await asyncio.sleep(REACHABILITY_CHECK_S)
             with contextlib.suppress(Exception):  # the next check comes soon
                 if await connection.refresh_reachability():
                     self.bus.emit(Check("reachable", connection.reachability.text, 0.0))
-                if self._join_line is not None and self.phase is PeerPhase.ACTIVE:
-                    await asyncio.to_thread(self._join_line.tell)
+                if self._join_command is not None and self.phase is PeerPhase.ACTIVE:
+                    await asyncio.to_thread(self._join_command.announce)
             if time.monotonic() - published_at > join.CONFIG_TTL_S / 3:
                 published_at = time.monotonic()
                 with contextlib.suppress(Exception):  # other peers keep copies, and this one soon tries again

@@ -49,7 +49,7 @@ from swarm.units import is_path
 
 DATA_FILE, TRUSTED_FILE = "data.txt", "joined-through.txt"
 """in a run's folder: the folder that the run may read text files in, or `STARTED_HERE`; and the ids of the peers in the
-join line"""
+join command"""
 STARTED_HERE = "started here"
 FROM_PEERS = "swarm"
 """The value of `--base` that downloads the base from other peers"""
@@ -307,9 +307,9 @@ def join_command_note(run: RunConfig) -> str:
 
 def trusted_peers(folder: Path, config: PeerConfig, *, me: str, told: Sequence[str] = ()) -> list[str]:
     """The peers that this one trusts before it has a history: itself if it has started the run, else the peers in
-    its join line and those that they trusted (`told`). So all who join a young run trust the peer that
+    its join command and those that they trusted (`told`). So all who join a young run trust the peer that
     began it. It is saved in the run's `folder` for the next start."""
-    told = told or _saved_trusted(folder)  # the peers in the join line may be offline this time
+    told = told or _saved_trusted(folder)  # the peers in the join command may be offline this time
     joined = sorted({peer_id_of(maddr) for maddr in config.initial_peers} - {me})[:MAX_TRUSTED]
     named = [me] if config.new_swarm else list(dict.fromkeys([*told[: MAX_TRUSTED - len(joined)], *joined]))
     if named:
@@ -331,7 +331,7 @@ def choose_files(run: RunConfig, folder: Path, config: PeerConfig, *, is_resumed
     elif config.new_swarm:
         atomic_write(folder / DATA_FILE, STARTED_HERE.encode())
     elif run.text_digest and config.initial_peers and not is_text_origin(folder):
-        (folder / DATA_FILE).unlink(missing_ok=True)  # a join line without --data takes back this peer's own text
+        (folder / DATA_FILE).unlink(missing_ok=True)  # a join command without --data takes back this peer's own text
     return noted_files(run, folder) or FilesBelow(run, None, origin=NOT_KNOWN if is_resumed else FROM_NETWORK)
 
 

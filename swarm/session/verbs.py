@@ -54,7 +54,7 @@ def line_arguments(line: str) -> list[str]:
     try:
         words = plain_arguments(shlex.split(line))
     except (ValueError, AttributeError) as error:
-        raise ConfigError("this is not a join line", why=str(error), do=do) from None
+        raise ConfigError("this is not a join command", why=str(error), do=do) from None
     words = words[2:] if words[:2] == ["swarm", "join"] else words
     operands = list(itertools.takewhile(lambda word: not word.startswith("--"), words))
     pieces = itertools.dropwhile(lambda word: not word[:1].isdigit(), map(plain_word, operands))
@@ -63,13 +63,13 @@ def line_arguments(line: str) -> list[str]:
     if words and plain_word(words[0]).startswith(("/ip4/", "/ip6/", "/dns")):
         words.insert(0, "--initial-peers")
     if "--initial-peers" not in words:
-        raise ConfigError("this is not a join line", why="it has no invitation and no --initial-peers", do=do)
+        raise ConfigError("this is not a join command", why="it has no invitation and no --initial-peers", do=do)
     words = words[next(index for index, word in enumerate(words) if word.startswith("--")) :]
     for flag in (word.partition("=")[0] for word in words if word.startswith("-")):
         if flag not in _LINE_OPTIONS:
             raise ConfigError(
                 f"the line has the option {flag}",
-                why="a join line may only name the run to join",
+                why="a join command may only name the run to join",
                 do="remove it from the line, and give it as an option of your own if you want it",
             )
     return words

@@ -65,4 +65,4 @@ def test_an_old_line_to_a_friend_who_has_lost_the_key(tmp_path):
         wait_for(swarm, lambda: "ready" in new.newest)
         friend = swarm.start_peer("--initial-peers", maddr, "--join-timeout-s", "2")
         assert friend.process.wait(STEP_S) == 1
-        wait_until(lambda: "fresh join line" in "".join(friend.stderr), timeout_s=STEP_S, what="its advice")
+        wait_until(lambda: "fresh join command" in "".join(friend.stderr), timeout_s=STEP_S, what="its advice")

@@ -114,7 +114,7 @@ class Departures:
                 Warning(
                     f"other peers train a different history of this run, with {tip.tokens} tokens against"
                     f" {applier.ledger.state.tokens} here. This peer does not follow them, because too few of them have"
-                    " trained with it. If you trust them, start again with their join line; this model is then kept on "
-                    "disk"
+                    " trained with it. If you trust them, start again with their join command; this model is then kept"
+                    " on disk"
                 )
             )

@@ -214,9 +214,9 @@ class Synchroniser:
         return held | {peer_id: tip for peer_id, tip in spares.items() if tip.tokens > newest}
 
     def _usual_tips(self, index: int, tips: dict[str, Tip]) -> dict[str, Tip]:
-        """The tips to choose from: those of peers in this one's join line, and of peers that have contributed to what
-        it holds. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim may be
-        false. With a history of its own, or if it began the run, this peer believes no strangers."""
+        """The tips to choose from: those of peers in this one's join command, and of peers that have contributed to
+        what it holds. A newcomer that knows no holder takes a tip that half of them have reached: the largest claim may
+        be false. With a history of its own, or if it began the run, this peer believes no strangers."""
         if not rules_of(self._context.run).is_protected:
             return tips
         if not self._depends_on_strangers(index, tips):

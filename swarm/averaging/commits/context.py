@@ -53,7 +53,7 @@ class Context:
     emit: Callable[[Event], None]
     retention: Retention = FULL_RETENTION
     trusted: Collection[str] = ()
-    """ids of the peers in this one's join line; its own if it begins the run"""
+    """ids of the peers in this one's join command; its own if it begins the run"""
     nonce: Callable[[], str] = lambda: secrets.token_hex(8)
     """16 hex digits that make a proposal unlike any other"""
     chance: random.Random = field(default_factory=random.SystemRandom)

@@ -160,7 +160,7 @@ class RosterWatch:
             self._ask_at = clock() + NOTICE_PAUSE_S
 
     def _believed(self, offers: Mapping[str, RosterNotice], now: float) -> list[str]:
-        """The peers whose notices this one believes. A newcomer believes its join line, as it does for the model."""
+        """The peers whose notices this one believes. A newcomer believes its join command, as it does for the model."""
         view, state = self.view, self.applier.ledger.state
         trusted = self._context.trusted if view is None or not view.is_confirmed else ()
         recent = recent_contributors(state.contributor_history, state.version)

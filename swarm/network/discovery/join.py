@@ -1,6 +1,6 @@
 """Joins a swarm: connect to the initial peers, ask them for the run, and check its config.
 
-The DHT is asked only if no initial peer names a run: anybody may write there, and a peer in the join line was chosen
+The DHT is asked only if no initial peer names a run: anybody may write there, and a peer in the join command was chosen
 by a person. Joining never starts a run. If none is found by the deadline, the error lists each address with its own
 reason, because the reasons usually differ.
 """
@@ -103,7 +103,7 @@ async def connect(endpoint: Endpoint, maddrs: list[str], *, deadline_s: float) -
                 f"none of the {len(targets)} initial peers answered within {deadline_s:.0f} s",
                 why="\n        ".join(lines),
                 do="ask the person who sent you the line to start their peer, then repeat this command. If it is "
-                "running, it may have moved: ask for a fresh join line. To start your own swarm, use --new-swarm",
+                "running, it may have moved: ask for a fresh join command. To start your own swarm, use --new-swarm",
             )
         await asyncio.sleep(RETRY_S)
 

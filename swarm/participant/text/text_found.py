@@ -43,7 +43,7 @@ def own_shards(run: RunConfig, files: LocalFiles, *, warn: Callable[[str], None]
         raise ConfigError(
             first.what,
             why=first.why,
-            do=f"{first.do}. This run shares its text, so you can also use the join line without --data",
+            do=f"{first.do}. This run shares its text, so you can also use the join command without --data",
         )
     for name, problem in errors:
         warn(f"this peer adds nothing to the source {name!r}: {problem.summary}")

@@ -41,7 +41,7 @@ def test_a_line_cannot_choose_anything_on_this_machine(option):
 
 @pytest.mark.parametrize("line", ["", "hello", "it's"])
 def test_other_text_is_not_a_line(line):
-    with pytest.raises(ConfigError, match="not a join line"):
+    with pytest.raises(ConfigError, match="not a join command"):
         swarm.join(line)
 
 

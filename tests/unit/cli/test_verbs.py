@@ -122,5 +122,5 @@ def test_join_reads_every_form_of_an_invitation(typed):
 def test_a_quoted_invitation_cannot_choose_files():
     with pytest.raises(ConfigError, match="the line has the option --data"):
         join_config([f"swarm join --initial-peers {ADDRESS} --data /"])
-    with pytest.raises(ConfigError, match="not a join line"):
+    with pytest.raises(ConfigError, match="not a join command"):
         join_config(["ada"])

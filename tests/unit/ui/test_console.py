@@ -1,4 +1,4 @@
-"""What people see: fixed shapes, whole join lines, no stranger at the controls, and no way to stop training."""
+"""What people see: fixed shapes, whole join commands, no stranger at the controls, and no way to stop training."""
 
 import dataclasses
 import io

@@ -71,7 +71,7 @@ def test_what_once_failed_holds(seed: int, places: int) -> None:
         (231, True),  # it alone claimed a fragment that a peer held which had begun the run and was started again
         (351, True),  # peers distrusted each other for rounds that the liar had spoilt
         (467, True),  # histories that part at the start were taken for unrelated
-        (743, True),  # a liar's tip was looked at all the time, and that of a peer from the join line never
+        (743, True),  # a liar's tip was looked at all the time, and that of a peer from the join command never
         (10049, True),  # the same, where looking at it took as long as a download
         (10116, True),  # a newcomer heard a liar first, before any other holder of a fragment
         (10338, True),  # the only one left was in the liar's rounds all the time

@@ -61,7 +61,7 @@ def test_a_run_from_the_network_may_read_nothing_until_a_folder_is_named(run: Ru
     assert not list(tmp_path.glob("*.txt")), "nothing is remembered"
 
 
-def test_who_joins_trusts_the_peers_of_its_join_line_and_those_whom_they_trusted(tmp_path: Path) -> None:
+def test_who_joins_trusts_the_peers_of_its_join_command_and_those_whom_they_trusted(tmp_path: Path) -> None:
     [joined] = [peer_id_of(maddr) for maddr in JOINS.initial_peers]
     assert trusted_peers(tmp_path, RESUMES, me="me") == []
     assert trusted_peers(tmp_path, JOINS, me="me", told=["founder", joined]) == ["founder", joined]

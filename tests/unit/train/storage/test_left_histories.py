@@ -109,6 +109,6 @@ def test_a_longer_history_that_stays_refused_is_reported_once(tmp_path: Path) ->
             departures.on_refused(applier, Tip(version=30, digest="b" * 64, tokens=3000), found)
             assert len(events) == (seconds >= APART_S)
             await asyncio.sleep(5)
-        assert "start again with their join line" in events[0].text
+        assert "start again with their join command" in events[0].text
 
     play(story())

@@ -21,12 +21,12 @@ from swarm.participant.inviting import may_invite
 from swarm.participant.run_choice import join_command_note
 
 
-class JoinLine:
+class JoinCommand:
     def __init__(self, entry: SwarmEntry, network: Network, home: Home, emit: Callable[[Ready], None]) -> None:
         self._entry, self._network, self._home, self._emit = entry, network, home, emit
         self._told: set[str] = set()
 
-    def tell(self) -> None:
+    def announce(self) -> None:
         """Emit the command if it has changed."""
         run, network, maddrs = self._entry.run, self._network, self._entry.connection.join_maddrs()
         join = join_command(maddrs)
