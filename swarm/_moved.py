@@ -66,6 +66,7 @@ _MOVED = {  # (old package, new package): modules
 _RENAMED = {
     "averaging.reduce.pace": "averaging.reduce.trust",
     "averaging.round.patience": "averaging.round.deadlines",
+    "averaging.state.course": "averaging.state.control",
     "averaging.sync.heads": "averaging.catch_up.tips",
     "config_access": "config.access",
     "config_data": "config.data",

@@ -26,7 +26,7 @@ from swarm.averaging.seats.standby import Standby
 from swarm.averaging.spares.keeper import SpareKeeper
 from swarm.averaging.spares.serving import SpareCopies, Store
 from swarm.averaging.state import finality, outer_step
-from swarm.averaging.state.course import Changes
+from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
@@ -223,7 +223,7 @@ class Averager:
     def is_complete(self) -> bool:
         """Whether the run has all its tokens or was stopped, and this peer is not about to get a rollback."""
         states = self._followed_states()
-        if any(state.course.is_rolled_back_by(self.context.amendments.next_for(state)) for state in states):
+        if any(state.control.is_rolled_back_by(self.context.amendments.next_for(state)) for state in states):
             return False
         if states and any(map(self._scheduler.may_follow_rollback, self._ready())):
             return False

@@ -163,7 +163,7 @@ class RoundScheduler:
     def _follows_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status]) -> bool:
         """False if the fragment has no roster, or if its whole committee is gone and the survivors continue without it
         (I5)."""
-        roster = fragment.ledger.state.course.roster
+        roster = fragment.ledger.state.control.roster
         committee = roster.committee if roster is not None else []
         return self._me in committee or bool(admission.awake(committee, statuses))
 
@@ -210,7 +210,7 @@ class RoundScheduler:
         """The order in which these peers may open the next round. Known contributors come first, so that many idle
         strangers cannot delay a round."""
         order = admission.opener_order(fragment.ledger.state, leaders)
-        if fragment.ledger.state.course.roster is not None:
+        if fragment.ledger.state.control.roster is not None:
             return order
         return sorted(order, key=lambda peer_id: not fragment.applier.may_lead(peer_id))  # stable: by rank among each
 
@@ -224,7 +224,7 @@ class RoundScheduler:
 
     def _maybe_open(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> None:
         crowd_factor = policy.crowd_factor(len(fragment.ledger.state.contributor_history) or len(statuses) + 1)
-        is_crowd = crowd_factor > 1 or fragment.ledger.state.course.roster is not None
+        is_crowd = crowd_factor > 1 or fragment.ledger.state.control.roster is not None
         if is_crowd and self.is_in_round(fragment):
             # if this round fails the turns begin again, or all peers whose turn has passed would open at once
             self._schedule(fragment).due_since = None
@@ -263,7 +263,7 @@ class RoundScheduler:
         """Whether this peer's state lacks the owner's newest rollback, and a holder in another history may have it.
         Following that holder is better than a second rollback, after which discarded tokens would count."""
         applier = fragment.applier
-        return fragment.ledger.state.course.is_rolled_back_by(self._context.amendments.newest) and any(
+        return fragment.ledger.state.control.is_rolled_back_by(self._context.amendments.newest) and any(
             (tip := status.tip(fragment.index)) is not None
             and not applier.history.includes(tip.version, tip.digest)
             and (applier.knows(peer_id) or self._context.run.trusts(peer_id))
@@ -276,13 +276,13 @@ class RoundScheduler:
         state = fragment.ledger.state
         if self._standby.is_dormant() or fragment.roster_watch.is_overtaken(now):
             return False
-        if state.course.roster is None:
+        if state.control.roster is None:
             return not self._waits_for_earlier_roster(fragment, statuses, now)
-        is_over = state.course.changes.is_stopped or state.tokens >= fragment.applier.run.train.total_tokens
+        is_over = state.control.changes.is_stopped or state.tokens >= fragment.applier.run.train.total_tokens
         if now - self._schedule(fragment).last_commit_at < fragment.rounds.rest_s() and not is_over:
             return False
         if self._follows_roster(fragment, statuses):
-            return self._me in state.course.roster.committee
+            return self._me in state.control.roster.committee
         return self._standby.duty == "training"
 
     def _waits_for_earlier_roster(self, fragment: FragmentAverager, statuses: Mapping[str, Status], now: float) -> bool:
@@ -295,7 +295,7 @@ class RoundScheduler:
             return False
         return any(
             other.index < index
-            and other.ledger.state.course.roster is None
+            and other.ledger.state.control.roster is None
             and (self.is_in_round(other) or self._schedule(other).due_since is not None)
             for other in self._fragments.values()
         )
@@ -305,7 +305,7 @@ class RoundScheduler:
         is aborted, since a step of a `sync` run needs its whole batch."""
         averaging, schedule = self._context.run.averaging, self._schedule(fragment)
         amendment = None if self._lockstep else self._context.amendments.next_for(fragment.ledger.state)
-        if fragment.ledger.state.course.is_rolled_back_by(amendment):
+        if fragment.ledger.state.control.is_rolled_back_by(amendment):
             return 0  # even without tokens, since diverged weights yield none
         mine = fragment.ledger.pending_tokens
         others = schedule.progress.pending(holders, now=now)
@@ -366,7 +366,7 @@ class RoundScheduler:
         opener takes one of the places for recent contributors."""
         version, most = fragment.ledger.state.version + 1, policy.MAX_MEMBERS - 1
         voters: list[str] = []
-        if (roster := fragment.ledger.state.course.roster) is not None:
+        if (roster := fragment.ledger.state.control.roster) is not None:
             voters = [p for p in roster.peers if p in holders][:most]
         elif len(holders) > most and not fragment.applier.voters.decides_by_tokens():
             committee = fragment.applier.voters.committee(fragment.ledger.state, [self._me, *holders])

@@ -28,7 +28,7 @@ from swarm.host.program import CommandParser, add_join_timeout, guarded
 from swarm.units import format_count, parse_count, parse_number
 
 if TYPE_CHECKING:
-    from swarm.averaging.state.course import AddedText, Amendment, Changes
+    from swarm.averaging.state.control import AddedText, Amendment, Changes
     from swarm.config import RunConfig
     from swarm.data.sources.added_text import NewText
     from swarm.host.home import Home, HomeInUse
@@ -64,7 +64,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def run(options: argparse.Namespace) -> int:
-    from swarm.averaging.state.course import NO_CHANGES  # imported here, because --help must not wait for torch
+    from swarm.averaging.state.control import NO_CHANGES  # imported here, because --help must not wait for torch
     from swarm.host.home import Home
     from swarm.host.saved_run import saved_run
     from swarm.network.wire.keys import Keypair
@@ -127,7 +127,7 @@ def _add_text(
 ) -> tuple[AddedText, int] | None:
     """Read the files of `add-text` and print what will happen. Returns the text and the run's new length, or None with
     --check. `tokens`: the run's progress."""
-    from swarm.averaging.state.course import AddedText
+    from swarm.averaging.state.control import AddedText
     from swarm.participant.run_choice import resolve_base_folder
     from swarm.participant.text.text_addition import TextAddition
     from swarm.participant.text.text_origin import describe_readers, describe_shared_files

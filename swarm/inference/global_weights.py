@@ -324,7 +324,7 @@ def _result_of(
 
 def _missing_tokens(run: RunConfig, folder: Path | None, states: list[GlobalState]) -> int:
     """How far these states are from the end of the run. `folder`: of the run, for the owner's newest change."""
-    known = [state.course.changes for state in states]
+    known = [state.control.changes for state in states]
     with contextlib.suppress(HomeError):
         known += [amendment.changes] if folder and (amendment := load_amendment(folder)) else []
     changes, tokens = max(known, key=lambda one: one.number), min(state.tokens for state in states)

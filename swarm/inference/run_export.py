@@ -131,7 +131,7 @@ def model_card_facts(
         is_multimodal=is_multimodal(architecture(run)),
         is_adapter=is_adapter,
         limits=limits,
-        amendments=found.states[0].course.described_amendments(),
+        amendments=found.states[0].control.described_amendments(),
         results=scorecard_markdown(card),
         example_prompt=card.samples[0].prompt if card.samples else "",
         is_chat=card.samples[0].is_chat if card.samples else prompt_format.is_chat,

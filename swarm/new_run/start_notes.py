@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from swarm.averaging.state.course import NO_CHANGES
+from swarm.averaging.state.control import NO_CHANGES
 from swarm.config import PeerConfig, RunConfig, load_run
 from swarm.config.describe import DERIVED_KEYS, differing_settings, format_setting
 from swarm.errors import SwarmError

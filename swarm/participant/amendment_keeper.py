@@ -7,7 +7,7 @@ import math
 from pathlib import Path
 
 from swarm.averaging.averager import Averager
-from swarm.averaging.state.course import NO_CHANGES, Amendment
+from swarm.averaging.state.control import NO_CHANGES, Amendment
 from swarm.errors import StateError, SwarmError
 from swarm.events import Check, Warning
 from swarm.train.storage import checkpoint

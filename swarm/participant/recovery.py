@@ -121,7 +121,7 @@ class Recovery:
         return bool(good)
 
     def _applied_rollbacks(self) -> list[int]:
-        return [state.course.changes.rollback_number for state in self._averager.states()]
+        return [state.control.changes.rollback_number for state in self._averager.states()]
 
     def _is_rolling_back(self) -> bool:
         return min(self._rollbacks) < self._averager.changes().rollback_number

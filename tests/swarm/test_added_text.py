@@ -47,7 +47,7 @@ def test_added_text_reaches_a_friend_one_that_was_away_and_a_newcomer(tmp_path, 
         return applied_at(peer)
 
     def applied_at(peer):
-        return [[one.version for one in state.course.amendments] for state in peer.participant.averager.states()]
+        return [[one.version for one in state.control.amendments] for state in peer.participant.averager.states()]
 
     with peers_in_process() as make:
         file = write_run(tmp_path, format=3, share_text=True, averaging=QUICK)

@@ -24,7 +24,7 @@ def test_the_owner_rolls_back_and_later_stops_the_run_while_its_peer_is_off(tmp_
         assert swarm_run(["rollback", "--to", "0", "--learning-rate", "1e-9", *home]) == 0
         assert "Your peer notifies the others" in capsys.readouterr().out
         wait_until(
-            lambda: all(state.course.amendments for state in averager.states()), timeout_s=60, what="the rollback"
+            lambda: all(state.control.amendments for state in averager.states()), timeout_s=60, what="the rollback"
         )
         wait_until(lambda: friend.participant.trainer.loss > 5, timeout_s=60, what="the loss of the initial weights")
 

@@ -85,5 +85,5 @@ def final_state(home: Path) -> dict[str, Any]:
         states.append(state_file.read_state(file, fragment=fragment, tip=tip, numel=numel, num_buffers=num_buffers))
     return {
         "heads": [[state.version, state.digest] for state in states],
-        "amendments": [[text for _, _, text in state.course.described_amendments()] for state in states],
+        "amendments": [[text for _, _, text in state.control.described_amendments()] for state in states],
     }

@@ -15,7 +15,7 @@ from typing import Any
 
 from swarm.averaging.catch_up.download import DownloadTarget, download
 from swarm.averaging.commits.context import Context
-from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.errors import NetworkError, PeerRefused, StateError
@@ -119,5 +119,5 @@ class AmendmentExchange:
 
 
 def _is_long_in_force(number: int, state: GlobalState) -> bool:
-    listed = state.course.amendments
+    listed = state.control.amendments
     return bool(listed) and listed[-1].changes.number >= number and state.version > listed[-1].version + SERVED_VERSIONS

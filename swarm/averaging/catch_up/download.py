@@ -21,7 +21,7 @@ import torch
 from swarm.averaging.catch_up.ask_credit import ask_credit
 from swarm.averaging.state import contributor_history
 from swarm.averaging.state.contributor_history import ContributorHistory
-from swarm.averaging.state.course import NO_COURSE, ControlState
+from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit, agreed_credit
 from swarm.averaging.state.global_state import HASH_BYTES, GlobalState, Manifest, chunk_length, digest_of, num_chunks
 from swarm.errors import BadMessage, NetworkError, PeerRefused, StateError
@@ -83,8 +83,8 @@ class Donor:
             "tokens": state.tokens,
             "roll": contributor_history.to_json(state.contributor_history),
         }
-        if state.course != NO_COURSE:
-            header["course"] = state.course.model_dump()
+        if state.control != NO_CONTROL:
+            header["course"] = state.control.model_dump()
         return header, state.chunk_hashes
 
     def credit(self, digest: object) -> Credit:
@@ -134,7 +134,7 @@ class _Transfer:
     done: int = 0
     in_flight: int = 0
     contributor_history: ContributorHistory = ()
-    course: ControlState = NO_COURSE
+    control: ControlState = NO_CONTROL
 
 
 async def download(
@@ -175,7 +175,7 @@ async def download(
         tuple(buffers),
         history,
         agreed_credit(credit, history, transfer.tokens),
-        transfer.course,
+        transfer.control,
     )
     if await asyncio.to_thread(lambda: state.digest) != wanted.digest:
         raise StateError(f"fragment {wanted.fragment}: the downloaded state does not match its digest")
@@ -197,9 +197,9 @@ async def newest_manifest(
     header, hashes = await endpoint.call(
         donor, "state", {"fragment": fragment}, deadline_s=CHUNK_S, max_answer=total * HASH_BYTES, maddrs=maddrs(donor)
     )
-    version, tokens, contributors, course = _check_manifest(header, hashes, total)
-    digest = digest_of(fragment, version, tokens, hashes, contributors, course)
-    return Manifest(version, tokens, digest, contributors, course)
+    version, tokens, contributors, control = _check_manifest(header, hashes, total)
+    digest = digest_of(fragment, version, tokens, hashes, contributors, control)
+    return Manifest(version, tokens, digest, contributors, control)
 
 
 async def _manifest(
@@ -219,8 +219,8 @@ async def _manifest(
                 max_answer=total * HASH_BYTES,
                 maddrs=maddrs(donor),
             )
-            version, tokens, contributors, course = _check_manifest(header, hashes, total)
-            if digest_of(wanted.fragment, version, tokens, hashes, contributors, course) != wanted.digest:
+            version, tokens, contributors, control = _check_manifest(header, hashes, total)
+            if digest_of(wanted.fragment, version, tokens, hashes, contributors, control) != wanted.digest:
                 raise BadMessage("a manifest that does not match the digest")
             tensors = [torch.empty(wanted.numel) for _ in range(1 + wanted.num_buffers)]
             return _Transfer(
@@ -231,7 +231,7 @@ async def _manifest(
                 tensors,
                 list(range(total))[::-1],
                 contributor_history=contributors,
-                course=course,
+                control=control,
             ), donors[number:]
         except NetworkError as error:
             log.info("no manifest from %s: %s", donor[-6:], error)
@@ -242,14 +242,14 @@ async def _manifest(
 def _check_manifest(
     header: dict[str, Any], hashes: bytes, total: int
 ) -> tuple[int, int, ContributorHistory, ControlState]:
-    """(version, tokens, contributor history, course). Raises BadMessage."""
+    """(version, tokens, contributor history, control). Raises BadMessage."""
     version, tokens = header.get("version"), header.get("tokens")
     if not (type(version) is int and type(tokens) is int and version >= 0 and tokens >= 0):  # True is an int too
         raise BadMessage("a manifest without version and tokens")
     if len(hashes) != total * HASH_BYTES or version > MAX_VERSION or tokens > MAX_TOKENS:
         raise BadMessage("a manifest that does not fit the run config")
-    course = records.parse(ControlState, header.get("course", {}))
-    return version, tokens, contributor_history.from_json(header.get("roll", [])), course
+    control = records.parse(ControlState, header.get("course", {}))
+    return version, tokens, contributor_history.from_json(header.get("roll", [])), control
 
 
 async def _fetch_from(

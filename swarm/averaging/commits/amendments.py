@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from swarm.averaging.commits.messages import RoundProposal
 from swarm.averaging.state.contributor_history import with_votes_of
-from swarm.averaging.state.course import NO_CHANGES, Amendment, Changes
+from swarm.averaging.state.control import NO_CHANGES, Amendment, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, PeerRefused
@@ -41,27 +41,27 @@ class KnownAmendments:
 
     def newest_changes(self, states: Iterable[GlobalState]) -> Changes:
         """The owner's newest changes, whether one of these states has them or not."""
-        known = [self.newest.changes if self.newest else NO_CHANGES, *(state.course.changes for state in states)]
+        known = [self.newest.changes if self.newest else NO_CHANGES, *(state.control.changes for state in states)]
         return max(known, key=lambda changes: changes.number)
 
     def check_proposal(self, proposal: RoundProposal, base: GlobalState) -> None:
         """Raises BadMessage if the proposal has an amendment that is not the owner's, or not newer than `base`'s."""
         if proposal.amendment is not None:
-            if proposal.amendment.changes.number <= base.course.changes.number:
+            if proposal.amendment.changes.number <= base.control.changes.number:
                 raise BadMessage("an amendment that is not newer than the one in force")
             proposal.amendment.check(self._run)
             self.take(proposal.amendment)
 
     async def rollback_target(self, proposal: RoundProposal, base: GlobalState, source: str) -> GlobalState | None:
         """The state to which the proposal rolls back, if it does; `source` is asked first. Raises NetworkError."""
-        if proposal.amendment is None or not base.course.is_rolled_back_by(proposal.amendment):
+        if proposal.amendment is None or not base.control.is_rolled_back_by(proposal.amendment):
             return None
         digest = proposal.amendment.rollback_digests[base.fragment]
         return await self.earlier_state(base, digest, [source, *proposal.members])
 
     def missing_digest(self, state: GlobalState) -> str | None:
         """The digest of the earlier state that this peer must get before `state` can be rolled back."""
-        if self.newest is None or not state.course.is_rolled_back_by(self.newest):
+        if self.newest is None or not state.control.is_rolled_back_by(self.newest):
             return None
         digest, held = self.newest.rollback_digests[state.fragment], self.earlier_states.get(state.fragment)
         return None if held is not None and held.digest == digest else digest
@@ -69,7 +69,7 @@ class KnownAmendments:
     def next_for(self, state: GlobalState) -> Amendment | None:
         """The amendment that this peer adds to a round that follows `state`."""
         newest = self.newest
-        is_news = newest is not None and newest.changes.number > state.course.changes.number
+        is_news = newest is not None and newest.changes.number > state.control.changes.number
         return newest if is_news and self.missing_digest(state) is None else None
 
     async def earlier_state(self, state: GlobalState, digest: str, donors: Sequence[str]) -> GlobalState:
@@ -88,9 +88,11 @@ def amended_state(
     `earlier` is the state to which it rolls back. Version and tokens continue, so that the result outranks what it
     replaces. The contributors of `base` keep their votes: the round of a rollback may have a single token, which would
     otherwise make its opener negligible."""
-    course = state.course.with_changes(amendment.changes, version=state.version, tokens=state.tokens)
+    control = state.control.with_changes(amendment.changes, version=state.version, tokens=state.tokens)
     if earlier is None:
-        return replace(state, course=course)
-    course = course.model_copy(update={"result_size": earlier.course.result_size})
+        return replace(state, control=control)
+    control = control.model_copy(update={"result_size": earlier.control.result_size})
     history = with_votes_of(base.contributor_history, state.contributor_history)
-    return replace(state, weights=earlier.weights, buffers=earlier.buffers, contributor_history=history, course=course)
+    return replace(
+        state, weights=earlier.weights, buffers=earlier.buffers, contributor_history=history, control=control
+    )

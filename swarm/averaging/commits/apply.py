@@ -29,7 +29,7 @@ from swarm.averaging.commits.stale_work import DriftAge
 from swarm.averaging.commits.voters import Candidate, Voters
 from swarm.averaging.state import finality, outer_step, standing
 from swarm.averaging.state.contribution import KeptShares
-from swarm.averaging.state.course import NO_CHANGES
+from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState, Manifest, outranks
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.averaging.state.ledger import Ledger
@@ -105,9 +105,9 @@ class Applier:
 
     def run_at(self, state: GlobalState) -> RunConfig:
         changes, run = self._amended
-        if changes != state.course.changes:
-            run = state.course.changes.applied_to(self._context.run)
-            self._amended = state.course.changes, run
+        if changes != state.control.changes:
+            run = state.control.changes.applied_to(self._context.run)
+            self._amended = state.control.changes, run
         return run
 
     def is_final(self) -> bool:
@@ -133,14 +133,14 @@ class Applier:
 
     def proven(self, peers: list[str]) -> list[str]:
         """Those of `peers` that may reduce parts in the next round of any opener (`standing.proven`)."""
-        if (roster := self.ledger.state.course.roster) is not None:
+        if (roster := self.ledger.state.control.roster) is not None:
             committee = set(roster.committee)
             return [peer_id for peer_id in peers if peer_id in committee]
         return standing.proven(self._context.run, self.ledger.state, peers)
 
     def may_lead(self, peer_id: str) -> bool:
         """Whether that peer may open a round even if known contributors are available."""
-        if (roster := self.ledger.state.course.roster) is not None:
+        if (roster := self.ledger.state.control.roster) is not None:
             return peer_id in roster.committee
         return not self.is_stranger(peer_id) and (peer_id in self._context.trusted or bool(self.proven([peer_id])))
 
@@ -246,7 +246,7 @@ class Applier:
             if replaces:
                 self.voters.on_history_switched()
             self.history.add(commit, new_state.digest)
-            self.roster_before = state.course.roster
+            self.roster_before = state.control.roster
         self._on_applied(commit)
         self._emit_round(commit, clock() - began, counted=self._own_share.record(kept))
         return True
@@ -259,9 +259,9 @@ class Applier:
         """Whether the `other` commit that follows `base` may be better than this peer's newest one. As in
         fork_choice.py, votes undo neither a rollback nor the end of the run."""
         state, tokens = self.ledger.state, base.tokens + self._progress_of(other, base)
-        changes = other.proposal.amendment.changes if other.proposal.amendment else base.course.changes
+        changes = other.proposal.amendment.changes if other.proposal.amendment else base.control.changes
         total = finality.total_tokens(self._context.run, self._context.amendments.newest_changes([state]))
-        if (changes.rollback_number, tokens >= total) < (state.course.changes.rollback_number, state.tokens >= total):
+        if (changes.rollback_number, tokens >= total) < (state.control.changes.rollback_number, state.tokens >= total):
             return False
         return self.voters.prefers(
             base, Candidate(mine.signers, state.tokens, state.digest), Candidate(other.signers, tokens, "")
@@ -380,8 +380,8 @@ class Applier:
         run = self.run_at(state)
         check_sizes(run, state, commit, average)
         new = outer_step.advance(run, state, commit.counted_tokens(run, state), average, self._decay)
-        if (roster := commit.roster_after(run, state.course.roster)) is not new.course.roster:
-            new = replace(new, course=new.course.model_copy(update={"roster": roster}))
+        if (roster := commit.roster_after(run, state.control.roster)) is not new.control.roster:
+            new = replace(new, control=new.control.model_copy(update={"roster": roster}))
         if commit.proposal.amendment is not None:
             new = amended_state(new, commit.proposal.amendment, base=state, earlier=earlier)
         new.digest  # noqa: B018 - hash here, in a worker thread
@@ -492,7 +492,7 @@ class Applier:
     def _is_better(self, state: GlobalState, reconciliation: Reconciliation | None) -> bool:
         if reconciliation is None:  # this peer's own copy, or a fragment that was lost
             own = self.ledger.state
-            is_rolled_back = state.course.changes.rollback_number < own.course.changes.rollback_number
+            is_rolled_back = state.control.changes.rollback_number < own.control.changes.rollback_number
             return not is_rolled_back and outranks(state.tokens, state.digest, own)
         return self.prefers_history(Manifest.of(state), reconciliation)
 

@@ -20,7 +20,7 @@ from pydantic import Field
 
 from swarm.averaging.state import standing
 from swarm.averaging.state.contribution import KeptShare, KeptShares
-from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.policy import MAX_MEMBERS, MAX_PARTS, MAX_SUBGROUP_PEERS, round_bits
 from swarm.averaging.state.roster import Roster, RoundOutcome, next_roster
@@ -98,7 +98,7 @@ class RoundProposal(Hashed):
         return self.seating is not None and bool(self.seating.roster)
 
     def has_right_seating(self, run: RunConfig, base: GlobalState) -> bool:
-        roster = base.course.roster
+        roster = base.control.roster
         if self.seating is None:
             return roster is None or self.party_of is not None
         said = self.seating.roster, self.seating.tokens

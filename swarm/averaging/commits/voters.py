@@ -32,7 +32,7 @@ from swarm.averaging.commits.fork_choice import Branch, ForkView, votes_of, weig
 from swarm.averaging.commits.history import CommitHistory, Reconciliation
 from swarm.averaging.state import finality, policy, scaling, staleness, standing
 from swarm.averaging.state.contributor_history import recent_contributors
-from swarm.averaging.state.course import Changes
+from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState, Manifest
 from swarm.averaging.state.rules import rules_of, rules_of_format
 from swarm.network.wire.records import Status, Tip
@@ -107,7 +107,7 @@ class Voters:
 
     def accept(self, state: GlobalState, supporters: Collection[str], *, is_half_enough: bool = False) -> bool:
         """Whether a version that leads on from `state`, where this peer is, has enough supporters."""
-        if (roster := state.course.roster) is not None:
+        if (roster := state.control.roster) is not None:
             if roster.is_majority(supporters):
                 return True
             if not self.sees_committee or self._looked_at < self._asleep_until < math.inf:
@@ -192,8 +192,8 @@ class Voters:
         """`changes`: the newest that the owner is known to have signed. A manifest can claim any rollback."""
         run, total = self._context.run, finality.total_tokens(self._context.run, changes)
         last = scaling.last_contributions(state.contributor_history)
-        rollback = min(state.course.changes.rollback_number, changes.rollback_number)
-        rollback_tokens = state.course.rollback_tokens if rollback else 0
+        rollback = min(state.control.changes.rollback_number, changes.rollback_number)
+        rollback_tokens = state.control.rollback_tokens if rollback else 0
         return Branch(
             state.version,
             state.tokens,

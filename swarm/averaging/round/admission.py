@@ -51,7 +51,7 @@ def winning_ticket(run: RunConfig, roster: Roster, holders: float) -> float:
 
 def seating_for(context: Context, state: GlobalState) -> Seating | None:
     """What an opener adds to the round that follows `state`."""
-    roster, applicants = state.course.roster, ranked_applicants(context, state)
+    roster, applicants = state.control.roster, ranked_applicants(context, state)
     if roster is None:
         return Seating(roster="", tokens=state.tokens, applicants=applicants) if applicants else None
     # seats may also end with this commit
@@ -63,7 +63,7 @@ def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -
     """The applicants of a proposal that this member endorses: bit i stands for the i-th one."""
     if proposal.seating is None:
         return 0
-    named, roster = proposal.seating.applicants, state.course.roster
+    named, roster = proposal.seating.applicants, state.control.roster
     places = context.run.averaging.seats if roster is None else roster.open_places(context.run)
     best = ranked_applicants(context, state)[: places + reserve_places(context.run.averaging.seats)]
     return sum(1 << index for index, peer_id in enumerate(named) if peer_id in best)
@@ -71,7 +71,7 @@ def endorsement(context: Context, state: GlobalState, proposal: RoundProposal) -
 
 def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
     """The peers that this one would admit, best first. Without a roster, these are the trainers of another fragment."""
-    run, fragment, roster = context.run, state.fragment, state.course.roster
+    run, fragment, roster = context.run, state.fragment, state.control.roster
     others = _other_rosters(context, fragment)
     if roster is None:
         return next((other.with_role("trainer") for other in others.values()), [])
@@ -98,7 +98,7 @@ def ranked_applicants(context: Context, state: GlobalState) -> list[str]:
 def invitees(context: Context, state: GlobalState, holders: Sequence[str], statuses: Mapping[str, Status]) -> set[str]:
     """Those of `holders` that are invited to the round that follows a state with a roster: its peers, and some guests.
     The first round of a roster has room for all, because those who got no seat have trained until then."""
-    roster, fragment = state.course.roster, state.fragment
+    roster, fragment = state.control.roster, state.fragment
     assert roster is not None
     current = [
         peer_id
@@ -119,7 +119,7 @@ def invitees(context: Context, state: GlobalState, holders: Sequence[str], statu
 def has_too_many_guests(context: Context, state: GlobalState, proposal: RoundProposal) -> bool:
     """Whether the opener has filled the round with peers that are not on the roster. A round that is opened from
     outside the committee is one of survivors, which all may join."""
-    roster = state.course.roster
+    roster = state.control.roster
     if roster is None or not roster.rounds or proposal.opener not in roster.committee:
         return False
     guests = set(proposal.members) - set(roster.peers)
@@ -128,9 +128,9 @@ def has_too_many_guests(context: Context, state: GlobalState, proposal: RoundPro
 
 def opener_order(state: GlobalState, peers: Sequence[str]) -> list[str]:
     """The order in which these peers may open the round that follows `state`."""
-    if state.course.roster is None:
+    if state.control.roster is None:
         return policy.rendezvous_order(peers, fragment=state.fragment, version=state.version + 1)
-    return state.course.roster.opener_order(peers, version=state.version + 1)
+    return state.control.roster.opener_order(peers, version=state.version + 1)
 
 
 def awake(peers: Collection[str], statuses: Mapping[str, Status]) -> list[str]:

@@ -291,7 +291,7 @@ class Member:
         """Send this peer's drift to the reducers and return its tokens. `proposal` is that of the current round or of a
         subgroup in it."""
         ledger = self._applier.ledger
-        if ledger.state.course.is_rolled_back_by(proposal.amendment):
+        if ledger.state.control.is_rolled_back_by(proposal.amendment):
             ledger.discard_drift()  # it may not be finite, and the round's average is not used
             self._context.schedule_at_boundary(ledger.write_pending_updates)
             ledger.trained(int(proposal.opener == self._me))  # a commit needs a contributor

@@ -88,13 +88,13 @@ class RosterWatch:
         is_first, is_news, self._digest = not self._digest, state.digest != self._digest, state.digest
         if not (is_news or commit) or (view is not None and not view.is_own and view.version > state.version):
             return
-        roster = state.course.roster or (view.roster if view is not None else None)
+        roster = state.control.roster or (view.roster if view is not None else None)
         if roster is None:
             return
         self.view = RosterView(
             state.version,
             roster,
-            is_dissolved=state.course.roster is None,
+            is_dissolved=state.control.roster is None,
             signed_tokens=state.tokens,
             claimed_tokens=state.tokens,
             heard_at=now,

@@ -7,7 +7,7 @@ Finality follows from the state and the owner's signed amendment, so all peers d
 from __future__ import annotations
 
 from swarm.averaging.state import staleness
-from swarm.averaging.state.course import Amendment, Changes
+from swarm.averaging.state.control import Amendment, Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.rules import rules_of
 from swarm.config import RunConfig
@@ -20,11 +20,11 @@ def total_tokens(run: RunConfig, changes: Changes) -> int:
 def is_final(run: RunConfig, state: GlobalState, amendment: Amendment | None) -> bool:
     """Whether `state` has the run's tokens or contains the owner's stop, and a newer `amendment` neither continues the
     run nor rolls it back."""
-    known = [state.course.changes]
-    if amendment is not None and amendment.changes.number > state.course.changes.number:
+    known = [state.control.changes]
+    if amendment is not None and amendment.changes.number > state.control.changes.number:
         known.append(amendment.changes)
     has_ended = all(changes.is_stopped or state.tokens >= total_tokens(run, changes) for changes in known)
-    return has_ended and not state.course.is_rolled_back_by(amendment)
+    return has_ended and not state.control.is_rolled_back_by(amendment)
 
 
 def max_closing_tokens(run: RunConfig, state: GlobalState) -> float:

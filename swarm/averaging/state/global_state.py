@@ -1,10 +1,10 @@
 """A fragment's global state at one version: weights and outer optimizer buffers, their digest, and the hashed chunks in
 which other peers download them.
 
-    digest = SHA-256(fragment | version | tokens | SHA-256 of each chunk of (weights, buffers...) | history | course)
+    digest = SHA-256(fragment | version | tokens | SHA-256 of each chunk of (weights, buffers...) | history | control)
 
-where the history (contributor_history.py) and the course (course.py) may be empty. A state never changes: an outer step
-makes a new one. So a peer that serves an old version to others only has to keep a reference to it.
+where the history (contributor_history.py) and the control state (control.py) may be empty. A state never changes: an
+outer step makes a new one. So a peer that serves an old version to others only has to keep a reference to it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Protocol
 import torch
 
 from swarm.averaging.state.contributor_history import ContributorHistory, canonical_history
-from swarm.averaging.state.course import NO_COURSE, ControlState
+from swarm.averaging.state.control import NO_CONTROL, ControlState
 from swarm.averaging.state.credit import Credit
 from swarm.network.wire.records import Tip
 
@@ -40,7 +40,7 @@ class GlobalState:
     """recent contributors; empty in `sync` runs, which do not need them"""
     credit: Credit = field(default_factory=dict, repr=False)
     """who has trained how much of it; not part of the digest"""
-    course: ControlState = field(default=NO_COURSE, repr=False)
+    control: ControlState = field(default=NO_CONTROL, repr=False)
 
     @cached_property
     def chunk_hashes(self) -> bytes:
@@ -49,7 +49,7 @@ class GlobalState:
     @cached_property
     def digest(self) -> str:
         return digest_of(
-            self.fragment, self.version, self.tokens, self.chunk_hashes, self.contributor_history, self.course
+            self.fragment, self.version, self.tokens, self.chunk_hashes, self.contributor_history, self.control
         )
 
     @property
@@ -83,11 +83,11 @@ class Manifest:
     tokens: int
     digest: str
     contributor_history: ContributorHistory = ()
-    course: ControlState = NO_COURSE
+    control: ControlState = NO_CONTROL
 
     @classmethod
     def of(cls, state: GlobalState) -> Manifest:
-        return cls(state.version, state.tokens, state.digest, state.contributor_history, state.course)
+        return cls(state.version, state.tokens, state.digest, state.contributor_history, state.control)
 
     @property
     def tip(self) -> Tip:
@@ -111,11 +111,11 @@ def digest_of(
     tokens: int,
     chunk_hashes: bytes,
     history: ContributorHistory = (),
-    course: ControlState = NO_COURSE,
+    control: ControlState = NO_CONTROL,
 ) -> str:
     tip = b"swarm state\0" + struct.pack("<IQQ", fragment, version, tokens)
     contributors = canonical_history(history) if history else b""
-    return hashlib.sha256(tip + chunk_hashes + contributors + course.canonical()).hexdigest()
+    return hashlib.sha256(tip + chunk_hashes + contributors + control.canonical()).hexdigest()
 
 
 def num_chunks(numel: int, num_buffers: int) -> int:

@@ -255,7 +255,7 @@ class Ledger:
         self._discard_after_rollback(applied.before)
 
     def _discard_after_rollback(self, before: GlobalState) -> None:
-        if self.state.course.changes.rollback_number > before.course.changes.rollback_number:
+        if self.state.control.changes.rollback_number > before.control.changes.rollback_number:
             self.discard_drift()
 
     @_alone

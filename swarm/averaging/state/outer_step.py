@@ -140,9 +140,9 @@ def advance(
     )
     step = OuterStep(run, version, state.tokens, tokens, restart=shock, adaptive_rate=rate)
     weights, buffers = apply(step, state.weights, list(state.buffers), average, decay)
-    course = state.course
+    control = state.control
     if rules_of(run).bounds_results and contributions:
-        course = course.model_copy(update={"result_size": result_size.usual_size(course.result_size, average)})
+        control = control.model_copy(update={"result_size": result_size.usual_size(control.result_size, average)})
     return GlobalState(
         state.fragment,
         version,
@@ -151,7 +151,7 @@ def advance(
         tuple(buffers),
         history,
         credit.with_commit(state.credit, contributions, history, tokens),
-        course,
+        control,
     )
 
 

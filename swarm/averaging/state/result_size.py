@@ -61,13 +61,13 @@ def size_limit(run: RunConfig, state: GlobalState, tokens: Iterable[int]) -> flo
     if run.averaging.adaptive:
         rate *= scaling.inner_rate_scale(scaling.last_parallelism(state.contributor_history))
     steps = max(1.0, max(tokens) / (train.batch_sequences * train.sequence_length))
-    return max(RESULT_GROWTH * state.course.result_size, STEP_REACH * rate * math.sqrt(steps))
+    return max(RESULT_GROWTH * state.control.result_size, STEP_REACH * rate * math.sqrt(steps))
 
 
 def empty_below(state: GlobalState) -> float:
     """A contribution whose largest magnitude is at most this value times the root of its tokens is empty."""
     tokens = max((entry.tokens for entry in state.contributor_history), default=1)
-    return state.course.result_size / math.sqrt(tokens) / EMPTY_RATIO
+    return state.control.result_size / math.sqrt(tokens) / EMPTY_RATIO
 
 
 def _block_peaks(values: torch.Tensor) -> torch.Tensor:

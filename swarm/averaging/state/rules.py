@@ -20,7 +20,7 @@ class FormatRules:
     requires_standing: bool = False
     """reducing, votes and the token count depend on what a peer has contributed (standing.py)"""
     is_amendable: bool = False
-    """the owner can change the run while it trains (course.py)"""
+    """the owner can change the run while it trains (control.py)"""
     allows_rollback: bool = False
     """the run can return to earlier weights, by an amendment or after it has diverged"""
     has_seats: bool = False

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-from swarm.averaging.state.course import NO_CHANGES, Amendment
+from swarm.averaging.state.control import NO_CHANGES, Amendment
 from swarm.averaging.state.finality import total_tokens
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig, canonical_json
@@ -125,7 +125,7 @@ class RunMailbox:
             return False
         if snapshot.signer in (self._network.peer_id, *self.online_members):
             return False
-        rollback, tokens = states[0].course.changes.rollback_number, sum(state.tokens for state in states)
+        rollback, tokens = states[0].control.changes.rollback_number, sum(state.tokens for state in states)
         return snapshot.progress.is_ahead_of(StateProgress(rollback=rollback, tokens=tokens // len(states)))
 
     async def _look(self) -> None:

@@ -15,7 +15,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import Field
 
-from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.control import Amendment
 from swarm.config import RunConfig, run_from_json
 from swarm.errors import BadMessage, ConfigError
 from swarm.network.access.membership import Membership

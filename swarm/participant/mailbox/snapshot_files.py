@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from swarm.averaging.state.course import ControlState
+from swarm.averaging.state.control import ControlState
 from swarm.config import RunConfig
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write, sync_folder

@@ -21,7 +21,7 @@ RECENT_SHARE = 0.85
 def propose_result(run: RunConfig, folder: Path, states: Sequence[GlobalState], *, amendment: int) -> RunResult:
     """`states`: the final ones that this peer holds; `folder`: of the run."""
     held = {state.fragment: Tip(version=state.version, digest=state.digest, tokens=state.tokens) for state in states}
-    rollback = min((state.course.changes.rollback_number for state in states), default=0)
+    rollback = min((state.control.changes.rollback_number for state in states), default=0)
     result = RunResult(amendment=amendment, rollback=rollback, final=[held.get(i) for i in range(run.fragments)])
     record = read_validations(folder)
     if record is None or not states:
@@ -45,10 +45,10 @@ def is_best_rolled_back(folder: Path, current: GlobalState) -> bool:
     for path in checkpoint.all_checkpoints(folder / checkpoint.BEST_FOLDER)[-1:]:
         with contextlib.suppress(StateError, OSError):
             file = path / "fragment-000.safetensors"
-            version, applied = state_file.read_tip(file)[1].version, state_file.read_course(file).changes
+            version, applied = state_file.read_tip(file)[1].version, state_file.read_control(file).changes
             return any(
                 one.changes.rollback_number > applied.rollback_number and one.changes.rollback_version < version
-                for one in current.course.amendments
+                for one in current.control.amendments
             )
     return False
 

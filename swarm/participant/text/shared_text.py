@@ -289,7 +289,7 @@ class AdditionFollower:
             self._fetcher.fetched_at = time.monotonic()
         self._up_to_date_at = time.monotonic()
         stream, state = self._stream(), next(iter(self._averager.states()), None)
-        in_force = state.course.changes.added_text if state is not None else None
+        in_force = state.control.changes.added_text if state is not None else None
         if stream is not None and in_force is not None and self._in_use != in_force.digest == store.additions_digest:
             await asyncio.to_thread(stream.use_additions, store.additions)
             self._in_use = in_force.digest

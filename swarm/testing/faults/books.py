@@ -261,7 +261,7 @@ class InvariantChecker:
             peer, (f"moves from version {left.version} to {new.version}, {new.digest[:6]}: leaves {len(ours)} commits")
         )
         check_move(peer.around.run, name, left, new, peer.averager.changes())
-        is_decided_by_owner = new.course.rollback_tokens != left.course.rollback_tokens or peer.averager.is_complete()
+        is_decided_by_owner = new.control.rollback_tokens != left.control.rollback_tokens or peer.averager.is_complete()
         apart = sorted(ours, key=lambda commit: commit.proposal.version)[1:]  # both sides may be in the first one
         if (
             rules_of(peer.around.run).is_protected
@@ -345,7 +345,7 @@ class InvariantChecker:
             offers[peer_id] = offer
         counting = {peer_id: offer.tokens for peer_id, offer in offers.items()}
         if rules_of(peer.around.run).requires_standing:
-            counting = commit.counted_tokens(base.course.changes.applied_to(peer.around.run), base)
+            counting = commit.counted_tokens(base.control.changes.applied_to(peer.around.run), base)
             if any(tokens > offers[peer_id].tokens for peer_id, tokens in counting.items()):
                 raise Broken(f"I2: version {state.version} counts more tokens than were offered")
         counting = dict(outer_step.progress_of_commit(peer.around.run, counting))

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from swarm.averaging.state import staleness
-from swarm.averaging.state.course import Changes
+from swarm.averaging.state.control import Changes
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.staleness import Position
 from swarm.config import RunConfig
@@ -100,20 +100,20 @@ class HarmChecker:
     def on_commit(self, run: RunConfig, base: GlobalState, state: GlobalState, ages: dict[str, Age]) -> None:
         """A commit has made `state` of `base`. `ages`: of the contribution of each honest process. Raises Broken."""
         self._versions[state.digest] = _Version(base.digest, Position.of(state), frozenset(ages))
-        changes = base.course.changes
+        changes = base.control.changes
         for account, age in ages.items():
             if age.exceeds(changes.applied_to(run), SLACK):
                 raise Broken(
                     f"I2: version {state.version} has stale work of {account}, from {age.versions} versions and "
                     f"{age.tokens} tokens earlier"
                 )
-        if state.course.changes == changes and (changes.is_stopped or _has_all_tokens(run, base, changes)):
+        if state.control.changes == changes and (changes.is_stopped or _has_all_tokens(run, base, changes)):
             raise Broken(f"I2: version {state.version} changes a complete model")
 
 
 def check_move(run: RunConfig, name: str, left: GlobalState, new: GlobalState, changes: Changes) -> None:
     """A peer that knows of the owner's `changes` has moved from one state to another. Raises Broken."""
-    before, after = (state.course.changes.rollback_number for state in (left, new))
+    before, after = (state.control.changes.rollback_number for state in (left, new))
     if after < before:
         raise Broken(f"I2: {name} returns to a history that the owner has rolled back")
     was_finished = _has_all_tokens(run, left, changes) and not _has_all_tokens(run, left, changes, at_rollback=True)
@@ -122,4 +122,6 @@ def check_move(run: RunConfig, name: str, left: GlobalState, new: GlobalState, c
 
 
 def _has_all_tokens(run: RunConfig, state: GlobalState, changes: Changes, *, at_rollback: bool = False) -> bool:
-    return (state.course.rollback_tokens if at_rollback else state.tokens) >= changes.applied_to(run).train.total_tokens
+    return (state.control.rollback_tokens if at_rollback else state.tokens) >= changes.applied_to(
+        run
+    ).train.total_tokens

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from swarm.averaging.state.course import NO_CHANGES, Changes, sign_amendment
+from swarm.averaging.state.control import NO_CHANGES, Changes, sign_amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.config import RunConfig
 from swarm.network.wire.keys import Keypair
@@ -44,7 +44,7 @@ class Owner:
 
     def check_step(self, base: GlobalState, state: GlobalState) -> None:
         """A commit has made `state` of `base`. Raises Broken."""
-        before, changes = base.course.changes, state.course.changes
+        before, changes = base.control.changes, state.control.changes
         if changes == before:
             return
         if self.signed.get(changes.number) != changes or changes.number <= before.number:

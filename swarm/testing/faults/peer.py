@@ -19,7 +19,7 @@ from swarm.averaging.averager import Averager
 from swarm.averaging.commits.context import Context
 from swarm.averaging.commits.messages import Commit
 from swarm.averaging.state.contribution import UnfinishedWork
-from swarm.averaging.state.course import Amendment
+from swarm.averaging.state.control import Amendment
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.layout import FragmentLayout
 from swarm.config import SPOKEN_FORMATS, RunConfig

@@ -320,8 +320,8 @@ class Scenario:
         """Whether the owner's changes hold. A stop needs no commit, but all others get one while peers train."""
         wanted = self.owner.changes
         if wanted.is_stopped:
-            return all(one.course.changes.rollback_number == wanted.rollback_number for one in peer.averager.states())
-        return all(state.course.changes == wanted for state in peer.averager.states())
+            return all(one.control.changes.rollback_number == wanted.rollback_number for one in peer.averager.states())
+        return all(state.control.changes == wanted for state in peer.averager.states())
 
     def introduce(self) -> None:
         """Give a peer that knows no living peer an address, as a friend would. A starter that has never trained with

@@ -59,7 +59,7 @@ def refuse_rounds(peer: SeatPeer, liars: Container[str]) -> None:
     refuse_reason = fragment.rounds.member.refuse_reason
 
     def refuse(proposal: RoundProposal) -> str | None:
-        roster = fragment.ledger.state.course.roster
+        roster = fragment.ledger.state.control.roster
         return BUSY_REASON if roster is not None and peer.id in roster.committee else refuse_reason(proposal)
 
     fragment.rounds.member.refuse_reason = refuse  # type: ignore[method-assign]

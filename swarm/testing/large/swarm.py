@@ -148,7 +148,7 @@ class LargeSwarm:
         return max(states, key=lambda state: state.version)
 
     def roster(self, fragment: int = 0) -> Roster | None:
-        return self.state(fragment).course.roster
+        return self.state(fragment).control.roster
 
     def duties(self) -> Counter[str]:
         return Counter(peer.duty for peer in self.peers.values())

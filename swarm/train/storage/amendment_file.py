@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.averaging.state.course import NO_CHANGES, AddedText, Amendment, Changes, sign_amendment
+from swarm.averaging.state.control import NO_CHANGES, AddedText, Amendment, Changes, sign_amendment
 from swarm.config import RunConfig
 from swarm.errors import HomeError, StateError
 from swarm.host.home import atomic_write

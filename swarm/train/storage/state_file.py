@@ -21,7 +21,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 
 from swarm.averaging.state import contributor_history, credit
-from swarm.averaging.state.course import ControlState
+from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.global_state import GlobalState
 from swarm.errors import BadMessage, StateError
 from swarm.host.home import atomic_write
@@ -55,8 +55,8 @@ def write_state(path: Path, state: GlobalState) -> str:
         said["credit"] = json.dumps(page, separators=(",", ":"))
         if rest:
             tensors[MORE_CREDIT] = torch.frombuffer(bytearray(rest), dtype=torch.uint8)
-    if course := state.course.canonical():
-        said["course"] = course.decode()
+    if control := state.control.canonical():
+        said["course"] = control.decode()
     return write_tensors(path, tensors, said)
 
 
@@ -126,8 +126,8 @@ def read_tip(path: Path) -> tuple[int, Tip]:
         return int(said["fragment"]), records.parse(Tip, tip)
 
 
-def read_course(path: Path) -> ControlState:
-    """The course that a file says its state has. Raises like `read_tip`."""
+def read_control(path: Path) -> ControlState:
+    """The control state that a file says its state has. Raises like `read_tip`."""
     with _metadata(path) as said:
         return records.parse(ControlState, json.loads(said.get("course", "{}")))
 

@@ -43,7 +43,7 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         back = swarm.restart(away)
         await asyncio.sleep(20)
         state = await swarm.settle()
-        [(since, _, text)] = state.course.described_amendments()
+        [(since, _, text)] = state.control.described_amendments()
         assert since == version + 1 and text == "learning rate 0.005"
         assert [peer.averager.learning_rate() for peer in (other, back)] == pytest.approx([rate / 2] * 2, rel=1e-3)
         assert back.averager.context.amendments.newest == other.averager.context.amendments.newest
@@ -53,7 +53,7 @@ def test_a_change_holds_from_one_version_and_reaches_a_peer_that_was_away(tmp_pa
         read = state_file.read_state(
             tmp_path / "state", fragment=0, tip=tip, numel=state.weights.numel(), num_buffers=0
         )
-        assert read.course == state.course
+        assert read.control == state.control
 
     play_live(story)
 
@@ -67,7 +67,7 @@ def test_amendments_cannot_be_forged_replayed_or_used_in_another_run():
         amend(owner, is_stopped=False)
         await asyncio.sleep(5)
         assert not other.averager.context.amendments.take(stop) and not other.averager.is_complete()
-        assert [text for *_, text in state_of(other).course.described_amendments()] == ["stopped", "continued"]
+        assert [text for *_, text in state_of(other).control.described_amendments()] == ["stopped", "continued"]
 
         newest, rounds = other.averager.context.amendments.newest, other.averager._fragments[0].rounds
         proposal = owner.averager._fragments[0].rounds.opener._make_proposal([other.id], [owner.id])
@@ -128,7 +128,7 @@ def test_a_rollback_gives_all_peers_the_earlier_weights_even_if_theirs_are_not_f
             peer.training = True
         await asyncio.sleep(25)
         state = await swarm.settle()
-        assert state.version > before.version + 2 and len(state.course.amendments) == 1
+        assert state.version > before.version + 2 and len(state.control.amendments) == 1
         assert (state.weights <= good.weights).float().mean() > 0.9 and not torch.equal(state.weights, good.weights)
 
     play_live(story)

@@ -75,7 +75,7 @@ def check_commits_and_notices(swarm, dormant):
     trainer = with_duty(swarm, "training")[0]
     notice, applier, run = trainer.watch.notice, applier_of(trainer), swarm.run
     state, committee = applier.ledger.state, notice.roster.committee
-    assert view_of_notice(run, notice, 0.0).roster == state.course.roster, "it follows from the commit alone"
+    assert view_of_notice(run, notice, 0.0).roster == state.control.roster, "it follows from the commit alone"
 
     # a peer that knows nobody decides from the state
     voters = applier_of(dormant).voters

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 import torch
 
-from swarm.averaging.state.course import NO_CHANGES
+from swarm.averaging.state.control import NO_CHANGES
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.outer_step import learning_rate
 from swarm.cli.run import main

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 import torch
 
-from swarm.averaging.state.course import NO_COURSE
+from swarm.averaging.state.control import NO_CONTROL
 from swarm.averaging.state.global_state import GlobalState
 from swarm.cli.run import main
 from swarm.config import AccessConfig, DataConfig, ModelConfig, RunConfig
@@ -30,15 +30,15 @@ def make_home(path, **changes):
 
 def test_changes_add_up_and_are_listed_in_the_model_card(tmp_path, capsys):
     run, folder = make_home(tmp_path)
-    course = NO_COURSE
+    control = NO_CONTROL
     for version, words in enumerate(("set --learning-rate 1e-4", "stop", "set --total-tokens 2M"), start=1):
         assert main([*words.split(), "--home", str(tmp_path)]) == 0
         load_amendment(folder).check(run)
-        course = course.with_changes(load_amendment(folder).changes, version=version, tokens=1000 * version)
-    train = course.changes.applied_to(run).train
-    assert (train.learning_rate, train.total_tokens, course.changes.is_stopped) == (1e-4, 2_000_000, False)
+        control = control.with_changes(load_amendment(folder).changes, version=version, tokens=1000 * version)
+    train = control.changes.applied_to(run).train
+    assert (train.learning_rate, train.total_tokens, control.changes.is_stopped) == (1e-4, 2_000_000, False)
     assert "when you start your peer" in capsys.readouterr().out
-    card = render_model_card(ModelCardFacts(run, 1, 1, [], [], amendments=course.described_amendments()))
+    card = render_model_card(ModelCardFacts(run, 1, 1, [], [], amendments=control.described_amendments()))
     assert "| 2 | 2,000 | stopped |\n| 3 | 3,000 | length 2,000,000 tokens, continued |" in card
 
 

@@ -37,7 +37,7 @@ def ranking(hosts, *, trainers=SEATED, version=0):
         endpoint=SimpleNamespace(observed_maddr=lambda peer_id: f"/ip4/{hosts[peer_id]}/tcp/1"),
         reputation=SimpleNamespace(is_caught=lambda peer_id: False),
     )
-    state = SimpleNamespace(fragment=0, digest=f"{version:064}", course=SimpleNamespace(roster=roster_of(trainers)))
+    state = SimpleNamespace(fragment=0, digest=f"{version:064}", control=SimpleNamespace(roster=roster_of(trainers)))
     return ranked_applicants(context, state)
 
 

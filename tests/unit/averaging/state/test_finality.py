@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from swarm.averaging.state.course import NO_COURSE, Amendment, Changes
+from swarm.averaging.state.control import NO_CONTROL, Amendment, Changes
 from swarm.averaging.state.finality import is_final, max_closing_tokens
 from swarm.averaging.state.global_state import GlobalState
 from swarm.averaging.state.staleness import Position, is_stale
@@ -16,8 +16,8 @@ TOTAL = 100_000
 
 
 def state(tokens, **changes):
-    course = NO_COURSE.with_changes(Changes(number=1, **changes), version=1, tokens=1) if changes else NO_COURSE
-    return GlobalState(0, 9, tokens, torch.zeros(1), (), course=course)
+    control = NO_CONTROL.with_changes(Changes(number=1, **changes), version=1, tokens=1) if changes else NO_CONTROL
+    return GlobalState(0, 9, tokens, torch.zeros(1), (), control=control)
 
 
 def amendment(**changes):

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from swarm.averaging.state import roster as rules
-from swarm.averaging.state.course import ControlState
+from swarm.averaging.state.control import ControlState
 from swarm.averaging.state.roster import Roster, RoundOutcome, Seat, next_roster
 from swarm.config import AccessConfig, AveragingConfig, DataConfig, ModelConfig, RunConfig, canonical_json, load_run
 from swarm.errors import ConfigError

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from swarm.averaging.state.course import Changes, sign_amendment
+from swarm.averaging.state.control import Changes, sign_amendment
 from swarm.config import AccessConfig, canonical_json
 from swarm.errors import BadMessage
 from swarm.network.access.membership import Membership

@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from swarm.averaging.state.course import Changes
+from swarm.averaging.state.control import Changes
 from swarm.evaluation.validator import keep_if_best
 from swarm.events import Validation
 from swarm.inference.global_weights import from_folder
@@ -24,7 +24,7 @@ def states_at(weights, tokens, *, rolled_back_to=None):
     if rolled_back_to is None:
         return states
     changes = Changes(number=1, rollback_number=1, rollback_version=rolled_back_to)
-    return [dataclasses.replace(s, course=s.course.with_changes(changes, version=8, tokens=800)) for s in states]
+    return [dataclasses.replace(s, control=s.control.with_changes(changes, version=8, tokens=800)) for s in states]
 
 
 @pytest.mark.parametrize(

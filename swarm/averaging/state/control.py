@@ -161,4 +161,4 @@ class ControlState(Strict):
         return json.dumps(document, sort_keys=True, separators=(",", ":")).encode() if document else b""
 
 
-NO_CHANGES, NO_COURSE = Changes(), ControlState()
+NO_CHANGES, NO_CONTROL = Changes(), ControlState()
